@@ -1,9 +1,14 @@
-//! Replaces the two C library functions through which libraries read the clock and get random bytes.
+//! Replaces the two C library functions through which libraries read the clock and get random
+//! bytes.
 //!
-//! Outside a simulation, the substitutes behave like the originals. During a simulation, they return values from
-//! [`chaos_sim::clock`], so that hash maps and library timers behave the same in every run of a seed. Only the `chaos`
-//! program is linked with this module; no production binary is.
-#![expect(unsafe_code, reason = "overriding C library functions needs their raw C signatures")]
+//! Outside a simulation, the substitutes behave like the originals. During a simulation, they
+//! return values from [`chaos_sim::clock`], so that hash maps and library timers behave the same in
+//! every run of a seed. Only the `chaos` program is linked with this module; no production binary
+//! is.
+#![expect(
+    unsafe_code,
+    reason = "overriding C library functions needs their raw C signatures"
+)]
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::ptr;
@@ -13,19 +18,20 @@ use chaos_sim::clock;
 
 type ClockGettime = unsafe extern "C" fn(libc::clockid_t, *mut libc::timespec) -> c_int;
 
-/// The address of the C library's own `clock_gettime`, looked up at the first use. Calling it is faster than making the
-/// system call.
+/// The address of the C library's own `clock_gettime`, looked up at the first use. Calling it is
+/// faster than making the system call.
 static REAL_CLOCK: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
-/// SAFETY: the signature is that of the C library; the caller guarantees `len` writable bytes at `buffer`.
+/// SAFETY: the signature is that of the C library; the caller guarantees `len` writable bytes at
+/// `buffer`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -> isize {
     let Some(first) = clock::random() else {
         // SAFETY: passes on the caller's arguments unchanged.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) } as isize;
     };
-    // SAFETY: the caller guarantees `len` writable bytes. A buffer may be null only if `len` is 0, and no slice is made
-    // in that case.
+    // SAFETY: the caller guarantees `len` writable bytes. A buffer may be null only if `len` is 0,
+    // and no slice is made in that case.
     let bytes = match len {
         0 => return 0,
         _ => unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), len) },

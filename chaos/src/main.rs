@@ -1,6 +1,7 @@
-//! The program `chaos`, which benchmarks and simulates clusters on this machine. This crate owns only its command line,
-//! the check of a tier, and the tests in `tests/` that run whole programs. It may not know what a figure or a world
-//! does: see [`chaos_bench`] and [`chaos_sim`]. No part of `chaos/` is shipped.
+//! The program `chaos`, which benchmarks and simulates clusters on this machine. This crate owns
+//! only its command line, the check of a tier, and the tests in `tests/` that run whole programs.
+//! It may not know what a figure or a world does: see [`chaos_bench`] and [`chaos_sim`]. No part of
+//! `chaos/` is shipped.
 
 mod commands;
 mod interpose;

@@ -1,4 +1,5 @@
-//! `etcd-adapter archive`: archives the journal that a cluster's adapters use, and reads the archive.
+//! `etcd-adapter archive`: archives the journal that a cluster's adapters use, and reads the
+//! archive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ use journal_service::values::duration;
 use crate::flags::{JournalFlags, Work};
 use crate::recover;
 
-/// How long a command waits for a leader. It is longer than an adapter's wait, because one slow election must not fail
-/// a long restore, nor be reported as a lost majority.
+/// How long a command waits for a leader. It is longer than an adapter's wait, because one slow
+/// election must not fail a long restore, nor be reported as a lost majority.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Marks a `--from` that names a running journal instead of an archive.
 pub const JOURNAL_PREFIX: &str = "journal:";
@@ -69,28 +70,38 @@ pub struct Run {
     /// Longest time until an entry is archived
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     every: Duration,
-    /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint
+    /// Time between two archived checkpoints. A restore replays the entries after the last
+    /// checkpoint
     #[arg(long, value_name = "TIME", default_value = "6h", value_parser = duration)]
     checkpoint_every: Duration,
-    /// Keep the moments of this period, and delete the data that only older moments need [default: keep everything]
+    /// Keep the moments of this period, and delete the data that only older moments need [default:
+    /// keep everything]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     keep: Option<Duration>,
-    /// Time between two trial restores, which compare the result with the hashes that the adapters reported. The first
-    /// trial runs soon after the start. 0s disables trials
+    /// Time between two trial restores, which compare the result with the hashes that the adapters
+    /// reported. The first trial runs soon after the start. 0s disables trials
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = duration)]
     verify_every: Duration,
     /// Where to serve metrics for Prometheus
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:2384")]
     metrics_listen: String,
     /// The format of log lines
-    #[arg(long = "log-format", value_name = "json|console", env = "ETCD_LOG_FORMAT", default_value = "json")]
+    #[arg(
+        long = "log-format",
+        value_name = "json|console",
+        env = "ETCD_LOG_FORMAT",
+        default_value = "json"
+    )]
     #[arg(action = clap::ArgAction::Set, value_parser = journal_service::log::is_json)]
     pub is_log_json: bool,
     #[command(flatten)]
     work: Work,
     #[command(flatten)]
     journal: JournalFlags,
-    #[command(flatten, next_help_heading = "To recover after a lost majority (without --fence, only to alert)")]
+    #[command(
+        flatten,
+        next_help_heading = "To recover after a lost majority (without --fence, only to alert)"
+    )]
     recover: recover::Flags,
 }
 
@@ -120,11 +131,12 @@ pub struct Serve {
 
 #[derive(Args, Default, PartialEq)]
 pub struct When {
-    /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC), `2 hours ago`, or a position
-    /// [default: the newest moment]
+    /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC),
+    /// `2 hours ago`, or a position [default: the newest moment]
     #[arg(long, value_name = "MOMENT")]
     at: Option<Moment>,
-    /// The timeline, if the archive has several: see `archive list` [default: the latest one at that moment]
+    /// The timeline, if the archive has several: see `archive list` [default: the latest one at
+    /// that moment]
     #[arg(long)]
     timeline: Option<String>,
 }
@@ -137,14 +149,25 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
     }
 }
 
-async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Result<()> {
+async fn serve(
+    Serve {
+        from,
+        when,
+        work,
+        journal,
+        flags,
+    }: Serve,
+) -> anyhow::Result<()> {
     let work = work.begin()?;
     let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
     let config = ephemeral(flags)?;
     let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
     let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
     let mut adapter = unless_stopped(async { starting.await.map_err(End::into_error) }).await?;
-    println!("Serving the cluster as it was at {end}, at {}.", adapter.addresses.join(", "));
+    println!(
+        "Serving the cluster as it was at {end}, at {}.",
+        adapter.addresses.join(", ")
+    );
     println!("What clients write here is kept in memory until this program ends.");
     if let Some(end) = until_stopped(adapter.failed()).await? {
         return Err(end.into_error());
@@ -154,25 +177,50 @@ async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Res
 }
 
 pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
-    let connector = Arc::new(TcpConnector::new(journal.tls.clone(), journal.allow_plaintext)?);
+    let connector = Arc::new(TcpConnector::new(
+        journal.tls.clone(),
+        journal.allow_plaintext,
+    )?);
     Ok(Cluster::new(
         journal.endpoints.clone(),
         connector,
-        Settings { leader_timeout: LEADER_TIMEOUT, ..Settings::default() },
+        Settings {
+            leader_timeout: LEADER_TIMEOUT,
+            ..Settings::default()
+        },
     )?)
 }
 
 async fn archive(run: Run) -> anyhow::Result<()> {
-    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, recover, .. } = run;
+    let Run {
+        to,
+        every,
+        checkpoint_every,
+        keep,
+        verify_every,
+        metrics_listen,
+        work,
+        journal,
+        recover,
+        ..
+    } = run;
     let journal = journal.journal()?;
     let archive = Archive::open(&to)?;
     let cluster = connect(&journal)?;
     let listener = journal_client::transport::listen(&metrics_listen).await;
-    let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
-    let recoverer = Recoverer { archive: Some(archive.clone()), ..recover.recoverer(&journal, work.clone(), true)? };
+    let listener = listener
+        .with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
+    let recoverer = Recoverer {
+        archive: Some(archive.clone()),
+        ..recover.recoverer(&journal, work.clone(), true)?
+    };
     let nodes = cluster.fresh().admin();
-    let copier =
-        Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
+    let copier = Copier {
+        every,
+        checkpoint_every,
+        keep,
+        ..Copier::new(cluster, journal.name.clone(), archive.clone())
+    };
     let verifying = verify_repeatedly(&copier, verify_every, || work.begin());
     let metrics = &copier.metrics;
     let serving = metrics::serve(listener, metrics.clone());
@@ -190,33 +238,63 @@ pub async fn open(
 ) -> anyhow::Result<Past> {
     let moment = when.at.unwrap_or(Moment::Newest);
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
-        let journal = JournalConfig { name: name.parse()?, ..journal()? };
+        let journal = JournalConfig {
+            name: name.parse()?,
+            ..journal()?
+        };
         return Past::of_journal(&connect(&journal)?, &journal.name, moment).await;
     }
     let name = journal().ok().map(|journal| journal.name);
     let name = name.as_ref().map(|name| name.as_str());
-    Past::of_archive(&Archive::open(from)?, when.timeline.as_deref(), name, moment).await
+    Past::of_archive(
+        &Archive::open(from)?,
+        when.timeline.as_deref(),
+        name,
+        moment,
+    )
+    .await
 }
 
 async fn list(archive: &Archive) -> anyhow::Result<()> {
     let row = |cells: [&str; 6]| {
         let [timeline, journal, from, to, checkpoints, size] = cells;
-        println!("{timeline:<47}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}");
+        println!(
+            "{timeline:<47}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}"
+        );
     };
     let timelines = archive.timelines().await?;
-    row(["TIMELINE", "JOURNAL", "FIRST MOMENT (UTC)", "LAST MOMENT (UTC)", "CHECKPOINTS", "SIZE"]);
+    row([
+        "TIMELINE",
+        "JOURNAL",
+        "FIRST MOMENT (UTC)",
+        "LAST MOMENT (UTC)",
+        "CHECKPOINTS",
+        "SIZE",
+    ]);
     for (timeline, record) in &timelines {
-        let name = record.as_ref().map_or("(unreadable)", |record| &record.name);
+        let name = record
+            .as_ref()
+            .map_or("(unreadable)", |record| &record.name);
         let contents = archive.contents(*timeline).await?;
         for stretch in contents.stretches() {
             let size = format!("{:.1} MB", stretch.bytes as f64 / 1e6);
             let from = time(stretch.from_ms);
             let to = time(stretch.to_ms);
-            row([&timeline.to_string(), name, &from, &to, &stretch.checkpoints.to_string(), &size]);
+            row([
+                &timeline.to_string(),
+                name,
+                &from,
+                &to,
+                &stretch.checkpoints.to_string(),
+                &size,
+            ]);
         }
     }
     if !timelines.is_empty() {
-        println!("The archive is {}encrypted.", if archive.has_key() { "" } else { "not " });
+        println!(
+            "The archive is {}encrypted.",
+            if archive.has_key() { "" } else { "not " }
+        );
     }
     Ok(())
 }

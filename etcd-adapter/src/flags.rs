@@ -16,6 +16,11 @@ pub struct Work {
 impl Work {
     pub fn begin(&self) -> anyhow::Result<WorkDir> {
         let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
-        WorkDir::below(&dir).with_context(|| format!("cannot write to {}: choose another --work-dir", dir.display()))
+        WorkDir::below(&dir).with_context(|| {
+            format!(
+                "cannot write to {}: choose another --work-dir",
+                dir.display()
+            )
+        })
     }
 }

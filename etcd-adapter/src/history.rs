@@ -1,4 +1,5 @@
-//! `etcd-adapter history`: shows what has changed, and when. It also has the flags that `undelete` shares with it.
+//! `etcd-adapter history`: shows what has changed, and when. It also has the flags that `undelete`
+//! shares with it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -37,7 +38,8 @@ pub struct Args {
     /// Show only deletions
     #[arg(long)]
     deleted: bool,
-    /// Write each version to a private file in this new directory. For a deletion, that is the last value
+    /// Write each version to a private file in this new directory. For a deletion, that is the last
+    /// value
     #[arg(long, value_name = "DIR")]
     values: Option<PathBuf>,
     /// Print one JSON object for each change, and everything else to stderr
@@ -63,14 +65,15 @@ pub struct Scope {
     /// The --etcd-prefix of the API servers
     #[arg(long, value_name = "PREFIX", default_value = "/registry")]
     etcd_prefix: String,
-    /// An archive, or `journal:NAME` for a running or closed journal [default: the journal that --journal names]
+    /// An archive, or `journal:NAME` for a running or closed journal [default: the journal that
+    /// --journal names]
     #[arg(long, value_name = "PLACE")]
     from: Option<String>,
     /// The timeline, if the archive has several: see `archive list` [default: the latest one]
     #[arg(long)]
     timeline: Option<String>,
-    /// Look at the changes after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a position [default: all of a
-    /// journal, and an archive since its second-newest checkpoint]
+    /// Look at the changes after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a
+    /// position [default: all of a journal, and an archive since its second-newest checkpoint]
     #[arg(long, value_name = "MOMENT")]
     pub since: Option<Moment>,
     #[command(flatten)]
@@ -85,19 +88,32 @@ pub fn usage(problem: impl ToString) -> anyhow::Error {
 
 impl Scope {
     pub fn selection(&self) -> anyhow::Result<Selection> {
-        Selection::new(&self.etcd_prefix, &self.namespace, &self.definition, &self.keys, self.prefix).map_err(usage)
+        Selection::new(
+            &self.etcd_prefix,
+            &self.namespace,
+            &self.definition,
+            &self.keys,
+            self.prefix,
+        )
+        .map_err(usage)
     }
 
     /// `moment` chooses among the timelines of an archive.
     pub async fn open(&self, moment: Moment) -> anyhow::Result<Source> {
-        let name = match self.from.as_deref().map(|from| (from, from.strip_prefix(JOURNAL_PREFIX))) {
+        let name = match self
+            .from
+            .as_deref()
+            .map(|from| (from, from.strip_prefix(JOURNAL_PREFIX)))
+        {
             Some((archive, None)) => {
                 let name = self.journal.journal().ok().map(|journal| journal.name);
                 let timeline = self.timeline.as_deref();
                 let name = name.as_ref().map(|name| name.as_str());
                 return Source::of_archive(Archive::open(archive)?, timeline, name, moment).await;
             }
-            _ if self.timeline.is_some() => return Err(usage("--timeline needs an archive as --from")),
+            _ if self.timeline.is_some() => {
+                return Err(usage("--timeline needs an archive as --from"));
+            }
             Some((_, Some(name))) => name.parse()?,
             None => self.journal.journal()?.name,
         };
@@ -108,19 +124,43 @@ impl Scope {
     }
 }
 
-pub async fn run(Args { scope, deleted, values, json }: Args) -> anyhow::Result<()> {
+pub async fn run(
+    Args {
+        scope,
+        deleted,
+        values,
+        json,
+    }: Args,
+) -> anyhow::Result<()> {
     let selection = scope.selection()?;
-    let say = |line: String| if json { writeln!(io::stderr(), "{line}") } else { writeln!(io::stdout(), "{line}") };
+    let say = |line: String| {
+        if json {
+            writeln!(io::stderr(), "{line}")
+        } else {
+            writeln!(io::stdout(), "{line}")
+        }
+    };
     let source = scope.open(Moment::Newest).await?;
     let window = source.window(scope.since).await?;
     if let Some(dir) = &values {
-        // A new directory, so that no other user can have put a link into it. The umask makes it private.
-        std::fs::create_dir(dir).with_context(|| format!("cannot create the new directory {}", dir.display()))?;
+        // A new directory, so that no other user can have put a link into it. The umask makes it
+        // private.
+        std::fs::create_dir(dir)
+            .with_context(|| format!("cannot create the new directory {}", dir.display()))?;
     }
     say(source.reach())?;
     say(format!("These are the changes since {}.", window.start))?;
     if !json {
-        say(row(["TIME (UTC)", "POSITION", "REVISION", "CHANGE", "BYTES", "USER", "MANAGER", "KEY"]))?;
+        say(row([
+            "TIME (UTC)",
+            "POSITION",
+            "REVISION",
+            "CHANGE",
+            "BYTES",
+            "USER",
+            "MANAGER",
+            "KEY",
+        ]))?;
     }
     let (fail, mut failures) = mpsc::channel(1);
     let on_event = move |event: Event<'_>| {
@@ -142,21 +182,41 @@ pub async fn run(Args { scope, deleted, values, json }: Args) -> anyhow::Result<
     }
     if let Some(deletions) = deletions.filter(|_| selection.check_writable().is_ok()) {
         say(describe(&deletions))?;
-        say(format!("To bring these back: {}", undelete_command(&source, deletions.began.until)))?;
+        say(format!(
+            "To bring these back: {}",
+            undelete_command(&source, deletions.began.until)
+        ))?;
     }
     Ok(())
 }
 
 fn row([time, position, revision, change, bytes, user, manager, key]: [&str; 8]) -> String {
-    format!("{time:<19}  {position:>9}  {revision:>9}  {change:<8}  {bytes:>7}  {user:<8}  {manager:<24}  {key}")
+    format!(
+        "{time:<19}  {position:>9}  {revision:>9}  {change:<8}  {bytes:>7}  {user:<8}  {manager:<24}  {key}"
+    )
 }
 
-fn show(Event { change, kind, value, manager }: &Event<'_>, values: Option<&Path>, json: bool) -> anyhow::Result<()> {
+fn show(
+    Event {
+        change,
+        kind,
+        value,
+        manager,
+    }: &Event<'_>,
+    values: Option<&Path>,
+    json: bool,
+) -> anyhow::Result<()> {
     let at = change.row.at;
     let key = &change.row.key;
     let user = Some(change.user).filter(|user| !user.is_empty());
     let file = values.map(|dir| {
-        let safe = |byte: &u8| if byte.is_ascii_alphanumeric() || b".-".contains(byte) { *byte as char } else { '_' };
+        let safe = |byte: &u8| {
+            if byte.is_ascii_alphanumeric() || b".-".contains(byte) {
+                *byte as char
+            } else {
+                '_'
+            }
+        };
         let name: String = key.iter().take(FILE_KEY_BYTES_MAX).map(safe).collect();
         dir.join(format!("{at}-{}-{name}", kind.name()))
     });
@@ -176,12 +236,28 @@ fn show(Event { change, kind, value, manager }: &Event<'_>, values: Option<&Path
         let position = change.position.to_string();
         let revision = at.main.to_string();
         let bytes = value.len().to_string();
-        row([&time(change.time_ms), &position, &revision, kind.name(), &bytes, &user, &manager, &printable(key)])
+        row([
+            &time(change.time_ms),
+            &position,
+            &revision,
+            kind.name(),
+            &bytes,
+            &user,
+            &manager,
+            &printable(key),
+        ])
     };
     Ok(writeln!(io::stdout(), "{line}")?)
 }
 
-pub fn describe(Deletions { began, younger, may_be_cut, .. }: &Deletions) -> String {
+pub fn describe(
+    Deletions {
+        began,
+        younger,
+        may_be_cut,
+        ..
+    }: &Deletions,
+) -> String {
     let mut text = format!("The newest deletions began at {began}.");
     if *younger > 0 {
         text += &format!(
@@ -198,16 +274,28 @@ pub fn describe(Deletions { began, younger, may_be_cut, .. }: &Deletions) -> Str
 
 /// This process's command line, changed into an undelete of a fixed moment, for a shell.
 pub fn undelete_command(source: &Source, at: Position) -> String {
-    let mut words = as_undelete(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
-    words.extend(source.timeline().map(|timeline| format!("--timeline {timeline}")));
+    let mut words =
+        as_undelete(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
+    words.extend(
+        source
+            .timeline()
+            .map(|timeline| format!("--timeline {timeline}")),
+    );
     format!("{} --at {at}", words.join(" "))
 }
 
 fn as_undelete(mut args: impl Iterator<Item = String>) -> Vec<String> {
-    let mut words: Vec<_> = args.next().map(quoted).into_iter().chain(["undelete".into()]).collect();
+    let mut words: Vec<_> = args
+        .next()
+        .map(quoted)
+        .into_iter()
+        .chain(["undelete".into()])
+        .collect();
     args.next();
     while let Some(word) = args.next() {
-        let (flag, has_value) = word.split_once('=').map_or((&word[..], false), |(flag, _)| (flag, true));
+        let (flag, has_value) = word
+            .split_once('=')
+            .map_or((&word[..], false), |(flag, _)| (flag, true));
         match flag {
             "--deleted" | "--json" | "--yes" => {}
             "--at" | "--since" | "--timeline" | "--values" | "--user" => {
@@ -223,8 +311,15 @@ fn as_undelete(mut args: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 fn quoted(word: String) -> String {
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c));
-    if is_plain { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    let is_plain = !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c));
+    if is_plain {
+        word
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }
 
 #[cfg(test)]
@@ -233,9 +328,23 @@ mod tests {
 
     #[test]
     fn a_printed_command_has_no_password_and_no_other_moment() {
-        let args =
-            ["etcd", "history", "--since", "1h ago", "--at=5", "--user", "root:secret", "--yes", "/it's/", "-n", "a"];
+        let args = [
+            "etcd",
+            "history",
+            "--since",
+            "1h ago",
+            "--at=5",
+            "--user",
+            "root:secret",
+            "--yes",
+            "/it's/",
+            "-n",
+            "a",
+        ];
         let words = as_undelete(args.into_iter().map(String::from));
-        assert_eq!(words.join(" "), r"etcd undelete --user NAME:PASSWORD '/it'\''s/' -n a");
+        assert_eq!(
+            words.join(" "),
+            r"etcd undelete --user NAME:PASSWORD '/it'\''s/' -n a"
+        );
     }
 }

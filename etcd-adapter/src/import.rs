@@ -1,8 +1,9 @@
-//! `etcd-adapter import`: creates a new journal from an etcd snapshot, or from the data directory of a stopped etcd.
-//! An import keeps the revisions, because it continues a cluster from its last state.
+//! `etcd-adapter import`: creates a new journal from an etcd snapshot, or from the data directory
+//! of a stopped etcd. An import keeps the revisions, because it continues a cluster from its last
+//! state.
 //!
-//! The source is not changed. The journal is created only after the whole source has been read, and gets its name only
-//! when it is complete.
+//! The source is not changed. The journal is created only after the whole source has been read, and
+//! gets its name only when it is complete.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -52,30 +53,51 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     publish(&destination, &mut content).await?;
     println!("The journal `{name}` has {}.", content.summary());
     print_partitions(&content)?;
-    println!("Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had.");
+    println!(
+        "Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had."
+    );
     print_log_end(&content);
     Ok(())
 }
 
 /// Fills and publishes the journal, and shows the progress.
-pub async fn publish(destination: &Destination, content: &mut Content) -> anyhow::Result<Published> {
+pub async fn publish(
+    destination: &Destination,
+    content: &mut Content,
+) -> anyhow::Result<Published> {
     let mut line = Line::new("written", content.state().logical_bytes());
-    let published =
-        until_stopped(destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes))).await?;
+    let published = until_stopped(
+        destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes)),
+    )
+    .await?;
     published.context("interrupted: run this command again")?
 }
 
 /// Says which partition table and tier come with the content, because they decide its quotas.
 pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
-    let Some(in_force) = content.partitions()? else { return Ok(()) };
+    let Some(in_force) = content.partitions()? else {
+        return Ok(());
+    };
     match &in_force.origin {
-        Origin::BuiltIn => println!("It holds a Kubernetes cluster, which gets the built-in partitions."),
-        Origin::Key(_) => println!("It has a partition table with {} partitions.", in_force.all().len()),
-        Origin::Invalid(why) => println!("Its key {TABLE_KEY} is ignored, for the built-in partitions: {why}."),
+        Origin::BuiltIn => {
+            println!("It holds a Kubernetes cluster, which gets the built-in partitions.")
+        }
+        Origin::Key(_) => println!(
+            "It has a partition table with {} partitions.",
+            in_force.all().len()
+        ),
+        Origin::Invalid(why) => {
+            println!("Its key {TABLE_KEY} is ignored, for the built-in partitions: {why}.")
+        }
     }
     match in_force.table.tier {
-        Some(tier) => println!("Its tier is `{}`, which takes the place of --quota-backend-bytes.", tier.name),
-        None => println!("It has no tier, so --quota-backend-bytes is the default quota of each partition."),
+        Some(tier) => println!(
+            "Its tier is `{}`, which takes the place of --quota-backend-bytes.",
+            tier.name
+        ),
+        None => println!(
+            "It has no tier, so --quota-backend-bytes is the default quota of each partition."
+        ),
     }
     Ok(())
 }
@@ -98,8 +120,13 @@ pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyho
         is_member || !source.ends_with("member/snap/db"),
         "a member's database file lacks the latest writes: pass the data directory, which also contains the WAL"
     );
-    let database = if is_member { member.join("snap/db") } else { source.to_owned() };
-    let mut reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
+    let database = if is_member {
+        member.join("snap/db")
+    } else {
+        source.to_owned()
+    };
+    let mut reader =
+        Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
     let log: Option<Tail<BufReader<File>>> = if is_member {
         let dir = wal_dir.unwrap_or_else(|| member.join("wal"));
         Some(Tail::open(&dir, &reader).with_context(|| format!("cannot read {}", dir.display()))?)
@@ -110,7 +137,12 @@ pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyho
     let reading = async {
         let store = Store::rocks(work, &RocksOptions::default())?;
         let mut line = Line::new("read", bytes);
-        Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await
+        Content::read(&mut reader, log, store, &mut |rows, bytes| {
+            line.show(rows, bytes)
+        })
+        .await
     };
-    reading.await.with_context(|| format!("cannot read {}", source.display()))
+    reading
+        .await
+        .with_context(|| format!("cannot read {}", source.display()))
 }

@@ -15,17 +15,35 @@ pub struct Args {
     /// The new level, which every member must support
     level: u32,
     /// Client addresses of adapters
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(
+        long,
+        value_name = "HOST:PORT,..",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379"
+    )]
     endpoints: Vec<String>,
     #[command(flatten)]
     access: Access,
 }
 
 /// Asks one adapter after the other, until one has raised the level for all.
-pub async fn raise(Args { level, endpoints, access }: Args) -> anyhow::Result<()> {
+pub async fn raise(
+    Args {
+        level,
+        endpoints,
+        access,
+    }: Args,
+) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for endpoint in &endpoints {
-        match access.send(Method::POST, endpoint, &format!("/adapter/level?to={level}")).await {
+        match access
+            .send(
+                Method::POST,
+                endpoint,
+                &format!("/adapter/level?to={level}"),
+            )
+            .await
+        {
             Ok(answer) => {
                 print!("{answer}");
                 return Ok(());

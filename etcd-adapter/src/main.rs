@@ -1,10 +1,11 @@
-//! The programs `etcd-adapter` and `etcd`, which are one file. This crate owns the command line, what the subcommands
-//! print, and the check that only `compare` runs. It may not know how an entry is applied or a request is
-//! served: the libraries beside `src/` do that work.
+//! The programs `etcd-adapter` and `etcd`, which are one file. This crate owns the command line,
+//! what the subcommands print, and the check that only `compare` runs. It may not know how an entry
+//! is applied or a request is served: the libraries beside `src/` do that work.
 //!
-//! Without a subcommand, the program is an adapter ([`etcd_server::program`]), and takes etcd's flags. The subcommands
-//! move states into and out of journals ([`etcd_recovery`]), and query running adapters. Under the name `etcd`, the
-//! program has the same subcommands, and otherwise takes the place of an etcd member ([`etcd_member`]).
+//! Without a subcommand, the program is an adapter ([`etcd_server::program`]), and takes etcd's
+//! flags. The subcommands move states into and out of journals ([`etcd_recovery`]), and query
+//! running adapters. Under the name `etcd`, the program has the same subcommands, and otherwise
+//! takes the place of an etcd member ([`etcd_member`]).
 
 mod archive;
 mod ask;
@@ -39,7 +40,8 @@ use journal_service::stderr;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit code of `compare` for too little data, and of `recover` and `undelete` for a plan that needs `--yes`.
+/// Exit code of `compare` for too little data, and of `recover` and `undelete` for a plan that
+/// needs `--yes`.
 const UNDECIDED: u8 = 3;
 
 /// How a command has ended that has not failed.
@@ -66,7 +68,8 @@ Examples:
 enum Command {
     /// Show whether writes work, what to do, and the nodes, adapters, partitions and the archive
     Status(status::Args),
-    /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions
+    /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same
+    /// revisions
     Import(import::Args),
     /// Go back to a snapshot, a moment of an archive or a journal, or the state of one adapter
     Restore(restore::Args),
@@ -79,7 +82,8 @@ enum Command {
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
     Archive(archive::Command),
-    /// Replay a journal or an archive with this release, and compare the states with those that adapters reported
+    /// Replay a journal or an archive with this release, and compare the states with those that
+    /// adapters reported
     Rehearse(rehearse::Args),
     /// Watch one upgraded adapter or node beside the others, and say whether it is worse
     Compare(compare::Args),
@@ -91,7 +95,8 @@ enum Command {
     Tier(capacity::tier::Args),
     /// Show what fills the store, which keys are written most, and what writes them
     Usage(usage::Args),
-    /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
+    /// Show each adapter's journal position and state hash; at equal positions, the hashes must be
+    /// equal
     Hash(hash::Args),
 }
 
@@ -102,11 +107,17 @@ fn command() -> clap::Command {
         .after_help(HELP)
 }
 
-/// Whether this command line starts an etcd member. Only the first argument can name a subcommand. etcd refuses any
-/// word in that place, so no command line of etcd changes its meaning.
+/// Whether this command line starts an etcd member. Only the first argument can name a subcommand.
+/// etcd refuses any word in that place, so no command line of etcd changes its meaning.
 fn is_member(args: &[OsString]) -> bool {
-    let has_subcommand = args.get(1).and_then(|word| word.to_str()).is_some_and(Command::has_subcommand);
-    !has_subcommand && args.first().is_some_and(|program| etcd_member::is_named(program.as_ref()))
+    let has_subcommand = args
+        .get(1)
+        .and_then(|word| word.to_str())
+        .is_some_and(Command::has_subcommand);
+    !has_subcommand
+        && args
+            .first()
+            .is_some_and(|program| etcd_member::is_named(program.as_ref()))
 }
 
 fn main() -> ExitCode {
@@ -125,7 +136,9 @@ fn main() -> ExitCode {
     if print_completions(command, &matches) {
         return ExitCode::SUCCESS;
     }
-    let Some(name) = matches.subcommand_name() else { return program::main(&matches, args, is_child) };
+    let Some(name) = matches.subcommand_name() else {
+        return program::main(&matches, args, is_child);
+    };
     let done = start(Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
     stderr::flush();
     match done {
@@ -136,22 +149,36 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             eprintln!("etcd-adapter {name}: {error:#}");
-            if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
+            if error.is::<LoadError>() {
+                ExitCode::from(USAGE)
+            } else {
+                ExitCode::FAILURE
+            }
         }
     }
 }
 
 /// Starts logging and a runtime, and runs a subcommand.
 fn start(command: Command) -> anyhow::Result<Conclusion> {
-    let is_server = matches!(command, Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_)));
-    let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
+    let is_server = matches!(
+        command,
+        Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_))
+    );
+    let level = std::env::var("RUST_LOG")
+        .unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
     let (process, json) = match &command {
         Command::Archive(archive::Command::Run(run)) => ("etcd-archiver", run.is_log_json),
         _ => ("etcd-adapter", false),
     };
-    Log { level, json, outputs: Vec::new() }.begin(process)?;
+    Log {
+        level,
+        json,
+        outputs: Vec::new(),
+    }
+    .begin(process)?;
     etcd_replica::process::private_files::begin();
-    // Reading a state blocks this thread for short periods. Worker threads keep the connections running meanwhile.
+    // Reading a state blocks this thread for short periods. Worker threads keep the connections
+    // running meanwhile.
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     let done = runtime.block_on(async {
         match command {
@@ -183,23 +210,39 @@ mod tests {
     #[test]
     fn every_command_has_examples_that_parse() {
         command().debug_assert();
-        assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
+        assert_eq!(
+            journal_service::command_line::help_faults(&command()),
+            [""; 0]
+        );
     }
 
     #[test]
     fn etcd_is_a_member_unless_its_first_word_is_a_subcommand() {
-        let starts_member = |line: &str| is_member(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
-        for line in ["etcd", "etcd --help", "etcd --name restore", "etcd -data-dir hash", "etcd grpc-proxy start"] {
+        let starts_member =
+            |line: &str| is_member(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        for line in [
+            "etcd",
+            "etcd --help",
+            "etcd --name restore",
+            "etcd -data-dir hash",
+            "etcd grpc-proxy start",
+        ] {
             assert!(starts_member(line), "{line}");
         }
-        for line in ["etcd partitions", "/bin/etcd restore --from x", "etcd raise-level 2", "etcd-adapter"] {
+        for line in [
+            "etcd partitions",
+            "/bin/etcd restore --from x",
+            "etcd raise-level 2",
+            "etcd-adapter",
+        ] {
             assert!(!starts_member(line), "{line}");
         }
     }
 
     #[test]
     fn a_value_may_be_named_like_a_subcommand() {
-        let matches = command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "hash"]);
+        let matches =
+            command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "hash"]);
         assert_eq!(matches.subcommand_name(), None);
     }
 }

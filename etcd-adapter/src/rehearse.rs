@@ -1,4 +1,5 @@
-//! `etcd-adapter rehearse`: replays a cluster's entries with this release, and says whether it may be rolled out.
+//! `etcd-adapter rehearse`: replays a cluster's entries with this release, and says whether it may
+//! be rolled out.
 
 use std::sync::Arc;
 
@@ -30,8 +31,8 @@ pub struct Args {
     /// An archive, or `journal:NAME` for a running journal
     #[arg(long, value_name = "PLACE")]
     from: String,
-    /// Replay at least the entries after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a position [default:
-    /// the second-newest checkpoint]
+    /// Replay at least the entries after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a
+    /// position [default: the second-newest checkpoint]
     #[arg(long, value_name = "MOMENT")]
     since: Option<Moment>,
     #[command(flatten)]
@@ -42,28 +43,56 @@ pub struct Args {
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let began = Instant::now();
-    let Findings { from, to, evidence, slowest: (took, position) } =
-        unless_stopped(replay(args)).await.context("No")?;
-    println!("Replayed: positions {from} to {to}, in {:.1?} with the load of the state.", began.elapsed());
-    println!("Reports compared: {}, of which {} differ.", evidence.agreed + evidence.differed, evidence.differed);
+    let Findings {
+        from,
+        to,
+        evidence,
+        slowest: (took, position),
+    } = unless_stopped(replay(args)).await.context("No")?;
+    println!(
+        "Replayed: positions {from} to {to}, in {:.1?} with the load of the state.",
+        began.elapsed()
+    );
+    println!(
+        "Reports compared: {}, of which {} differ.",
+        evidence.agreed + evidence.differed,
+        evidence.differed
+    );
     println!("Slowest entry: {took:.1?}, at position {position}.");
     if let Some(process) = Process::read() {
-        println!("Peak memory: {} MiB, with the mapped files of the store.", process.peak_bytes >> 20);
+        println!(
+            "Peak memory: {} MiB, with the mapped files of the store.",
+            process.peak_bytes >> 20
+        );
     }
     rehearsal::judge(evidence).context("No")?;
     println!("Yes: this release computes the states that the adapters reported.");
     Ok(())
 }
 
-async fn replay(Args { from, since, work, journal }: Args) -> anyhow::Result<Findings> {
+async fn replay(
+    Args {
+        from,
+        since,
+        work,
+        journal,
+    }: Args,
+) -> anyhow::Result<Findings> {
     let work = work.begin()?;
     let env = env(work.path());
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
-        let journal = connect(&journal.journal()?)?.journal(&name.parse()?).await?;
+        let journal = connect(&journal.journal()?)?
+            .journal(&name.parse()?)
+            .await?;
         return rehearsal::of_journal(Arc::new(journal), since, &env).await;
     }
     let archive = Archive::open(&from)?;
     let name = journal.journal().ok().map(|journal| journal.name);
-    let (timeline, _) = choose(&archive, name.as_ref().map(|name| name.as_str()), Moment::Newest).await?;
+    let (timeline, _) = choose(
+        &archive,
+        name.as_ref().map(|name| name.as_str()),
+        Moment::Newest,
+    )
+    .await?;
     rehearsal::of_archive(&archive, timeline, since, &env).await
 }

@@ -13,7 +13,8 @@ use crate::ask::Certificates;
 
 /// How to reach adapters, and log in.
 #[derive(clap::Args)]
-// etcdctl's variables are for the client port. The commands for the metrics port, which has no TLS, do not read them.
+// etcdctl's variables are for the client port. The commands for the metrics port, which has no TLS,
+// do not read them.
 #[command(
     mut_arg("cacert", |flag| flag.env("ETCDCTL_CACERT")),
     mut_arg("cert", |flag| flag.env("ETCDCTL_CERT")),
@@ -22,15 +23,24 @@ use crate::ask::Certificates;
 pub struct Access {
     #[command(flatten)]
     pub certificates: Certificates,
-    /// A user with the role root, if authentication is enabled and the certificate is not such a user's
-    #[arg(long, value_name = "NAME:PASSWORD", env = "ETCDCTL_USER", hide_env_values = true)]
+    /// A user with the role root, if authentication is enabled and the certificate is not such a
+    /// user's
+    #[arg(
+        long,
+        value_name = "NAME:PASSWORD",
+        env = "ETCDCTL_USER",
+        hide_env_values = true
+    )]
     user: Option<String>,
 }
 
-/// Whether a source is an adapter: a URL with a port and without a path. An archive's URL has a path, or no port.
+/// Whether a source is an adapter: a URL with a port and without a path. An archive's URL has a
+/// path, or no port.
 pub fn names_adapter(from: &str) -> bool {
     from.parse::<http::Uri>().is_ok_and(|url| {
-        matches!(url.scheme_str(), Some("http" | "https")) && url.port().is_some() && url.path() == "/"
+        matches!(url.scheme_str(), Some("http" | "https"))
+            && url.port().is_some()
+            && url.path() == "/"
     })
 }
 
@@ -39,7 +49,13 @@ impl Access {
     pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, Dialer)> {
         let (address, tls) = self.certificates.address(url)?;
         let connector = Arc::new(TcpConnector::to(Role::Adapter, tls, true)?);
-        Ok((address.trim_end_matches('/'), Dialer { connector, user: self.user.clone() }))
+        Ok((
+            address.trim_end_matches('/'),
+            Dialer {
+                connector,
+                user: self.user.clone(),
+            },
+        ))
     }
 
     pub fn channel(&self, url: &str) -> anyhow::Result<Channel> {
@@ -48,7 +64,12 @@ impl Access {
     }
 
     /// Logs in at an adapter, and sends it an HTTP request. Returns the body of the response.
-    pub async fn send(&self, method: http::Method, url: &str, path: &str) -> anyhow::Result<String> {
+    pub async fn send(
+        &self,
+        method: http::Method,
+        url: &str,
+        path: &str,
+    ) -> anyhow::Result<String> {
         let token = self.log_in(self.channel(url)?).await?;
         let token = token.as_ref().map(|token| token.to_str()).transpose()?;
         self.certificates.send(method, url, path, token).await
@@ -67,8 +88,12 @@ mod tests {
     #[test]
     fn the_url_of_an_archive_does_not_name_an_adapter() {
         assert!(names_adapter("http://127.0.0.1:2379") && names_adapter("https://[::1]:2379/"));
-        for archive in ["https://bucket.s3.eu-central-1.amazonaws.com", "https://minio:9000/backup", "s3://a:1", "a:1"]
-        {
+        for archive in [
+            "https://bucket.s3.eu-central-1.amazonaws.com",
+            "https://minio:9000/backup",
+            "s3://a:1",
+            "a:1",
+        ] {
             assert!(!names_adapter(archive), "{archive}");
         }
     }

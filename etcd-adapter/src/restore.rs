@@ -1,7 +1,7 @@
 //! `etcd-adapter restore`: goes back to an older state, from any source.
 //!
-//! Clients may remember revisions that this state does not have. A restore therefore raises the current revision above
-//! any that clients may remember. The source is not changed.
+//! Clients may remember revisions that this state does not have. A restore therefore raises the
+//! current revision above any that clients may remember. The source is not changed.
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -39,21 +39,29 @@ Examples:
     --journal copy --journal-endpoints 10.0.1.1:7400"
 )]
 pub struct Args {
-    /// A snapshot file; an archive (a URL or a directory); `journal:NAME`, a running or closed journal; the client URL
-    /// of a running adapter; or the data directory of a stopped adapter or etcd
+    /// A snapshot file; an archive (a URL or a directory); `journal:NAME`, a running or closed
+    /// journal; the client URL of a running adapter; or the data directory of a stopped adapter or
+    /// etcd
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
     when: When,
-    /// Take the name of the journal in use, which is closed and kept. Adapters and the archiver follow by themselves,
-    /// also onto new nodes. Without this flag, the new journal is a separate cluster
+    /// Take the name of the journal in use, which is closed and kept. Adapters and the archiver
+    /// follow by themselves, also onto new nodes. Without this flag, the new journal is a separate
+    /// cluster
     #[arg(long, conflicts_with = "file")]
     replace: bool,
     /// Read the source and print what would be restored and lost, but change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default: --journal-endpoints]
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
+    /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default:
+    /// --journal-endpoints]
+    #[arg(
+        long,
+        value_name = "HOST:PORT,..",
+        value_delimiter = ',',
+        conflicts_with = "file"
+    )]
     from_journal_endpoints: Vec<String>,
     /// etcd's WAL directory, if the source is etcd's data directory [default: PLACE/member/wal]
     #[arg(long, value_name = "DIR")]
@@ -61,7 +69,8 @@ pub struct Args {
     /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// For members of the program `etcd`: the client URL of one member, which is asked for the ids that they keep
+    /// For members of the program `etcd`: the client URL of one member, which is asked for the ids
+    /// that they keep
     #[arg(long, value_name = "URL", default_value = "127.0.0.1:2379")]
     endpoint: String,
     #[command(flatten)]
@@ -99,24 +108,40 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             println!("{DRY_RUN}");
             return Ok(());
         }
-        return write_file(&content, file).with_context(|| format!("cannot write {}", file.display()));
+        return write_file(&content, file)
+            .with_context(|| format!("cannot write {}", file.display()));
     }
     let journal = args.journal.journal()?;
     let name = &journal.name;
-    let filling = if args.replace { FillingKind::Replacement } else { FillingKind::Copy };
+    let filling = if args.replace {
+        FillingKind::Replacement
+    } else {
+        FillingKind::Copy
+    };
     let cluster = connect(&journal)?;
     let destination = Destination::new(cluster.clone(), name.clone(), filling);
     let members = async |replaced: Option<&Description>| match replaced {
-        Some(replaced) => members_to_keep(&cluster, replaced, args.access.dialer(&args.endpoint)?, &print).await,
+        Some(replaced) => {
+            members_to_keep(
+                &cluster,
+                replaced,
+                args.access.dialer(&args.endpoint)?,
+                &print,
+            )
+            .await
+        }
         None => Ok(Vec::new()),
     };
-    // A dry run reads the source first, so that an operator can compare sources before the new nodes run.
+    // A dry run reads the source first, so that an operator can compare sources before the new
+    // nodes run.
     if args.dry_run {
         let (_work, content) = read.await?;
         let replaced = destination.check().await?;
         destination.check_name(&content).await?;
         members(replaced.as_ref()).await?;
-        destination.report_loss(&content, replaced.as_ref(), &mut print).await;
+        destination
+            .report_loss(&content, replaced.as_ref(), &mut print)
+            .await;
         println!("{DRY_RUN}");
         return Ok(());
     }
@@ -133,7 +158,9 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
              --to. Then start the API servers."
         );
     } else if args.replace {
-        println!("Next: running adapters and the archiver follow by themselves. Start the API servers.");
+        println!(
+            "Next: running adapters and the archiver follow by themselves. Start the API servers."
+        );
     } else {
         println!(
             "Next: start new adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had. \
@@ -157,7 +184,9 @@ impl Args {
         let is_journal = from.starts_with(JOURNAL_PREFIX);
         let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
         ensure!(
-            !from.split_once(',').is_some_and(|(first, _)| names_adapter(first)),
+            !from
+                .split_once(',')
+                .is_some_and(|(first, _)| names_adapter(first)),
             usage("--from takes one source: `etcd-adapter recover` finds the furthest copy")
         );
         let kind = if names_adapter(from) {
@@ -165,9 +194,15 @@ impl Args {
         } else if is_journal || from.contains("://") {
             Kind::Entries
         } else {
-            let exists = path.try_exists().with_context(|| format!("cannot read {from}"))?;
-            ensure!(exists, "{from} does not exist (a running adapter is named by its URL, as in http://HOST:PORT)");
-            // Look for an adapter's files first, because an adapter may run in a directory that etcd has left.
+            let exists = path
+                .try_exists()
+                .with_context(|| format!("cannot read {from}"))?;
+            ensure!(
+                exists,
+                "{from} does not exist (a running adapter is named by its URL, as in http://HOST:PORT)"
+            );
+            // Look for an adapter's files first, because an adapter may run in a directory that
+            // etcd has left.
             if is_data_directory(path) {
                 Kind::StoppedAdapter
             } else if path.is_file() || path.join("member").is_dir() {
@@ -200,7 +235,13 @@ impl Args {
             Kind::Adapter => {
                 println!("Source: the adapter {from}.");
                 // The file has no name, so the kernel deletes it when the process ends.
-                read_adapter(self.access.dialer(from)?, tempfile::tempfile_in(work)?, &env(work), &print).await?
+                read_adapter(
+                    self.access.dialer(from)?,
+                    tempfile::tempfile_in(work)?,
+                    &env(work),
+                    &print,
+                )
+                .await?
             }
             Kind::StoppedAdapter => {
                 println!("Source: the store in {from}.");
@@ -211,12 +252,20 @@ impl Args {
                 import::read(path, self.wal_dir.clone(), work).await?
             }
         };
-        let position = content.source.map(|source| format!(", up to position {}", source.position));
-        println!("It has {}{}.", content.summary(), position.unwrap_or_default());
+        let position = content
+            .source
+            .map(|source| format!(", up to position {}", source.position));
+        println!(
+            "It has {}{}.",
+            content.summary(),
+            position.unwrap_or_default()
+        );
         import::print_partitions(&content)?;
         if self.file.is_some() && content.partitions()?.is_some() {
             let bytes = content.state().logical_bytes();
-            println!("etcd has no partitions: its --quota-backend-bytes must be well above all {bytes} bytes.");
+            println!(
+                "etcd has no partitions: its --quota-backend-bytes must be well above all {bytes} bytes."
+            );
         }
         import::print_log_end(&content);
         Ok(content)
@@ -239,13 +288,19 @@ impl Args {
             );
         }
         let past = open(&self.from, &self.when, nodes).await?;
-        println!("Source: {}, with the journal `{}` as it was at {}.", self.from, past.history.name, past.end);
+        println!(
+            "Source: {}, with the journal `{}` as it was at {}.",
+            self.from, past.history.name, past.end
+        );
         past.replay(&env(work)).await
     }
 }
 
 fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     let beside = WorkDir::below(directory)?;
     let mut file = BufWriter::new(tempfile::NamedTempFile::new_in(beside.path())?);
     let mut line = Line::new("written", content.state().logical_bytes());
@@ -256,6 +311,9 @@ fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
     let _: File = file.persist_noclobber(path)?;
     File::open(directory)?.sync_all()?;
     println!("{} is written.", path.display());
-    println!("Next: `etcd-adapter restore --from {}`, or `etcdutl snapshot restore`.", path.display());
+    println!(
+        "Next: `etcd-adapter restore --from {}`, or `etcdutl snapshot restore`.",
+        path.display()
+    );
     Ok(())
 }

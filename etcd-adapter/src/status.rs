@@ -1,4 +1,5 @@
-//! `etcd-adapter status`: asks the adapters and the nodes, and prints the whole system on one screen.
+//! `etcd-adapter status`: asks the adapters and the nodes, and prints the whole system on one
+//! screen.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,8 @@ use crate::flags::JournalFlags;
 use crate::recover::{installed, locate};
 use crate::rescue::Access;
 
-/// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait without an answer.
+/// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait
+/// without an answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Limit on the adapters that are asked, because a member list may name any number.
 const ADAPTERS_MAX: usize = 256;
@@ -43,7 +45,8 @@ Examples:
   etcd-adapter status --journal-endpoints 10.0.0.1:7400 --endpoints 10.0.0.11:2379"
 )]
 pub struct Args {
-    /// Exit with code 1 if anything needs attention or is unknown. Leaves out the kinds, which are costly to count
+    /// Exit with code 1 if anything needs attention or is unknown. Leaves out the kinds, which are
+    /// costly to count
     #[arg(long)]
     check: bool,
     /// Client addresses of adapters; the others are found through them
@@ -55,10 +58,19 @@ pub struct Args {
     journal: JournalFlags,
 }
 
-pub async fn run(Args { check, endpoints, access, journal }: Args) -> anyhow::Result<()> {
+pub async fn run(
+    Args {
+        check,
+        endpoints,
+        access,
+        journal,
+    }: Args,
+) -> anyhow::Result<()> {
     let names_cluster = journal.journal().is_ok() || !endpoints.is_empty();
     let mut installed = installed(&[]);
-    installed.entry("JOURNAL_ENDPOINTS".into()).or_insert_with(|| "127.0.0.1:7400".into());
+    installed
+        .entry("JOURNAL_ENDPOINTS".into())
+        .or_insert_with(|| "127.0.0.1:7400".into());
     let (journal, mut hints) = locate(&journal, &installed)?;
     if hints.is_empty() && endpoints.is_empty() {
         hints.push("127.0.0.1:2379".into());
@@ -67,8 +79,13 @@ pub async fn run(Args { check, endpoints, access, journal }: Args) -> anyhow::Re
     let admin = connect(&journal)?.admin();
     let (reports, silent) = ask_adapters(&access, name, endpoints, hints).await;
     // Ask the nodes last, because a silent adapter takes long, and their answers must be fresh.
-    let answers = View::ask(&admin).await.map_err(|error| format!("{error:#}"));
-    let serving = reports.iter().find(|(_, report)| report.is_current).map(|(address, _)| address.clone());
+    let answers = View::ask(&admin)
+        .await
+        .map_err(|error| format!("{error:#}"));
+    let serving = reports
+        .iter()
+        .find(|(_, report)| report.is_current)
+        .map(|(address, _)| address.clone());
     let reports: Vec<Report> = reports.into_values().collect();
     let mut system = System::of(name, answers, &reports, &silent);
 
@@ -85,23 +102,48 @@ pub async fn run(Args { check, endpoints, access, journal }: Args) -> anyhow::Re
     if is_page {
         let note = "This is only the status page of this machine's adapter, which lacks the troubles of the others and \
                     the largest kinds. To ask all adapters, set up your shell (status.md).";
-        let reasons = silent.iter().map(|(address, why)| format!("{address} gives no status: {why}"));
-        print([String::new(), note.to_owned()].into_iter().chain(reasons).collect());
-        ensure!(!check, "the check is incomplete, because no adapter answers at its client port");
+        let reasons = silent
+            .iter()
+            .map(|(address, why)| format!("{address} gives no status: {why}"));
+        print(
+            [String::new(), note.to_owned()]
+                .into_iter()
+                .chain(reasons)
+                .collect(),
+        );
+        ensure!(
+            !check,
+            "the check is incomplete, because no adapter answers at its client port"
+        );
         return Ok(());
     }
     if check {
         ensure!(system.view.is_sound(), "{}", system.view.verdict.sentence);
         return Ok(());
     }
-    let kinds = async { largest_kinds(&access, &serving.context("no adapter that has the journal answers")?).await };
-    print(kinds.await.unwrap_or_else(|error| vec![format!("The largest kinds are unknown: {error:#}.")]));
-    ensure!(!system.view.nodes.is_empty() || !system.partitions.is_empty(), "{}", system.view.verdict.sentence);
+    let kinds = async {
+        largest_kinds(
+            &access,
+            &serving.context("no adapter that has the journal answers")?,
+        )
+        .await
+    };
+    print(
+        kinds
+            .await
+            .unwrap_or_else(|error| vec![format!("The largest kinds are unknown: {error:#}.")]),
+    );
+    ensure!(
+        !system.view.nodes.is_empty() || !system.partitions.is_empty(),
+        "{}",
+        system.view.verdict.sentence
+    );
     Ok(())
 }
 
-/// Asks the given adapters, and then those that their answers list. Returns the reports by address, and why the other
-/// adapters gave none. A hint is only a guess, so its silence counts only if no adapter has answered.
+/// Asks the given adapters, and then those that their answers list. Returns the reports by address,
+/// and why the other adapters gave none. A hint is only a guess, so its silence counts only if no
+/// adapter has answered.
 async fn ask_adapters(
     access: &Access,
     journal: &str,
@@ -109,16 +151,24 @@ async fn ask_adapters(
     hints: Vec<String>,
 ) -> (BTreeMap<String, Report>, BTreeMap<String, String>) {
     let ask = async |url: &str| -> anyhow::Result<Report> {
-        let page =
-            timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/status")).await.context("no answer")??;
-        let report: Report = serde_json::from_str(&page).context("it is no adapter of this release")?;
-        ensure!(report.journal == journal, "it does not serve the journal `{journal}`: check --journal");
+        let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/status"))
+            .await
+            .context("no answer")??;
+        let report: Report =
+            serde_json::from_str(&page).context("it is no adapter of this release")?;
+        ensure!(
+            report.journal == journal,
+            "it does not serve the journal `{journal}`: check --journal"
+        );
         Ok(report)
     };
     let mut reports = BTreeMap::new();
     let mut silent = BTreeMap::new();
     let mut asked = BTreeSet::new();
-    let mut expected: BTreeSet<String> = endpoints.iter().map(|url| address_of(url).to_owned()).collect();
+    let mut expected: BTreeSet<String> = endpoints
+        .iter()
+        .map(|url| address_of(url).to_owned())
+        .collect();
     let mut next = [endpoints, hints].concat();
     while !next.is_empty() {
         next.retain(|url| asked.len() < ADAPTERS_MAX && asked.insert(address_of(url).to_owned()));
@@ -129,7 +179,9 @@ async fn ask_adapters(
                     next.extend(report.adapters.iter().map(|it| it.address.clone()));
                     reports.insert(url, report);
                 }
-                Err(error) => drop(silent.insert(address_of(&url).to_owned(), format!("{error:#}"))),
+                Err(error) => {
+                    drop(silent.insert(address_of(&url).to_owned(), format!("{error:#}")))
+                }
             }
         }
         next.retain(|address| check_address(address).is_ok());
@@ -142,36 +194,67 @@ async fn ask_adapters(
 /// The status page of the adapter on this machine.
 async fn local_page(access: &Access, installed: &BTreeMap<String, String>) -> Option<System> {
     const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
-    let urls = std::env::var(VARIABLE).ok().or_else(|| installed.get(VARIABLE).cloned()).unwrap_or_default();
+    let urls = std::env::var(VARIABLE)
+        .ok()
+        .or_else(|| installed.get(VARIABLE).cloned())
+        .unwrap_or_default();
     let port = urls.rsplit_once(':').map_or("2381", |(_, port)| port);
     let url = format!("http://127.0.0.1:{port}");
-    let page = timeout(ANSWER_MAX, access.certificates.page(&url, "/status.json", None)).await;
+    let page = timeout(
+        ANSWER_MAX,
+        access.certificates.page(&url, "/status.json", None),
+    )
+    .await;
     serde_json::from_str(&page.ok()?.ok()?).ok()
 }
 
 fn lines(system: &System) -> Vec<String> {
     let mut adapters = Table::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
     for it in &system.adapters {
-        let troubles = it.troubles.as_ref().map(|all| if all.is_empty() { "none".into() } else { all.join(" ") });
+        let troubles = it.troubles.as_ref().map(|all| {
+            if all.is_empty() {
+                "none".into()
+            } else {
+                all.join(" ")
+            }
+        });
         let state = format!("{:?}", it.state).to_lowercase();
         let troubles = troubles.unwrap_or("unknown".into());
         adapters.row(vec![it.name.clone(), state, it.address.clone(), troubles]);
     }
     let mut partitions = Table::new(&["PARTITION", ">USED", ">SIZE", ">QUOTA", ">KEYS"]);
     for it in &system.partitions {
-        let used = it.quota.map_or("-".into(), |quota| format!("{} %", it.bytes.saturating_mul(100) / quota.max(1)));
+        let used = it.quota.map_or("-".into(), |quota| {
+            format!("{} %", it.bytes.saturating_mul(100) / quota.max(1))
+        });
         let quota = it.quota.map_or("no limit".into(), bytes);
-        partitions.row(vec![it.name.clone(), used, bytes(it.bytes), quota, count(it.keys)]);
+        partitions.row(vec![
+            it.name.clone(),
+            used,
+            bytes(it.bytes),
+            quota,
+            count(it.keys),
+        ]);
     }
     let mut lines = head(&system.view);
-    for table in [nodes(&system.view.nodes), journals(&system.view.journals), adapters, partitions] {
+    for table in [
+        nodes(&system.view.nodes),
+        journals(&system.view.journals),
+        adapters,
+        partitions,
+    ] {
         if !table.is_empty() {
             lines.push(String::new());
             lines.extend(table.lines());
         }
     }
     lines.push(String::new());
-    lines.extend([&system.partitions_note, &system.archive].into_iter().filter(|it| !it.is_empty()).cloned());
+    lines.extend(
+        [&system.partitions_note, &system.archive]
+            .into_iter()
+            .filter(|it| !it.is_empty())
+            .cloned(),
+    );
     lines
 }
 
@@ -179,20 +262,36 @@ async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>
     let token = access.log_in(access.channel(url)?).await?;
     let token = token.as_ref().map(|token| token.to_str()).transpose()?;
     let path = "/adapter/usage?prefix=/registry/";
-    let page = access.certificates.send_slow(WALK_MAX, Method::GET, url, path, token).await?;
+    let page = access
+        .certificates
+        .send_slow(WALK_MAX, Method::GET, url, path, token)
+        .await?;
     let mut parts = serde_json::from_str::<Usage>(&page)?.parts;
     parts.sort_by_key(|part| Reverse(part.totals.bytes));
     let mut table = Table::new(&["LARGEST KINDS", ">SIZE", ">OBJECTS"]);
     for part in parts.into_iter().take(KINDS_MAX) {
-        let name = if part.kind.is_empty() { part.prefix } else { part.kind };
-        table.row(vec![name, bytes(part.totals.bytes), count(part.totals.keys)]);
+        let name = if part.kind.is_empty() {
+            part.prefix
+        } else {
+            part.kind
+        };
+        table.row(vec![
+            name,
+            bytes(part.totals.bytes),
+            count(part.totals.keys),
+        ]);
     }
-    let none = || vec!["There are no objects below /registry/. `usage` shows other prefixes.".to_owned()];
-    Ok(if table.is_empty() { none() } else { [vec![String::new()], table.lines()].concat() })
+    let none =
+        || vec!["There are no objects below /registry/. `usage` shows other prefixes.".to_owned()];
+    Ok(if table.is_empty() {
+        none()
+    } else {
+        [vec![String::new()], table.lines()].concat()
+    })
 }
 
-/// Drops control characters, because servers have chosen parts of the lines. Ignores a closed pipe, so that the exit
-/// code of `status --check | head -1` is still that of the check.
+/// Drops control characters, because servers have chosen parts of the lines. Ignores a closed pipe,
+/// so that the exit code of `status --check | head -1` is still that of the check.
 fn print(lines: Vec<String>) {
     for line in lines {
         let _ = writeln!(std::io::stdout(), "{}", line.replace(char::is_control, " "));

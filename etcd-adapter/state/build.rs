@@ -1,8 +1,8 @@
-//! Says what to do if the packaged RocksDB is not there yet. Without this check, the build would fail minutes later,
-//! with a message about a linker flag.
+//! Says what to do if the packaged RocksDB is not there yet. Without this check, the build would
+//! fail minutes later, with a message about a linker flag.
 //!
-//! This crate does not use RocksDB. The check is here because cargo runs this script before it compiles RocksDB's
-//! bindings, which it does not do for the crates above this one.
+//! This crate does not use RocksDB. The check is here because cargo runs this script before it
+//! compiles RocksDB's bindings, which it does not do for the crates above this one.
 
 use std::env::var_os;
 use std::path::Path;
@@ -10,8 +10,12 @@ use std::path::Path;
 fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
-    let Some(dir) = var_os("ROCKSDB_LIB_DIR") else { return };
+    let Some(dir) = var_os("ROCKSDB_LIB_DIR") else {
+        return;
+    };
     if var_os("ROCKSDB_COMPILE").is_none() && !Path::new(&dir).join("librocksdb.a").exists() {
-        println!("cargo::error=RocksDB is not installed yet. Run `make prepare`, which installs what a build needs.");
+        println!(
+            "cargo::error=RocksDB is not installed yet. Run `make prepare`, which installs what a build needs."
+        );
     }
 }

@@ -1,14 +1,14 @@
-//! An audit log: programs record what they did, and all readers see the records in the same order. A reader that
-//! restarts continues where it stopped.
+//! An audit log: programs record what they did, and all readers see the records in the same order.
+//! A reader that restarts continues where it stopped.
 //!
 //! ```text
 //! audit_log record 127.0.0.1:7400,127.0.0.1:7410 alice deleted the database
 //! audit_log follow 127.0.0.1:7400,127.0.0.1:7410 reader.position
 //! ```
 //!
-//! The point of this example: the writer gives every record an id before it first sends the record. If the writer does
-//! not learn whether an append succeeded, it simply sends the record again. A duplicate does no harm, because readers
-//! skip an id that they have seen.
+//! The point of this example: the writer gives every record an id before it first sends the record.
+//! If the writer does not learn whether an append succeeded, it simply sends the record again. A
+//! duplicate does no harm, because readers skip an id that they have seen.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -18,12 +18,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, bail};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailError, TcpConnector, TrimPolicy,
+    AppendError, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailError,
+    TcpConnector, TrimPolicy,
 };
 use proto::Position;
 
-/// How many of the latest ids a reader remembers. Older ids are not needed, because a writer retries only briefly, so
-/// the copies of a record are close together in the journal.
+/// How many of the latest ids a reader remembers. Older ids are not needed, because a writer
+/// retries only briefly, so the copies of a record are close together in the journal.
 const IDS_REMEMBERED: usize = 10_000;
 
 #[tokio::main(flavor = "current_thread")]
@@ -39,10 +40,13 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn open(endpoints: &str) -> anyhow::Result<RemoteJournal> {
-    // Without TLS, this connector reaches only nodes on this machine. To use TLS, pass certificates instead of `None`.
+    // Without TLS, this connector reaches only nodes on this machine. To use TLS, pass certificates
+    // instead of `None`.
     let connector = Arc::new(TcpConnector::new(None, false)?);
     let cluster = Cluster::new(endpoints.split(','), connector, Settings::default())?;
-    Ok(cluster.journal_or_create(&"audit".parse()?, TrimPolicy::Free, 0).await?)
+    Ok(cluster
+        .journal_or_create(&"audit".parse()?, TrimPolicy::Free, 0)
+        .await?)
 }
 
 async fn record(journal: &RemoteJournal, text: &str) -> anyhow::Result<()> {
@@ -53,7 +57,8 @@ async fn record(journal: &RemoteJournal, text: &str) -> anyhow::Result<()> {
                 println!("recorded at {position}");
                 return Ok(());
             }
-            // The record may be in the journal, or appear later. Its id makes sending it again harmless.
+            // The record may be in the journal, or appear later. Its id makes sending it again
+            // harmless.
             Err(AppendError::Unknown(why)) => eprintln!("attempt {attempt}: unknown: {why}"),
             // The record is not in the journal. The reason determines whether to retry.
             Err(AppendError::Rejected(refusal)) if refusal.reason.is_transient() => {
@@ -68,10 +73,15 @@ async fn record(journal: &RemoteJournal, text: &str) -> anyhow::Result<()> {
 
 async fn follow(journal: &RemoteJournal, saved: &Path) -> anyhow::Result<()> {
     let mut from = match std::fs::read_to_string(saved) {
-        Ok(text) => Position(text.trim().parse().context("the saved position is not a number")?),
+        Ok(text) => Position(
+            text.trim()
+                .parse()
+                .context("the saved position is not a number")?,
+        ),
         Err(_) => journal.describe().await?.start,
     };
-    // The ids are not saved with the position, so a duplicate that follows a restart of this reader is printed again.
+    // The ids are not saved with the position, so a duplicate that follows a restart of this reader
+    // is printed again.
     let mut recent: VecDeque<String> = VecDeque::new();
     loop {
         let mut tail = journal.tail(from).await?;

@@ -1,5 +1,6 @@
-//! A single writer that is taken over. It adds each number of its standard input to a balance in the journal `ledger`.
-//! Start a second one: it continues from the first one's balance, and the first one cannot write again.
+//! A single writer that is taken over. It adds each number of its standard input to a balance in
+//! the journal `ledger`. Start a second one: it continues from the first one's balance, and the
+//! first one cannot write again.
 //!
 //! ```text
 //! single_writer 127.0.0.1:7400 alice
@@ -9,17 +10,29 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use futures::TryStreamExt;
-use journal_client::{AppendError, Cluster, Entry, Journal, ReadJournal, Reason, Settings, TcpConnector, TrimPolicy};
+use journal_client::{
+    AppendError, Cluster, Entry, Journal, ReadJournal, Reason, Settings, TcpConnector, TrimPolicy,
+};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [endpoints, name] = &arguments[..] else { bail!("usage: single_writer ENDPOINTS NAME") };
-    let cluster = Cluster::new(endpoints.split(','), Arc::new(TcpConnector::new(None, false)?), Settings::default())?;
-    let journal = cluster.journal_or_create(&"ledger".parse()?, TrimPolicy::Free, 0).await?;
+    let [endpoints, name] = &arguments[..] else {
+        bail!("usage: single_writer ENDPOINTS NAME")
+    };
+    let cluster = Cluster::new(
+        endpoints.split(','),
+        Arc::new(TcpConnector::new(None, false)?),
+        Settings::default(),
+    )?;
+    let journal = cluster
+        .journal_or_create(&"ledger".parse()?, TrimPolicy::Free, 0)
+        .await?;
 
     // This ordinary entry ends the earlier writer's appender.
-    let takeover = journal.append(Entry::new(format!("{name} takes over"))).await?;
+    let takeover = journal
+        .append(Entry::new(format!("{name} takes over")))
+        .await?;
 
     // So the entries before it are all that the earlier writer will ever have written.
     let mut balance = 0_i64;
@@ -42,9 +55,16 @@ async fn main() -> anyhow::Result<()> {
     println!("{name} writes; the balance is {balance}");
     for line in std::io::stdin().lines() {
         balance += line?.parse::<i64>()?;
-        match appender.append(vec![Entry::new(format!("balance {balance}"))]).await.remove(0).await {
+        match appender
+            .append(vec![Entry::new(format!("balance {balance}"))])
+            .await
+            .remove(0)
+            .await
+        {
             Ok(_) => println!("{balance}"),
-            Err(AppendError::Rejected(why)) if why.reason == Reason::Conflict => bail!("{name} was taken over: {why}"),
+            Err(AppendError::Rejected(why)) if why.reason == Reason::Conflict => {
+                bail!("{name} was taken over: {why}")
+            }
             // A new start settles an unknown outcome, because it takes over and reads.
             Err(error) => return Err(error).context("start again to see the balance"),
         }

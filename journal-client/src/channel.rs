@@ -1,8 +1,8 @@
 //! A gRPC channel that never panics, whatever the server responds.
 //!
-//! tonic panics when a gRPC status has details that are not base64, and any server at a configured address can send
-//! such details. Journal nodes use this library too, and a node exits on every panic. So this wrapper removes invalid
-//! details before tonic reads the status.
+//! tonic panics when a gRPC status has details that are not base64, and any server at a configured
+//! address can send such details. Journal nodes use this library too, and a node exits on every
+//! panic. So this wrapper removes invalid details before tonic reads the status.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -31,7 +31,8 @@ impl From<Inner> for Channel {
 impl Service<Request<Body>> for Channel {
     type Response = Response<Answer>;
     type Error = tonic::transport::Error;
-    type Future = MapOk<<Inner as Service<Request<Body>>>::Future, fn(Response<Body>) -> Response<Answer>>;
+    type Future =
+        MapOk<<Inner as Service<Request<Body>>>::Future, fn(Response<Body>) -> Response<Answer>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.0.poll_ready(cx)
@@ -45,8 +46,8 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// A response body that removes invalid details from its trailers, because the status may come there instead of in the
-/// headers.
+/// A response body that removes invalid details from its trailers, because the status may come
+/// there instead of in the headers.
 #[derive(Debug, Default)]
 pub struct Answer(Body);
 
@@ -54,7 +55,10 @@ impl http_body::Body for Answer {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut frame = ready!(Pin::new(&mut self.0).poll_frame(cx));
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()
@@ -76,10 +80,18 @@ impl http_body::Body for Answer {
 const DETAILS: &str = "grpc-status-details-bin";
 
 fn drop_invalid_details(headers: &mut HeaderMap) {
-    let Some(details) = headers.get(DETAILS) else { return };
-    let alone =
-        MetadataMap::from_headers([(http::HeaderName::from_static(DETAILS), details.clone())].into_iter().collect());
-    if alone.get_bin(DETAILS).is_none_or(|details| details.to_bytes().is_err()) {
+    let Some(details) = headers.get(DETAILS) else {
+        return;
+    };
+    let alone = MetadataMap::from_headers(
+        [(http::HeaderName::from_static(DETAILS), details.clone())]
+            .into_iter()
+            .collect(),
+    );
+    if alone
+        .get_bin(DETAILS)
+        .is_none_or(|details| details.to_bytes().is_err())
+    {
         headers.remove(DETAILS);
     }
 }
@@ -100,7 +112,8 @@ mod tests {
     use super::*;
     use crate::transport::{ChannelOptions, Connector, Io, channel};
 
-    /// Answers every call with a status whose details are not base64, in the headers or in the trailers.
+    /// Answers every call with a status whose details are not base64, in the headers or in the
+    /// trailers.
     struct BadDetails {
         in_trailers: bool,
     }
@@ -112,9 +125,14 @@ mod tests {
             let in_trailers = self.in_trailers;
             let service = hyper::service::service_fn(move |_| async move {
                 let status = [("grpc-status", "5"), (DETAILS, "%")];
-                let status = status.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+                let status =
+                    status.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
                 let status: HeaderMap = status.into_iter().collect();
-                let (head, trailers) = if in_trailers { (HeaderMap::new(), Some(Ok(status))) } else { (status, None) };
+                let (head, trailers) = if in_trailers {
+                    (HeaderMap::new(), Some(Ok(status)))
+                } else {
+                    (status, None)
+                };
                 let body = Full::new(Bytes::new()).with_trailers(async { trailers });
                 let mut response = Response::new(body);
                 *response.headers_mut() = head;
@@ -129,8 +147,16 @@ mod tests {
     #[tokio::test]
     async fn invalid_status_details_are_dropped() {
         for in_trailers in [false, true] {
-            let channel = channel("bad:1", Arc::new(BadDetails { in_trailers }), &ChannelOptions::default()).unwrap();
-            let status = JournalClient::new(channel).describe(DescribeRequest::default()).await.unwrap_err();
+            let channel = channel(
+                "bad:1",
+                Arc::new(BadDetails { in_trailers }),
+                &ChannelOptions::default(),
+            )
+            .unwrap();
+            let status = JournalClient::new(channel)
+                .describe(DescribeRequest::default())
+                .await
+                .unwrap_err();
             assert_eq!((status.code(), status.details()), (Code::NotFound, &[][..]));
         }
     }

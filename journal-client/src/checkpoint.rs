@@ -1,9 +1,11 @@
-//! Checkpoints of a journal. A reader can start from a checkpoint instead of replaying from the first entry.
+//! Checkpoints of a journal. A reader can start from a checkpoint instead of replaying from the
+//! first entry.
 //!
-//! A checkpoint holds a reader's state after it has applied all entries up to one position. A checkpoint is split into
-//! pieces, which are stored as the entries of a separate journal; [`Journal::checkpoint`](crate::Journal::checkpoint)
-//! opens that journal. The cluster records the checkpoints of each journal, keeps the two newest, and trims the journal
-//! up to the older of the two.
+//! A checkpoint holds a reader's state after it has applied all entries up to one position. A
+//! checkpoint is split into pieces, which are stored as the entries of a separate journal;
+//! [`Journal::checkpoint`](crate::Journal::checkpoint) opens that journal. The cluster records the
+//! checkpoints of each journal, keeps the two newest, and trims the journal up to the older of the
+//! two.
 
 use std::fmt;
 
@@ -18,8 +20,9 @@ use crate::error::Error;
 pub struct Checkpoint {
     /// The journal that holds its pieces.
     pub id: JournalId,
-    /// The size limit that the writer announced when it began the checkpoint. 0 if the nodes have discarded a
-    /// checkpoint for lack of space, and put this empty one in its place. It has no writer.
+    /// The size limit that the writer announced when it began the checkpoint. 0 if the nodes have
+    /// discarded a checkpoint for lack of space, and put this empty one in its place. It has no
+    /// writer.
     pub bytes_max: u64,
     /// When it was begun, in milliseconds since 1970, by the clock of a node.
     pub begun_ms: u64,
@@ -32,18 +35,21 @@ pub struct Checkpoint {
 pub struct Registered {
     /// The last entry that the checkpoint covers.
     pub position: Position,
-    /// A position in the checkpoint's own journal. The entries below it are the checkpoint's pieces.
+    /// A position in the checkpoint's own journal. The entries below it are the checkpoint's
+    /// pieces.
     pub end: Position,
     pub bytes: u64,
     pub hash: ContentHash,
-    /// When it was registered, in milliseconds since 1970, by the clock of a node. Ignored by `finish_checkpoint`.
+    /// When it was registered, in milliseconds since 1970, by the clock of a node. Ignored by
+    /// `finish_checkpoint`.
     pub registered_ms: u64,
-    /// The size of the entries that a reader must replay after loading this checkpoint (those after `position`), as
-    /// counted by the node that answered. Ignored by `finish_checkpoint`.
+    /// The size of the entries that a reader must replay after loading this checkpoint (those after
+    /// `position`), as counted by the node that answered. Ignored by `finish_checkpoint`.
     pub tail_bytes: u64,
 }
 
-/// A hash of a checkpoint's content, as its writer defines it. Programs with the same state compute the same hash.
+/// A hash of a checkpoint's content, as its writer defines it. Programs with the same state compute
+/// the same hash.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct ContentHash(pub u128);
 
@@ -62,16 +68,33 @@ impl fmt::Debug for ContentHash {
 
 impl Checkpoint {
     pub(crate) fn from_wire(checkpoint: wire::Checkpoint) -> Result<Checkpoint, Error> {
-        let registered = checkpoint.registered.map(Registered::from_wire).transpose()?;
-        let wire::Checkpoint { id, bytes_max, begun_ms, .. } = checkpoint;
-        Ok(Checkpoint { id: JournalId(id), bytes_max, begun_ms, registered })
+        let registered = checkpoint
+            .registered
+            .map(Registered::from_wire)
+            .transpose()?;
+        let wire::Checkpoint {
+            id,
+            bytes_max,
+            begun_ms,
+            ..
+        } = checkpoint;
+        Ok(Checkpoint {
+            id: JournalId(id),
+            bytes_max,
+            begun_ms,
+            registered,
+        })
     }
 }
 
 impl Registered {
     fn from_wire(registered: wire::RegisteredCheckpoint) -> Result<Registered, Error> {
-        let hash = <[u8; 16]>::try_from(&registered.hash[..])
-            .map_err(|_| Error::Protocol(format!("a content hash has {} bytes, not 16", registered.hash.len())))?;
+        let hash = <[u8; 16]>::try_from(&registered.hash[..]).map_err(|_| {
+            Error::Protocol(format!(
+                "a content hash has {} bytes, not 16",
+                registered.hash.len()
+            ))
+        })?;
         Ok(Registered {
             position: Position(registered.position),
             end: Position(registered.end),

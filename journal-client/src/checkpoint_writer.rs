@@ -1,9 +1,10 @@
-//! Appends the pieces of a checkpoint, pipelined, and continues after an election or a broken connection.
+//! Appends the pieces of a checkpoint, pipelined, and continues after an election or a broken
+//! connection.
 //!
-//! A checkpoint must hold each piece once, in order. After an unknown outcome, the writer therefore reads which pieces
-//! have arrived, and resends only the others. A piece from the broken stream could still arrive after that read, so the
-//! writer also counts the pieces at the end. One that arrives even later lies behind the registered end, where no
-//! reader looks.
+//! A checkpoint must hold each piece once, in order. After an unknown outcome, the writer therefore
+//! reads which pieces have arrived, and resends only the others. A piece from the broken stream
+//! could still arrive after that read, so the writer also counts the pieces at the end. One that
+//! arrives even later lies behind the registered end, where no reader looks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,9 +18,11 @@ use tokio::time::timeout;
 use crate::error::{AppendError, Error, TailError};
 use crate::journal::{Appender, Entry, Journal, TailEntry, Ticket};
 
-/// Attempts for one piece. Each waits for a leader, so more failures in a row mean more than an election.
+/// Attempts for one piece. Each waits for a leader, so more failures in a row mean more than an
+/// election.
 const ATTEMPTS: u32 = 5;
-/// Longest wait for the next pieces that are read back, because a tail stream waits for ever for nodes that are gone.
+/// Longest wait for the next pieces that are read back, because a tail stream waits for ever for
+/// nodes that are gone.
 const READ_MAX: Duration = Duration::from_secs(30);
 
 /// Why the pieces of a checkpoint could not be written. The checkpoint must not be registered.
@@ -39,7 +42,8 @@ pub enum PieceError {
     Twice,
 }
 
-/// The only writer of one checkpoint's journal. After an error or a cancelled call, it must not be used again.
+/// The only writer of one checkpoint's journal. After an error or a cancelled call, it must not be
+/// used again.
 pub struct CheckpointWriter {
     journal: Arc<dyn Journal>,
     stream: Option<Box<dyn Appender>>,
@@ -59,7 +63,15 @@ impl CheckpointWriter {
     /// `journal` is the empty journal of an unfinished checkpoint: see [`Journal::checkpoint`].
     pub fn new(journal: Arc<dyn Journal>) -> CheckpointWriter {
         let in_flight = VecDeque::new();
-        CheckpointWriter { journal, stream: None, in_flight, bytes: 0, end: Position::NONE, failures: 0, doubted: None }
+        CheckpointWriter {
+            journal,
+            stream: None,
+            in_flight,
+            bytes: 0,
+            end: Position::NONE,
+            failures: 0,
+            doubted: None,
+        }
     }
 
     /// Bytes of the pieces that the journal is known to hold.
@@ -67,9 +79,13 @@ impl CheckpointWriter {
         self.bytes
     }
 
-    /// Bytes of the pieces whose answers were not taken yet. The writer keeps these pieces in memory.
+    /// Bytes of the pieces whose answers were not taken yet. The writer keeps these pieces in
+    /// memory.
     pub fn in_flight_bytes(&self) -> u64 {
-        self.in_flight.iter().map(|(piece, _)| piece.len() as u64).sum()
+        self.in_flight
+            .iter()
+            .map(|(piece, _)| piece.len() as u64)
+            .sum()
     }
 
     /// Sends pieces, and does not wait for their answers.
@@ -78,14 +94,20 @@ impl CheckpointWriter {
             Some(stream) => stream,
             none => none.insert(self.journal.appender().await?),
         };
-        let tickets = stream.append(pieces.iter().cloned().map(Entry::new).collect()).await;
+        let tickets = stream
+            .append(pieces.iter().cloned().map(Entry::new).collect())
+            .await;
         self.in_flight.extend(pieces.into_iter().zip(tickets));
         Ok(())
     }
 
     /// Takes the answers that have come. Waits only if a stream has broken.
     pub async fn take_answers(&mut self) -> Result<(), PieceError> {
-        while let Some(outcome) = self.in_flight.front_mut().and_then(|(_, ticket)| ticket.now_or_never()) {
+        while let Some(outcome) = self
+            .in_flight
+            .front_mut()
+            .and_then(|(_, ticket)| ticket.now_or_never())
+        {
             self.on_answer(outcome).await?;
         }
         Ok(())
@@ -100,22 +122,34 @@ impl CheckpointWriter {
         Ok(())
     }
 
-    /// Waits for all pieces, and checks that each is there once. Returns the position after the last one.
+    /// Waits for all pieces, and checks that each is there once. Returns the position after the
+    /// last one.
     pub async fn finish(&mut self) -> Result<Position, PieceError> {
         self.flush().await?;
-        let Some((from, expected)) = self.doubted else { return Ok(self.end) };
+        let Some((from, expected)) = self.doubted else {
+            return Ok(self.end);
+        };
         let mut found = 0;
         let count = |_| {
             found += 1;
             Ok(())
         };
         read(&*self.journal, from, self.end, count).await?;
-        if found == expected { Ok(self.end) } else { Err(PieceError::Twice) }
+        if found == expected {
+            Ok(self.end)
+        } else {
+            Err(PieceError::Twice)
+        }
     }
 
     /// Acts on the outcome of the oldest unanswered piece.
-    async fn on_answer(&mut self, outcome: Result<Position, AppendError>) -> Result<(), PieceError> {
-        let Some((piece, _)) = self.in_flight.pop_front() else { return Ok(()) };
+    async fn on_answer(
+        &mut self,
+        outcome: Result<Position, AppendError>,
+    ) -> Result<(), PieceError> {
+        let Some((piece, _)) = self.in_flight.pop_front() else {
+            return Ok(());
+        };
         let error = match outcome {
             Ok(position) => {
                 self.on_written(&piece, position);
@@ -134,7 +168,8 @@ impl CheckpointWriter {
         tracing::debug!("continuing a checkpoint on a new stream: {error}");
         let mut rest = VecDeque::from([piece]);
         for (piece, ticket) in std::mem::take(&mut self.in_flight) {
-            // Wait for all outcomes, so that as few pieces as possible are in flight during the read below.
+            // Wait for all outcomes, so that as few pieces as possible are in flight during the
+            // read below.
             let _ = ticket.await;
             rest.push_back(piece);
         }
@@ -181,7 +216,10 @@ async fn read(
         let run = timeout(READ_MAX, runs.next()).await.ok().flatten();
         let run = run.ok_or(PieceError::Silent)?.map_err(PieceError::Read)?;
         from = run.to;
-        run.entries.into_iter().filter(|entry| entry.position < to).try_for_each(&mut visit)?;
+        run.entries
+            .into_iter()
+            .filter(|entry| entry.position < to)
+            .try_for_each(&mut visit)?;
     }
     Ok(())
 }
@@ -202,7 +240,10 @@ mod tests {
     }
 
     /// Finishes the checkpoint, and returns what a reader finds in it.
-    async fn held(journal: &MemoryJournal, mut writer: CheckpointWriter) -> Result<String, PieceError> {
+    async fn held(
+        journal: &MemoryJournal,
+        mut writer: CheckpointWriter,
+    ) -> Result<String, PieceError> {
         let mut held = String::new();
         let add = |entry: TailEntry| {
             held += std::str::from_utf8(&entry.payload).unwrap();
@@ -227,16 +268,24 @@ mod tests {
 
     #[tokio::test]
     async fn each_piece_is_written_once_despite_elections() {
-        for fates in [&[THERE][..], &[GONE, GONE], &[THERE, GONE], &[MOVED], &[THERE, MOVED, THERE]] {
+        for fates in [
+            &[THERE][..],
+            &[GONE, GONE],
+            &[THERE, GONE],
+            &[MOVED],
+            &[THERE, MOVED, THERE],
+        ] {
             assert_eq!(written(fates, None).await.unwrap(), "abcd", "{fates:?}");
         }
     }
 
-    /// Every sequence of three faults meets pieces that are sent one by one, without a wait for their answers.
+    /// Every sequence of three faults meets pieces that are sent one by one, without a wait for
+    /// their answers.
     #[tokio::test]
     async fn pipelined_pieces_are_written_once_despite_elections() {
         for case in 0..2 * 27 {
-            let fates = [case % 3, case / 3 % 3, case / 9 % 3].map(|fate| [THERE, GONE, MOVED][fate]);
+            let fates =
+                [case % 3, case / 3 % 3, case / 9 % 3].map(|fate| [THERE, GONE, MOVED][fate]);
             let (journal, mut writer) = writer(&fates);
             for piece in ["a", "b", "c", "d"] {
                 if case < 27 {
@@ -257,9 +306,18 @@ mod tests {
     async fn a_wrong_checkpoint_or_a_lasting_failure_is_an_error() {
         let error = async |fates: &[Fate], late| written(fates, late).await.unwrap_err();
         assert!(matches!(error(&[GONE], None).await, PieceError::OutOfOrder));
-        assert!(matches!(error(&[GONE, GONE], Some("a")).await, PieceError::Twice));
-        assert!(matches!(error(&[GONE; 10], None).await, PieceError::Append(AppendError::Unknown(_))));
+        assert!(matches!(
+            error(&[GONE, GONE], Some("a")).await,
+            PieceError::Twice
+        ));
+        assert!(matches!(
+            error(&[GONE; 10], None).await,
+            PieceError::Append(AppendError::Unknown(_))
+        ));
         let full = Fate::Rejected(Reason::OutOfSpace);
-        assert!(matches!(error(&[full], None).await, PieceError::Append(AppendError::Rejected(_))));
+        assert!(matches!(
+            error(&[full], None).await,
+            PieceError::Append(AppendError::Rejected(_))
+        ));
     }
 }

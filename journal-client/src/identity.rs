@@ -21,7 +21,8 @@ impl JournalIdentity {
     }
 }
 
-/// The source of a filling. The filling holds everything that the journal with this key has below this position.
+/// The source of a filling. The filling holds everything that the journal with this key has below
+/// this position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FilledFrom {
     pub key: u64,
@@ -31,11 +32,15 @@ pub struct FilledFrom {
 impl Description {
     pub fn identity(&self) -> JournalIdentity {
         let key = JournalIdentity::key_of(&self.cluster_id, self.id);
-        JournalIdentity { key, lineage: self.lineage, generation: self.generation }
+        JournalIdentity {
+            key,
+            lineage: self.lineage,
+            generation: self.generation,
+        }
     }
 
-    /// Whether this journal was published in the place of `earlier`, or of a replacement of it. A journal that was
-    /// merely created never is, because its generation is 0.
+    /// Whether this journal was published in the place of `earlier`, or of a replacement of it. A
+    /// journal that was merely created never is, because its generation is 0.
     pub fn is_replacement_of(&self, earlier: &JournalIdentity) -> bool {
         self.generation > earlier.generation
             && (self.lineage == earlier.lineage || self.replaces.contains(&earlier.lineage))

@@ -1,11 +1,14 @@
-//! The client library of the journal. This crate owns the contract of a journal, and the connections to its nodes. It
-//! may not know how a node replicates or stores entries, or what a payload means.
+//! The client library of the journal. This crate owns the contract of a journal, and the
+//! connections to its nodes. It may not know how a node replicates or stores entries, or what a
+//! payload means.
 //!
-//! [`Journal`] is the contract, and [`ReadJournal`] its reading half. [`RemoteJournal`] implements it against a
-//! cluster, [`MemoryJournal`] within a process, and the `conformance` suite checks that both fulfil the contract.
+//! [`Journal`] is the contract, and [`ReadJournal`] its reading half. [`RemoteJournal`] implements
+//! it against a cluster, [`MemoryJournal`] within a process, and the `conformance` suite checks
+//! that both fulfil the contract.
 //!
-//! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only [`transport`] uses sockets.
-//! [`tls`] and [`Backoff`] are here because both `journal-server` and `etcd-adapter` use them.
+//! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only
+//! [`transport`] uses sockets. [`tls`] and [`Backoff`] are here because both `journal-server` and
+//! `etcd-adapter` use them.
 
 mod backoff;
 mod channel;
@@ -31,13 +34,15 @@ pub use checkpoint_writer::{CheckpointWriter, PieceError};
 pub use error::{AppendError, Error, Reason, Refusal, TailError};
 pub use identity::{FilledFrom, JournalIdentity};
 pub use journal::{
-    Appender, Description, Entry, Journal, Origin, ReadJournal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
+    Appender, Description, Entry, Journal, Origin, ReadJournal, Run, Tail, TailEntry, TailStream,
+    Ticket, TrimPolicy,
 };
 pub use memory::{Fate, MemoryJournal};
 pub use proto::journal::{NamedNode, Retention, RetiredDirectory, Superseded};
 pub use remote::{
-    Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus, Published,
-    RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader, Settings, Stage, Survey, TailFrom,
+    Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus,
+    Published, RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader, Settings,
+    Stage, Survey, TailFrom,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};

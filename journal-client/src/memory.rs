@@ -1,9 +1,10 @@
-//! A journal within a process, for tests, for simulation, and for an adapter that does not persist its data.
+//! A journal within a process, for tests, for simulation, and for an adapter that does not persist
+//! its data.
 //!
-//! It fulfils the whole contract except durability: acknowledged entries last only as long as the process. It has no
-//! threads, starts no tasks, and answers at once. A test may set the outcome of the next entries
-//! ([`MemoryJournal::next`]). A test may also leave a position without an entry, as a real journal does when its leader
-//! changes ([`MemoryJournal::change_leader`]).
+//! It fulfils the whole contract except durability: acknowledged entries last only as long as the
+//! process. It has no threads, starts no tasks, and answers at once. A test may set the outcome of
+//! the next entries ([`MemoryJournal::next`]). A test may also leave a position without an entry,
+//! as a real journal does when its leader changes ([`MemoryJournal::change_leader`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use tokio::sync::watch;
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, Reason, Refusal, TailError};
 use crate::journal::{
-    Appender, Description, Entry, Journal, ReadJournal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
+    Appender, Description, Entry, Journal, ReadJournal, Run, Tail, TailEntry, TailStream, Ticket,
+    TrimPolicy,
 };
 
 /// Limit on the payload bytes in one run. An entry that is larger gets a run of its own.
@@ -60,8 +62,8 @@ struct State {
     checkpoints: Vec<(Checkpoint, MemoryJournal)>,
     /// The number of checkpoints begun so far. Each checkpoint's id is derived from this number.
     last_checkpoint: u64,
-    /// Why the journal accepts no more entries. Set once the journal is closed, and on a checkpoint's journal once the
-    /// checkpoint is registered or deleted.
+    /// Why the journal accepts no more entries. Set once the journal is closed, and on a
+    /// checkpoint's journal once the checkpoint is registered or deleted.
     closed: Option<Refusal>,
 }
 
@@ -93,7 +95,8 @@ impl MemoryJournal {
         }
     }
 
-    /// Sets the outcome of the next entry. Repeated calls set the outcomes of the entries after it, in order.
+    /// Sets the outcome of the next entry. Repeated calls set the outcomes of the entries after it,
+    /// in order.
     pub fn next(&self, fate: Fate) {
         self.shared.state.lock().fates.push_back(fate);
     }
@@ -101,10 +104,15 @@ impl MemoryJournal {
     /// The journal that holds the pieces of a checkpoint, so that a test can set their outcomes.
     pub fn pieces(&self, id: JournalId) -> Option<MemoryJournal> {
         let state = self.shared.state.lock();
-        state.checkpoints.iter().find(|(checkpoint, _)| checkpoint.id == id).map(|(_, journal)| journal.clone())
+        state
+            .checkpoints
+            .iter()
+            .find(|(checkpoint, _)| checkpoint.id == id)
+            .map(|(_, journal)| journal.clone())
     }
 
-    /// Replaces the system clock as the source of entry timestamps. `now_ms` returns milliseconds since 1970.
+    /// Replaces the system clock as the source of entry timestamps. `now_ms` returns milliseconds
+    /// since 1970.
     pub fn set_clock(&self, now_ms: impl Fn() -> u64 + Send + 'static) {
         self.shared.state.lock().clock = Box::new(now_ms);
     }
@@ -114,7 +122,8 @@ impl MemoryJournal {
         self.shared.state.lock().generation += 1;
     }
 
-    /// Makes the journal begin at `first`, as if everything below had been trimmed. The journal must be empty.
+    /// Makes the journal begin at `first`, as if everything below had been trimmed. The journal
+    /// must be empty.
     pub fn begin_at(&self, first: Position) {
         let mut state = self.shared.state.lock();
         debug_assert!(state.entries.is_empty(), "the journal must be empty");
@@ -129,7 +138,11 @@ impl MemoryJournal {
 
     fn open_appender(&self, at: Option<Position>) -> Result<Box<dyn Appender>, Error> {
         self.shared.state.lock().check_open()?;
-        Ok(Box::new(MemoryAppender { shared: self.shared.clone(), ended: Mutex::new(false), at: Mutex::new(at) }))
+        Ok(Box::new(MemoryAppender {
+            shared: self.shared.clone(),
+            ended: Mutex::new(false),
+            at: Mutex::new(at),
+        }))
     }
 
     fn refuse(&self, why: Refusal) {
@@ -148,9 +161,13 @@ impl MemoryJournal {
 }
 
 impl Shared {
-    /// Appends entries in order. Once an entry is rejected, all later entries are rejected too. `at` is the condition
-    /// of [`Journal::appender_at`].
-    fn append(&self, entries: Vec<Entry>, mut at: Option<Position>) -> Vec<Result<Position, AppendError>> {
+    /// Appends entries in order. Once an entry is rejected, all later entries are rejected too.
+    /// `at` is the condition of [`Journal::appender_at`].
+    fn append(
+        &self,
+        entries: Vec<Entry>,
+        mut at: Option<Position>,
+    ) -> Vec<Result<Position, AppendError>> {
         let mut state = self.state.lock();
         let before = state.tail;
         let mut ended = false;
@@ -171,27 +188,45 @@ impl Shared {
         outcomes
     }
 
-    fn append_one(&self, state: &mut State, entry: Entry, at: Option<Position>) -> Result<Position, AppendError> {
-        let rejected = |reason, message: String| Err(AppendError::Rejected(Refusal::new(reason, message)));
+    fn append_one(
+        &self,
+        state: &mut State,
+        entry: Entry,
+        at: Option<Position>,
+    ) -> Result<Position, AppendError> {
+        let rejected =
+            |reason, message: String| Err(AppendError::Rejected(Refusal::new(reason, message)));
         let unknown = || Err(AppendError::Unknown("set by the test".into()));
         if let Some(why) = &state.closed {
             return Err(AppendError::Rejected(why.clone()));
         }
         if let Some(at) = at {
             if at > state.tail {
-                return rejected(Reason::Invalid, format!("{at} is above the tail, {}", state.tail));
+                return rejected(
+                    Reason::Invalid,
+                    format!("{at} is above the tail, {}", state.tail),
+                );
             }
             if at < state.start || state.entries.back().is_some_and(|last| last.position >= at) {
-                return rejected(Reason::Conflict, format!("the journal has changed: read from {at}, then try again"));
+                return rejected(
+                    Reason::Conflict,
+                    format!("the journal has changed: read from {at}, then try again"),
+                );
             }
         }
         let bytes = entry.payload.len();
         let max = self.entry_bytes_max;
         if bytes > max {
-            return rejected(Reason::TooLarge, format!("{bytes} bytes, and {max} are allowed"));
+            return rejected(
+                Reason::TooLarge,
+                format!("{bytes} bytes, and {max} are allowed"),
+            );
         }
         if crc32fast::hash(&entry.payload) != entry.crc {
-            return rejected(Reason::BadChecksum, "the payload does not match its checksum".into());
+            return rejected(
+                Reason::BadChecksum,
+                "the payload does not match its checksum".into(),
+            );
         }
         match state.fates.pop_front() {
             Some(Fate::Rejected(reason)) => rejected(reason, "set by the test".into()),
@@ -207,7 +242,11 @@ impl Shared {
     /// The next run from `from` on, if anything is readable there.
     fn run(&self, from: Position) -> Result<Option<Run>, TailError> {
         let state = self.state.lock();
-        if let Some(why) = state.closed.as_ref().filter(|why| why.reason == Reason::NoSuchJournal) {
+        if let Some(why) = state
+            .closed
+            .as_ref()
+            .filter(|why| why.reason == Reason::NoSuchJournal)
+        {
             return Err(Error::Refused(why.clone()).into());
         }
         if from < state.start {
@@ -229,7 +268,14 @@ impl Shared {
             bytes += entry.payload.len();
             entries.push(entry.clone());
         }
-        Ok(Some(Run { from, to, entries, watermark: state.tail, term: state.term, mark: None }))
+        Ok(Some(Run {
+            from,
+            to,
+            entries,
+            watermark: state.tail,
+            term: state.term,
+            mark: None,
+        }))
     }
 }
 
@@ -243,24 +289,44 @@ impl State {
 
     fn described(&self, checkpoint: &Checkpoint) -> Checkpoint {
         let bytes_after = |position| {
-            let after = self.entries.iter().rev().take_while(|entry| entry.position > position);
+            let after = self
+                .entries
+                .iter()
+                .rev()
+                .take_while(|entry| entry.position > position);
             after.map(|entry| entry.payload.len() as u64).sum()
         };
-        let registered = checkpoint.registered.map(|it| Registered { tail_bytes: bytes_after(it.position), ..it });
-        Checkpoint { registered, ..checkpoint.clone() }
+        let registered = checkpoint.registered.map(|it| Registered {
+            tail_bytes: bytes_after(it.position),
+            ..it
+        });
+        Checkpoint {
+            registered,
+            ..checkpoint.clone()
+        }
     }
 
     fn trim(&mut self, before: Position) {
         self.start = self.start.max(before);
-        let trimmed = self.entries.partition_point(|entry| entry.position < self.start);
+        let trimmed = self
+            .entries
+            .partition_point(|entry| entry.position < self.start);
         self.entries.drain(..trimmed);
     }
 
     fn push(&mut self, entry: Entry) -> Position {
         let position = self.tail;
-        let (time_ms, writer) =
-            entry.origin.map_or_else(|| ((self.clock)(), Arc::default()), |it| (it.time_ms, it.writer));
-        self.entries.push_back(TailEntry { position, payload: entry.payload, crc: entry.crc, time_ms, writer });
+        let (time_ms, writer) = entry.origin.map_or_else(
+            || ((self.clock)(), Arc::default()),
+            |it| (it.time_ms, it.writer),
+        );
+        self.entries.push_back(TailEntry {
+            position,
+            payload: entry.payload,
+            crc: entry.crc,
+            time_ms,
+            writer,
+        });
         self.tail = position.next();
         position
     }
@@ -280,7 +346,10 @@ impl ReadJournal for MemoryJournal {
                         let next = run.to;
                         return Some((Ok(run), Some((tail, shared, next))));
                     }
-                    Ok(None) => tail.changed().await.expect("`shared` keeps the sender alive"),
+                    Ok(None) => tail
+                        .changed()
+                        .await
+                        .expect("`shared` keeps the sender alive"),
                 }
             }
         });
@@ -290,7 +359,11 @@ impl ReadJournal for MemoryJournal {
     async fn check_tail(&self) -> Result<Tail, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
-        Ok(Tail { start: state.start, tail: state.tail, term: state.term })
+        Ok(Tail {
+            start: state.start,
+            tail: state.tail,
+            term: state.term,
+        })
     }
 
     async fn describe(&self) -> Result<Description, Error> {
@@ -299,7 +372,8 @@ impl ReadJournal for MemoryJournal {
             id: JournalId(1),
             name: self.shared.name.clone(),
             policy: TrimPolicy::Free,
-            // Derived from the name instead of random, so journals with different names have different lineages.
+            // Derived from the name instead of random, so journals with different names have
+            // different lineages.
             lineage: Lineage(crc32fast::hash(self.shared.name.as_bytes()).into()),
             generation: state.generation,
             replaces: Vec::new(),
@@ -312,8 +386,16 @@ impl ReadJournal for MemoryJournal {
             cluster_id: "memory".into(),
             nodes: Vec::new(),
             entry_bytes_max: self.shared.entry_bytes_max as u64,
-            disk_bytes: state.entries.iter().map(|entry| entry.payload.len() as u64).sum(),
-            checkpoints: state.checkpoints.iter().map(|(checkpoint, _)| state.described(checkpoint)).collect(),
+            disk_bytes: state
+                .entries
+                .iter()
+                .map(|entry| entry.payload.len() as u64)
+                .sum(),
+            checkpoints: state
+                .checkpoints
+                .iter()
+                .map(|(checkpoint, _)| state.described(checkpoint))
+                .collect(),
         })
     }
 
@@ -325,7 +407,10 @@ impl ReadJournal for MemoryJournal {
 #[async_trait]
 impl Journal for MemoryJournal {
     async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.shared.append(vec![entry], None).pop().expect("one outcome for one entry")
+        self.shared
+            .append(vec![entry], None)
+            .pop()
+            .expect("one outcome for one entry")
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
@@ -347,50 +432,94 @@ impl Journal for MemoryJournal {
         Ok(state.start)
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
+    async fn begin_checkpoint(
+        &self,
+        replaces: Option<JournalId>,
+        bytes_max: u64,
+    ) -> Result<JournalId, Error> {
         let mut state = self.shared.state.lock();
         state.check_open()?;
-        let unfinished = state.checkpoints.pop_if(|(checkpoint, _)| checkpoint.registered.is_none());
+        let unfinished = state
+            .checkpoints
+            .pop_if(|(checkpoint, _)| checkpoint.registered.is_none());
         let under_way = unfinished.as_ref().map(|(checkpoint, _)| checkpoint.id);
         if under_way != replaces {
             state.checkpoints.extend(unfinished);
-            return Err(Error::Refused(Refusal::new(Reason::ChangeUnderWay, "another checkpoint is being written")));
+            return Err(Error::Refused(Refusal::new(
+                Reason::ChangeUnderWay,
+                "another checkpoint is being written",
+            )));
         }
         if let Some((checkpoint, journal)) = unfinished {
             journal.refuse(no_such_checkpoint(checkpoint.id));
         }
-        // Checkpoint ids begin above 1000, whereas a memory journal's own id is 1, so that a test notices if code mixes
-        // them up.
+        // Checkpoint ids begin above 1000, whereas a memory journal's own id is 1, so that a test
+        // notices if code mixes them up.
         state.last_checkpoint += 1;
         let id = JournalId(1000 + state.last_checkpoint);
-        let journal = MemoryJournal::with_entry_bytes_max(format!("checkpoint {id}"), self.shared.entry_bytes_max);
+        let journal = MemoryJournal::with_entry_bytes_max(
+            format!("checkpoint {id}"),
+            self.shared.entry_bytes_max,
+        );
         let begun_ms = (state.clock)();
-        state.checkpoints.push((Checkpoint { id, bytes_max, begun_ms, registered: None }, journal));
+        state.checkpoints.push((
+            Checkpoint {
+                id,
+                bytes_max,
+                begun_ms,
+                registered: None,
+            },
+            journal,
+        ));
         Ok(id)
     }
 
     async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
         let mut state = self.shared.state.lock();
         let registered_ms = (state.clock)();
-        let newest = state.checkpoints.iter().filter_map(|(it, _)| it.registered).map(|it| it.position).max();
+        let newest = state
+            .checkpoints
+            .iter()
+            .filter_map(|(it, _)| it.registered)
+            .map(|it| it.position)
+            .max();
         let tail = state.tail;
-        let Some((record, journal)) = state.checkpoints.iter_mut().find(|(it, _)| it.id == id) else {
+        let Some((record, journal)) = state.checkpoints.iter_mut().find(|(it, _)| it.id == id)
+        else {
             return Err(no_such_checkpoint(id).into());
         };
         if record.registered.is_some() {
             return Ok(());
         }
         if Some(checkpoint.position) <= newest || checkpoint.position >= tail {
-            let why = "a checkpoint must cover more than the last one, and no more than the journal";
+            let why =
+                "a checkpoint must cover more than the last one, and no more than the journal";
             return Err(Refusal::new(Reason::Invalid, why).into());
         }
-        record.registered = Some(Registered { registered_ms, tail_bytes: 0, ..checkpoint });
-        journal.refuse(Refusal::new(Reason::Invalid, "the checkpoint is registered, and takes no more entries"));
+        record.registered = Some(Registered {
+            registered_ms,
+            tail_bytes: 0,
+            ..checkpoint
+        });
+        journal.refuse(Refusal::new(
+            Reason::Invalid,
+            "the checkpoint is registered, and takes no more entries",
+        ));
         if state.checkpoints.len() > 2 {
             let (oldest, journal) = state.checkpoints.remove(0);
             journal.refuse(no_such_checkpoint(oldest.id));
         }
-        if let [(Checkpoint { registered: Some(older), .. }, _), _] = state.checkpoints[..] {
+        if let [
+            (
+                Checkpoint {
+                    registered: Some(older),
+                    ..
+                },
+                _,
+            ),
+            _,
+        ] = state.checkpoints[..]
+        {
             state.trim(older.position);
         }
         Ok(())
@@ -409,7 +538,10 @@ impl Journal for MemoryJournal {
 }
 
 fn no_such_checkpoint(id: JournalId) -> Refusal {
-    Refusal::new(Reason::NoSuchJournal, format!("there is no checkpoint {id}"))
+    Refusal::new(
+        Reason::NoSuchJournal,
+        format!("there is no checkpoint {id}"),
+    )
 }
 
 struct MemoryAppender {
@@ -426,7 +558,10 @@ impl Appender for MemoryAppender {
         let mut ended = self.ended.lock();
         let mut at = self.at.lock();
         let outcomes = if *ended {
-            entries.iter().map(|_| Err(AppendError::Rejected(stream_ended()))).collect()
+            entries
+                .iter()
+                .map(|_| Err(AppendError::Rejected(stream_ended())))
+                .collect()
         } else {
             self.shared.append(entries, *at)
         };
@@ -450,7 +585,10 @@ impl Appender for MemoryAppender {
 }
 
 fn stream_ended() -> Refusal {
-    Refusal::new(Reason::StreamEnded, "an earlier entry of this stream was not appended")
+    Refusal::new(
+        Reason::StreamEnded,
+        "an earlier entry of this stream was not appended",
+    )
 }
 
 #[cfg(test)]
@@ -460,10 +598,16 @@ mod tests {
 
     #[tokio::test]
     async fn the_memory_journal_passes_the_suite() {
-        let count = conformance::run_all(|| async { Arc::new(MemoryJournal::new("memory")) as Arc<dyn Journal> }).await;
+        let count = conformance::run_all(|| async {
+            Arc::new(MemoryJournal::new("memory")) as Arc<dyn Journal>
+        })
+        .await;
         println!("{count} clauses");
         let journal = MemoryJournal::new("closed");
-        conformance::a_closed_journal_has_ended(Arc::new(journal.clone()), async { journal.close() }).await;
+        conformance::a_closed_journal_has_ended(Arc::new(journal.clone()), async {
+            journal.close()
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -481,7 +625,9 @@ mod tests {
     async fn everything(journal: &MemoryJournal) -> Vec<Vec<u8>> {
         let start = journal.check_tail().await.unwrap().start;
         let run = journal.shared.run(start);
-        run.unwrap().map_or(vec![], |run| run.entries.iter().map(|e| e.payload.to_vec()).collect())
+        run.unwrap().map_or(vec![], |run| {
+            run.entries.iter().map(|e| e.payload.to_vec()).collect()
+        })
     }
 
     #[tokio::test]
@@ -510,7 +656,12 @@ mod tests {
             outcomes.push(ticket.await);
         }
         assert!(matches!(outcomes[0], Err(AppendError::Unknown(_))));
-        let late = appender.append(vec![Entry::new("b")]).await.pop().unwrap().await;
+        let late = appender
+            .append(vec![Entry::new("b")])
+            .await
+            .pop()
+            .unwrap()
+            .await;
         assert!(matches!(late, Err(AppendError::Rejected(r)) if r.reason == Reason::StreamEnded));
         assert_eq!(everything(&journal).await, [b"a"]);
     }
@@ -523,7 +674,13 @@ mod tests {
             journal.append(Entry::new("a")).await.unwrap();
         }
         let run = journal.shared.run(Position(1)).unwrap().unwrap();
-        assert_eq!(run.entries.iter().map(|entry| entry.time_ms).collect::<Vec<_>>(), [7, 5]);
+        assert_eq!(
+            run.entries
+                .iter()
+                .map(|entry| entry.time_ms)
+                .collect::<Vec<_>>(),
+            [7, 5]
+        );
     }
 
     #[tokio::test]
@@ -535,7 +692,17 @@ mod tests {
         let second = journal.append(Entry::new("b")).await.unwrap();
         assert_eq!(second.0, first.0 + 2);
         assert_eq!(appender.term(), 2);
-        let run = journal.tail(first).await.unwrap().next().await.unwrap().unwrap();
-        assert_eq!((run.from, run.to, run.entries.len()), (first, second.next(), 2));
+        let run = journal
+            .tail(first)
+            .await
+            .unwrap()
+            .next()
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            (run.from, run.to, run.entries.len()),
+            (first, second.next(), 2)
+        );
     }
 }

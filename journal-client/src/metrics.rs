@@ -1,8 +1,9 @@
-//! Metrics of the library, through the `metrics` facade. They cost nothing unless the program installs a
-//! recorder, which it must do before it opens a journal.
+//! Metrics of the library, through the `metrics` facade. They cost nothing unless the program
+//! installs a recorder, which it must do before it opens a journal.
 //!
-//! Entries are counted when a node reports their outcome, with one counter update per message. If a leader rejects an
-//! entry because leadership is moving, the client sends the entry to the next leader, and counts it again.
+//! Entries are counted when a node reports their outcome, with one counter update per message. If a
+//! leader rejects an entry because leadership is moving, the client sends the entry to the next
+//! leader, and counts it again.
 
 use proto::metric::{Counter, Gauge};
 use tokio::time::Instant;
@@ -28,7 +29,8 @@ pub(crate) struct Metrics {
     pub committed: Counter,
     pub rejected: Counter,
     pub unknown: Counter,
-    /// Append streams that this client has opened and a node has accepted. All but the first are reconnections.
+    /// Append streams that this client has opened and a node has accepted. All but the first are
+    /// reconnections.
     pub streams: Counter,
     /// Append streams that ended without a final message from the node.
     pub streams_lost: Counter,
@@ -36,7 +38,8 @@ pub(crate) struct Metrics {
     pub tails: Counter,
     /// Failed attempts that were retried.
     pub retries: Counter,
-    /// Bytes of unanswered entries. If the journal has several append streams, the last one to report sets the value.
+    /// Bytes of unanswered entries. If the journal has several append streams, the last one to
+    /// report sets the value.
     pub unanswered_bytes: Gauge,
 }
 
@@ -61,6 +64,10 @@ impl Metrics {
 /// Records a connection attempt, its outcome and its duration.
 pub(crate) fn connected(ok: bool, since: Instant) {
     let outcome = if ok { "ok" } else { "failed" };
-    journal_client_connections_total.series([outcome]).increment(1);
-    journal_client_connect_seconds.series([]).record(since.elapsed());
+    journal_client_connections_total
+        .series([outcome])
+        .increment(1);
+    journal_client_connect_seconds
+        .series([])
+        .record(since.elapsed());
 }

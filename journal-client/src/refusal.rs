@@ -1,8 +1,9 @@
 //! Encodes and decodes refusals on the wire. No other module knows their format.
 //!
-//! A refusal travels in one of two ways. A refused call ends with a gRPC status that has a `Refusal` among its details.
-//! On an append stream, a message with a `Refusal` says why entries were rejected. A status without a `Refusal` in its
-//! details leaves the outcome of the call unknown.
+//! A refusal travels in one of two ways. A refused call ends with a gRPC status that has a
+//! `Refusal` among its details. On an append stream, a message with a `Refusal` says why entries
+//! were rejected. A status without a `Refusal` in its details leaves the outcome of the call
+//! unknown.
 
 use prost::Message;
 use proto::journal as wire;
@@ -10,15 +11,15 @@ use tonic::{Code, Status};
 
 use crate::error::{Error, Reason, Refusal};
 
-/// Size limit of a refusal's message, in bytes. Longer messages are cut, because a refusal travels in HTTP/2 trailers,
-/// whose size is limited.
+/// Size limit of a refusal's message, in bytes. Longer messages are cut, because a refusal travels
+/// in HTTP/2 trailers, whose size is limited.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The type of a `Refusal` among the details of a status.
 const TYPE_URL: &str = "type.googleapis.com/journal.v1.Refusal";
 
-/// `google.rpc.Status`, which the trailer `grpc-status-details-bin` must hold. It repeats the code and the message of
-/// the call, and the libraries of Go and Python fail if they differ.
+/// `google.rpc.Status`, which the trailer `grpc-status-details-bin` must hold. It repeats the code
+/// and the message of the call, and the libraries of Go and Python fail if they differ.
 #[derive(Message)]
 struct RichStatus {
     #[prost(int32, tag = "1")]
@@ -43,7 +44,9 @@ impl Refusal {
     pub fn of_status(status: &Status) -> Option<Refusal> {
         let details = RichStatus::decode(status.details()).ok()?.details;
         let detail = details.iter().find(|detail| detail.type_url == TYPE_URL)?;
-        wire::Refusal::decode(&detail.value[..]).ok().map(Refusal::from)
+        wire::Refusal::decode(&detail.value[..])
+            .ok()
+            .map(Refusal::from)
     }
 }
 
@@ -51,8 +54,15 @@ impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Status {
         let code = code_of(refusal.reason);
         let wire = wire::Refusal::from(refusal);
-        let details = vec![Detail { type_url: TYPE_URL.into(), value: wire.encode_to_vec() }];
-        let rich = RichStatus { code: code.into(), message: wire.message.clone(), details };
+        let details = vec![Detail {
+            type_url: TYPE_URL.into(),
+            value: wire.encode_to_vec(),
+        }];
+        let rich = RichStatus {
+            code: code.into(),
+            message: wire.message.clone(),
+            details,
+        };
         Status::with_details(code, wire.message, rich.encode_to_vec().into())
     }
 }
@@ -62,7 +72,10 @@ impl From<Refusal> for wire::Refusal {
         wire::Refusal {
             reason: wire::Reason::from(refusal.reason).into(),
             message: cut(refusal.message),
-            leader: refusal.leader.map(|address| wire::NodeAddress { node_id: 0, address: cut(address) }),
+            leader: refusal.leader.map(|address| wire::NodeAddress {
+                node_id: 0,
+                address: cut(address),
+            }),
         }
     }
 }
@@ -71,8 +84,15 @@ impl From<wire::Refusal> for Refusal {
     fn from(refusal: wire::Refusal) -> Refusal {
         // A number that this version does not know becomes `Unspecified`.
         let reason = refusal.reason().into();
-        let leader = refusal.leader.map(|node| node.address).filter(|address| !address.is_empty());
-        Refusal { reason, message: refusal.message, leader }
+        let leader = refusal
+            .leader
+            .map(|node| node.address)
+            .filter(|address| !address.is_empty());
+        Refusal {
+            reason,
+            message: refusal.message,
+            leader,
+        }
     }
 }
 
@@ -81,9 +101,16 @@ pub fn error_of_status(status: &Status) -> Error {
     match Refusal::of_status(status) {
         Some(refusal) => Error::Refused(refusal),
         None => match status.code() {
-            Code::Unimplemented => Error::Protocol(format!("the node does not know this call: {}", status.message())),
+            Code::Unimplemented => Error::Protocol(format!(
+                "the node does not know this call: {}",
+                status.message()
+            )),
             Code::Unavailable => Error::Unavailable(message_with_cause(status)),
-            code => Error::Unavailable(format!("{}: {}", code.description(), message_with_cause(status))),
+            code => Error::Unavailable(format!(
+                "{}: {}",
+                code.description(),
+                message_with_cause(status)
+            )),
         },
     }
 }
@@ -91,14 +118,17 @@ pub fn error_of_status(status: &Status) -> Error {
 /// The status message with its root cause, because "transport error" alone explains nothing.
 fn message_with_cause(status: &Status) -> String {
     let first = std::error::Error::source(status);
-    let root = std::iter::successors(first, |error| error.source()).last().map(ToString::to_string);
+    let root = std::iter::successors(first, |error| error.source())
+        .last()
+        .map(ToString::to_string);
     match root.filter(|root| root != status.message()) {
         Some(root) => format!("{}: {root}", status.message()),
         None => status.message().to_owned(),
     }
 }
 
-/// Whether the call failed before a connection was established, so that no node can have received it.
+/// Whether the call failed before a connection was established, so that no node can have received
+/// it.
 pub fn never_sent(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
@@ -137,13 +167,19 @@ const REASONS: [(Reason, wire::Reason); 21] = [
 
 impl From<Reason> for wire::Reason {
     fn from(reason: Reason) -> wire::Reason {
-        REASONS.iter().find(|pair| pair.0 == reason).map_or(wire::Reason::Unspecified, |pair| pair.1)
+        REASONS
+            .iter()
+            .find(|pair| pair.0 == reason)
+            .map_or(wire::Reason::Unspecified, |pair| pair.1)
     }
 }
 
 impl From<wire::Reason> for Reason {
     fn from(reason: wire::Reason) -> Reason {
-        REASONS.iter().find(|pair| pair.1 == reason).map_or(Reason::Unspecified, |pair| pair.0)
+        REASONS
+            .iter()
+            .find(|pair| pair.1 == reason)
+            .map_or(Reason::Unspecified, |pair| pair.0)
     }
 }
 
@@ -151,15 +187,19 @@ impl From<wire::Reason> for Reason {
 fn code_of(reason: Reason) -> Code {
     match reason {
         Reason::Unspecified => Code::Unknown,
-        Reason::NotLeader | Reason::Moved | Reason::NoQuorum | Reason::ShuttingDown | Reason::NotReady => {
-            Code::Unavailable
-        }
+        Reason::NotLeader
+        | Reason::Moved
+        | Reason::NoQuorum
+        | Reason::ShuttingDown
+        | Reason::NotReady => Code::Unavailable,
         Reason::OutOfSpace | Reason::Quota | Reason::Rate => Code::ResourceExhausted,
         Reason::TooLarge | Reason::BadChecksum | Reason::Invalid => Code::InvalidArgument,
         Reason::StreamEnded | Reason::Conflict => Code::Aborted,
         Reason::NoSuchJournal => Code::NotFound,
         Reason::Forbidden => Code::PermissionDenied,
-        Reason::ChangeUnderWay | Reason::WrongCluster | Reason::Closed | Reason::Forked => Code::FailedPrecondition,
+        Reason::ChangeUnderWay | Reason::WrongCluster | Reason::Closed | Reason::Forked => {
+            Code::FailedPrecondition
+        }
         Reason::Exists => Code::AlreadyExists,
     }
 }
@@ -185,8 +225,16 @@ mod tests {
     }
 
     fn any_refusal() -> impl Strategy<Value = Refusal> {
-        (any_reason(), ".{1,200}", proptest::option::of("[a-z0-9.:]{1,40}"))
-            .prop_map(|(reason, message, leader)| Refusal { reason, message, leader })
+        (
+            any_reason(),
+            ".{1,200}",
+            proptest::option::of("[a-z0-9.:]{1,40}"),
+        )
+            .prop_map(|(reason, message, leader)| Refusal {
+                reason,
+                message,
+                leader,
+            })
     }
 
     proptest! {
@@ -227,7 +275,11 @@ mod tests {
     fn every_wire_reason_maps_to_its_own_reason() {
         for number in 0.. {
             let Ok(wire) = wire::Reason::try_from(number) else {
-                assert_eq!(number as usize, REASONS.len(), "a reason is missing from the table");
+                assert_eq!(
+                    number as usize,
+                    REASONS.len(),
+                    "a reason is missing from the table"
+                );
                 break;
             };
             assert_eq!(wire::Reason::from(Reason::from(wire)), wire);
@@ -237,15 +289,32 @@ mod tests {
     #[test]
     fn a_refusal_with_an_empty_message_arrives_as_a_refusal() {
         let status = Status::from(Refusal::new(Reason::Unspecified, ""));
-        assert_eq!(Refusal::of_status(&status).map(|refusal| refusal.reason), Some(Reason::Unspecified));
+        assert_eq!(
+            Refusal::of_status(&status).map(|refusal| refusal.reason),
+            Some(Reason::Unspecified)
+        );
     }
 
     /// A proxy may add details of its own to the failure of a call that had its effect.
     #[test]
     fn details_of_another_type_are_not_a_refusal() {
-        let details = vec![Detail { type_url: "type.googleapis.com/google.rpc.RetryInfo".into(), value: Vec::new() }];
-        let rich = RichStatus { code: Code::Unavailable.into(), message: String::new(), details };
-        assert_eq!(Refusal::of_status(&Status::with_details(Code::Unavailable, "", rich.encode_to_vec().into())), None);
+        let details = vec![Detail {
+            type_url: "type.googleapis.com/google.rpc.RetryInfo".into(),
+            value: Vec::new(),
+        }];
+        let rich = RichStatus {
+            code: Code::Unavailable.into(),
+            message: String::new(),
+            details,
+        };
+        assert_eq!(
+            Refusal::of_status(&Status::with_details(
+                Code::Unavailable,
+                "",
+                rich.encode_to_vec().into()
+            )),
+            None
+        );
     }
 
     #[test]

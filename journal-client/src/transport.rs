@@ -1,9 +1,10 @@
 //! How bytes reach a node. Nothing else in this crate opens a socket.
 //!
-//! [`Connector`] is the interface for opening connections: [`TcpConnector`] is TCP with or without TLS, and a simulator
-//! provides another implementation. [`channel`] puts HTTP/2 on top, with the settings that all connections of this
-//! project share: no Nagle delay, a keep-alive that detects a dead peer within 1.5 seconds, and flow-control windows
-//! that bound the bytes in flight to a slow reader. All servers bind their TCP sockets with [`listen`].
+//! [`Connector`] is the interface for opening connections: [`TcpConnector`] is TCP with or without
+//! TLS, and a simulator provides another implementation. [`channel`] puts HTTP/2 on top, with the
+//! settings that all connections of this project share: no Nagle delay, a keep-alive that detects a
+//! dead peer within 1.5 seconds, and flow-control windows that bound the bytes in flight to a slow
+//! reader. All servers bind their TCP sockets with [`listen`].
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -35,13 +36,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 /// Makes connections to nodes.
 #[async_trait]
 pub trait Connector: Send + Sync + 'static {
-    /// Connects to `address` (`host:port`). The connection must be ready for HTTP/2: a connector that
-    /// encrypts does the handshake here.
+    /// Connects to `address` (`host:port`). The connection must be ready for HTTP/2: a connector
+    /// that encrypts does the handshake here.
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>>;
 }
 
-/// Connects over TCP, with TLS if certificates are configured. Without certificates, it connects only to this machine,
-/// unless plaintext was explicitly enabled.
+/// Connects over TCP, with TLS if certificates are configured. Without certificates, it connects
+/// only to this machine, unless plaintext was explicitly enabled.
 pub struct TcpConnector {
     security: Security,
     local_address: Option<IpAddr>,
@@ -54,8 +55,9 @@ enum Security {
 }
 
 impl TcpConnector {
-    /// Connects to nodes. With `tls`, every connection is encrypted, both sides present certificates, and the server
-    /// must have the [`Role`] of a node. Without it, only loopback addresses are allowed, unless `plaintext` is set.
+    /// Connects to nodes. With `tls`, every connection is encrypted, both sides present
+    /// certificates, and the server must have the [`Role`] of a node. Without it, only loopback
+    /// addresses are allowed, unless `plaintext` is set.
     pub fn new(tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
         TcpConnector::to(Role::Node, tls, plaintext)
     }
@@ -63,16 +65,24 @@ impl TcpConnector {
     /// Like [`TcpConnector::new`], for servers with this role.
     pub fn to(role: Role, tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
         let security = match (tls, plaintext) {
-            (Some(tls), _) => Security::Tls(Arc::new(Reloading::new(tls, move |tls| tls.client_config(role.clone()))?)),
+            (Some(tls), _) => Security::Tls(Arc::new(Reloading::new(tls, move |tls| {
+                tls.client_config(role.clone())
+            })?)),
             (None, true) => Security::Plaintext,
             (None, false) => Security::PlaintextOnLoopback,
         };
-        Ok(TcpConnector { security, local_address: None })
+        Ok(TcpConnector {
+            security,
+            local_address: None,
+        })
     }
 
     /// Connections leave from this address. With `None`, the kernel chooses one by its routes.
     pub fn with_local_address(self, local_address: Option<IpAddr>) -> Self {
-        TcpConnector { local_address, ..self }
+        TcpConnector {
+            local_address,
+            ..self
+        }
     }
 }
 
@@ -103,30 +113,39 @@ impl Connector for TcpConnector {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let config = config.clone();
         // Use a blocking thread, because `current` reads certificate files and disks may be slow.
-        let config = tokio::task::spawn_blocking(move || config.current()).await.map_err(io::Error::other)?;
-        let stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await?;
+        let config = tokio::task::spawn_blocking(move || config.current())
+            .await
+            .map_err(io::Error::other)?;
+        let stream = tokio_rustls::TlsConnector::from(config)
+            .connect(name, stream)
+            .await?;
         Ok(Box::new(stream))
     }
 }
 
-/// Sets the socket options. A peer that lost power does not close its connections, but the user of the socket must
-/// still get an error within seconds. The TCP user timeout raises this error while data is being sent, and TCP
-/// keep-alive raises it while the connection is idle.
+/// Sets the socket options. A peer that lost power does not close its connections, but the user of
+/// the socket must still get an error within seconds. The TCP user timeout raises this error while
+/// data is being sent, and TCP keep-alive raises it while the connection is idle.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, TCP_USER_TIMEOUT / 3)?;
     sockopt::set_tcp_keepintvl(stream, TCP_USER_TIMEOUT / 3)?;
-    Ok(sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT.as_millis() as u32)?)
+    Ok(sockopt::set_tcp_user_timeout(
+        stream,
+        TCP_USER_TIMEOUT.as_millis() as u32,
+    )?)
 }
 
 /// HTTP/2 settings of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChannelOptions {
-    /// Flow-control window of one stream: the peer may send this many bytes ahead of what this process has consumed.
+    /// Flow-control window of one stream: the peer may send this many bytes ahead of what this
+    /// process has consumed.
     pub stream_window: u32,
-    /// Flow-control window of the whole connection. Each slow reader can use up at most `stream_window` bytes of this
-    /// window. Other streams are blocked only when slow readers have used up the whole window.
+    /// Flow-control window of the whole connection. Each slow reader can use up at most
+    /// `stream_window` bytes of this window. Other streams are blocked only when slow readers have
+    /// used up the whole window.
     pub connection_window: u32,
     pub keep_alive_interval: Duration,
     /// A peer that does not answer a keep-alive ping for this long counts as dead.
@@ -152,8 +171,8 @@ impl Default for ChannelOptions {
 #[error("`{0}` is not an address: expected host:port")]
 pub struct InvalidAddress(pub String);
 
-/// Creates an HTTP/2 channel to one node. The channel uses one connection: it connects at the first gRPC call, and
-/// reconnects if the connection is lost. Call this function within a runtime.
+/// Creates an HTTP/2 channel to one node. The channel uses one connection: it connects at the first
+/// gRPC call, and reconnects if the connection is lost. Call this function within a runtime.
 pub fn channel(
     address: &str,
     connector: Arc<dyn Connector>,
@@ -166,8 +185,9 @@ pub fn channel(
         .initial_connection_window_size(options.connection_window)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
-        // Ping idle connections too. Otherwise pings are sent only while a call is running. If every call timed out
-        // before its ping did, a dead connection would never be detected, and would be reused forever.
+        // Ping idle connections too. Otherwise pings are sent only while a call is running. If
+        // every call timed out before its ping did, a dead connection would never be detected, and
+        // would be reused forever.
         .keep_alive_while_idle(true);
     let address = address.to_owned();
     let timeout = options.connect_timeout;
@@ -206,7 +226,10 @@ fn host_of(address: &str) -> &str {
 }
 
 fn refuse_beyond_loopback(address: &str, resolved: &[SocketAddr]) -> io::Result<()> {
-    match resolved.iter().find(|resolved| !resolved.ip().to_canonical().is_loopback()) {
+    match resolved
+        .iter()
+        .find(|resolved| !resolved.ip().to_canonical().is_loopback())
+    {
         None => Ok(()),
         Some(beyond) => Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
@@ -219,13 +242,21 @@ fn refuse_beyond_loopback(address: &str, resolved: &[SocketAddr]) -> io::Result<
     }
 }
 
-/// When a host name resolves to several addresses: how long to wait for one address before also trying the next.
-/// Waiting for an error is not enough, because a machine that is down sends no answer.
+/// When a host name resolves to several addresses: how long to wait for one address before also
+/// trying the next. Waiting for an error is not enough, because a machine that is down sends no
+/// answer.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
 
 /// Connects to the first address that accepts.
-async fn connect_to_any(address: &str, resolved: &[SocketAddr], from: Option<IpAddr>) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} resolves to no IP address"));
+async fn connect_to_any(
+    address: &str,
+    resolved: &[SocketAddr],
+    from: Option<IpAddr>,
+) -> io::Result<TcpStream> {
+    let mut last = io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("{address} resolves to no IP address"),
+    );
     let mut resolved = resolved.iter().copied();
     let mut trying = FuturesUnordered::new();
     loop {
@@ -245,25 +276,38 @@ async fn connect_to_any(address: &str, resolved: &[SocketAddr], from: Option<IpA
 }
 
 async fn connect_from(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
-    let Some(from) = from else { return TcpStream::connect(to).await };
-    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind((from, 0).into()).map_err(|error| io::Error::new(error.kind(), format!("from {from}: {error}")))?;
+    let Some(from) = from else {
+        return TcpStream::connect(to).await;
+    };
+    let socket = if to.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket
+        .bind((from, 0).into())
+        .map_err(|error| io::Error::new(error.kind(), format!("from {from}: {error}")))?;
     socket.connect(to).await
 }
 
-/// Binds a listener. As in Go, and so in etcd, both `0.0.0.0` and `[::]` mean all addresses of IPv4 and IPv6
-/// (dual-stack). Such a listener shows an IPv4 client as `::ffff:a.b.c.d`, so the caller must use `to_canonical`.
+/// Binds a listener. As in Go, and so in etcd, both `0.0.0.0` and `[::]` mean all addresses of IPv4
+/// and IPv6 (dual-stack). Such a listener shows an IPv4 client as `::ffff:a.b.c.d`, so the caller
+/// must use `to_canonical`.
 pub async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let resolved: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
     match resolved[..] {
-        [any] if any.ip().is_unspecified() => listen_everywhere(any.port(), TcpSocket::new_v6()).await,
+        [any] if any.ip().is_unspecified() => {
+            listen_everywhere(any.port(), TcpSocket::new_v6()).await
+        }
         _ => TcpListener::bind(&resolved[..]).await,
     }
 }
 
 /// `socket` is a new IPv6 socket, or the error of a host without IPv6.
 async fn listen_everywhere(port: u16, socket: io::Result<TcpSocket>) -> io::Result<TcpListener> {
-    let Ok(socket) = socket else { return TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await };
+    let Ok(socket) = socket else {
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await;
+    };
     sockopt::set_ipv6_v6only(&socket, false)?;
     socket.set_reuseaddr(true)?;
     socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
@@ -277,10 +321,25 @@ mod tests {
 
     #[test]
     fn an_address_is_a_host_and_a_port() {
-        for good in ["127.0.0.1:80", "node-1.example:2390", "[::1]:2390", "localhost:0"] {
+        for good in [
+            "127.0.0.1:80",
+            "node-1.example:2390",
+            "[::1]:2390",
+            "localhost:0",
+        ] {
             assert_eq!(check_address(good), Ok(()), "{good}");
         }
-        for bad in ["", "node", "node:", ":80", "http://node:80", "node:80/x", "a b:80", "u@node:80", "node:99999"] {
+        for bad in [
+            "",
+            "node",
+            "node:",
+            ":80",
+            "http://node:80",
+            "node:80/x",
+            "a b:80",
+            "u@node:80",
+            "node:99999",
+        ] {
             assert!(check_address(bad).is_err(), "{bad} was accepted");
         }
         assert_eq!(host_of("[::1]:2390"), "::1");
@@ -293,7 +352,10 @@ mod tests {
         let loopback_only = TcpConnector::new(None, false).unwrap();
         let error = loopback_only.connect("192.0.2.1:1").await.err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
-        assert!(error.to_string().contains("enable plaintext explicitly"), "{error}");
+        assert!(
+            error.to_string().contains("enable plaintext explicitly"),
+            "{error}"
+        );
 
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let here = listener.local_addr().unwrap().to_string();
@@ -302,25 +364,40 @@ mod tests {
 
     #[tokio::test]
     async fn an_unreachable_first_address_is_skipped() {
-        // This socket never accepts. Once its backlog is full it does not answer at all, like a dead machine.
+        // This socket never accepts. Once its backlog is full it does not answer at all, like a
+        // dead machine.
         let gone = tokio::net::TcpSocket::new_v4().unwrap();
         gone.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let gone = gone.listen(1).unwrap();
         let silent = gone.local_addr().unwrap();
         let mut waiting = Vec::new();
-        while let Ok(accepted) = tokio::time::timeout(Duration::from_millis(50), TcpStream::connect(silent)).await {
+        while let Ok(accepted) =
+            tokio::time::timeout(Duration::from_millis(50), TcpStream::connect(silent)).await
+        {
             waiting.push(accepted.unwrap());
         }
         let there = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [silent, there.local_addr().unwrap()];
         let connected = connect_to_any("both:1", &addresses, None);
-        let connected = tokio::time::timeout(ChannelOptions::default().connect_timeout, connected).await;
-        assert_eq!(connected.expect("the second address was not tried").unwrap().peer_addr().unwrap(), addresses[1]);
+        let connected =
+            tokio::time::timeout(ChannelOptions::default().connect_timeout, connected).await;
+        assert_eq!(
+            connected
+                .expect("the second address was not tried")
+                .unwrap()
+                .peer_addr()
+                .unwrap(),
+            addresses[1]
+        );
     }
 
     #[tokio::test]
     async fn a_wildcard_works_on_a_host_without_ipv6() {
-        let listener = listen_everywhere(0, Err(rustix::io::Errno::AFNOSUPPORT.into())).await.unwrap();
-        TcpStream::connect((Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())).await.unwrap();
+        let listener = listen_everywhere(0, Err(rustix::io::Errno::AFNOSUPPORT.into()))
+            .await
+            .unwrap();
+        TcpStream::connect((Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()))
+            .await
+            .unwrap();
     }
 }

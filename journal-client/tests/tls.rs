@@ -30,21 +30,32 @@ fn authority() -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Writes the three files of one side: a key, a certificate for `names` signed by `issuer`, and the CA file. The CA
-/// file holds the certificate of the authority `trusts`.
+/// Writes the three files of one side: a key, a certificate for `names` signed by `issuer`, and the
+/// CA file. The CA file holds the certificate of the authority `trusts`.
 fn identity(dir: &Path, name: &str, names: &[&str], issuer: &Authority, trusts: &Authority) -> Tls {
     let key = KeyPair::generate().unwrap();
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-    let cert = CertificateParams::new(names).unwrap().signed_by(&key, issuer).unwrap();
+    let cert = CertificateParams::new(names)
+        .unwrap()
+        .signed_by(&key, issuer)
+        .unwrap();
     let at = |kind: &str| dir.join(format!("{name}.{kind}.pem"));
-    let tls = Tls { ca: at("ca"), identity: Some(Identity { cert: at("cert"), key: at("key") }), server_name: None };
+    let tls = Tls {
+        ca: at("ca"),
+        identity: Some(Identity {
+            cert: at("cert"),
+            key: at("key"),
+        }),
+        server_name: None,
+    };
     std::fs::write(at("ca"), trusts.pem()).unwrap();
     std::fs::write(at("cert"), cert.pem()).unwrap();
     std::fs::write(at("key"), key.serialize_pem()).unwrap();
     tls
 }
 
-/// Echoes one byte to each client that completes the handshake. Reloads its certificates when they change.
+/// Echoes one byte to each client that completes the handshake. Reloads its certificates when they
+/// change.
 async fn echo(tls: Tls) -> String {
     let config = Arc::new(Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -63,8 +74,8 @@ async fn echo(tls: Tls) -> String {
     address
 }
 
-/// Checks that both sides accept each other. Exchanges a byte, because in TLS 1.3 the server's first reply is the only
-/// sign that the server accepted the client.
+/// Checks that both sides accept each other. Exchanges a byte, because in TLS 1.3 the server's
+/// first reply is the only sign that the server accepted the client.
 async fn connects(client: &TcpConnector, address: &str) -> std::io::Result<()> {
     let mut stream = client.connect(address).await?;
     stream.write_u8(42).await?;
@@ -88,13 +99,25 @@ async fn both_sides_need_a_certificate_of_the_same_authority() {
     connects(&connector(&trusted), &address).await.unwrap();
 
     let foreign = identity(dir.path(), "foreign", &["trusted"], &theirs, &ours);
-    assert!(connects(&connector(&foreign), &address).await.is_err(), "a foreign certificate was accepted");
+    assert!(
+        connects(&connector(&foreign), &address).await.is_err(),
+        "a foreign certificate was accepted"
+    );
 
     let distrustful = identity(dir.path(), "distrustful", &["trusted"], &ours, &theirs);
-    assert!(connects(&connector(&distrustful), &address).await.is_err(), "the client accepted a foreign server");
+    assert!(
+        connects(&connector(&distrustful), &address).await.is_err(),
+        "the client accepted a foreign server"
+    );
 
-    let anonymous = Tls { identity: None, ..trusted };
-    assert!(connects(&connector(&anonymous), &address).await.is_err(), "a client without a certificate was accepted");
+    let anonymous = Tls {
+        identity: None,
+        ..trusted
+    };
+    assert!(
+        connects(&connector(&anonymous), &address).await.is_err(),
+        "a client without a certificate was accepted"
+    );
 }
 
 #[tokio::test]
@@ -104,10 +127,22 @@ async fn the_server_certificate_must_contain_the_expected_name() {
     let server = identity(dir.path(), "server", &["node-1.journal"], &ours, &ours);
     let address = echo(server).await;
     let client = identity(dir.path(), "client", &["client"], &ours, &ours);
-    assert!(connects(&connector(&client), &address).await.is_err(), "the certificate does not contain the address");
-    let named = |name: &str| Tls { server_name: Some(name.into()), ..client.clone() };
-    connects(&connector(&named("node-1.journal")), &address).await.unwrap();
-    assert!(connects(&connector(&named("node-2.journal")), &address).await.is_err());
+    assert!(
+        connects(&connector(&client), &address).await.is_err(),
+        "the certificate does not contain the address"
+    );
+    let named = |name: &str| Tls {
+        server_name: Some(name.into()),
+        ..client.clone()
+    };
+    connects(&connector(&named("node-1.journal")), &address)
+        .await
+        .unwrap();
+    assert!(
+        connects(&connector(&named("node-2.journal")), &address)
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]
@@ -142,21 +177,47 @@ fn invalid_certificate_files_fail_at_startup() {
     let ours = authority();
     let good = identity(dir.path(), "good", &["a"], &ours, &ours);
     let other = identity(dir.path(), "other", &["b"], &ours, &ours);
-    let absent = Tls { ca: dir.path().join("absent.pem"), ..good.clone() };
+    let absent = Tls {
+        ca: dir.path().join("absent.pem"),
+        ..good.clone()
+    };
     let empty = dir.path().join("empty.pem");
     std::fs::write(&empty, "").unwrap();
-    let mixed = Identity { cert: good.identity.clone().unwrap().cert, key: other.identity.unwrap().key };
+    let mixed = Identity {
+        cert: good.identity.clone().unwrap().cert,
+        key: other.identity.unwrap().key,
+    };
     let cases = [
         (absent, "cannot read"),
-        (Tls { ca: empty, ..good.clone() }, "contains no certificate"),
-        (Tls { identity: Some(mixed), ..good.clone() }, "do not belong together"),
+        (
+            Tls {
+                ca: empty,
+                ..good.clone()
+            },
+            "contains no certificate",
+        ),
+        (
+            Tls {
+                identity: Some(mixed),
+                ..good.clone()
+            },
+            "do not belong together",
+        ),
     ];
     for (tls, expected) in cases {
-        let error = TcpConnector::new(Some(tls), false).err().expect("bad files were accepted");
+        let error = TcpConnector::new(Some(tls), false)
+            .err()
+            .expect("bad files were accepted");
         assert!(error.to_string().contains(expected), "{error}");
     }
-    let anonymous = Tls { identity: None, ..good };
-    assert!(anonymous.server_config(&[b"h2"]).is_err(), "a server started without a certificate");
+    let anonymous = Tls {
+        identity: None,
+        ..good
+    };
+    assert!(
+        anonymous.server_config(&[b"h2"]).is_err(),
+        "a server started without a certificate"
+    );
 }
 
 #[tokio::test]
@@ -168,17 +229,22 @@ async fn a_refused_connection_counts_as_never_sent() {
     let connector = Arc::new(TcpConnector::new(None, false).unwrap());
     let channel = channel(&address, connector, &ChannelOptions::default()).unwrap();
     let mut client = proto::journal::journal_client::JournalClient::new(channel);
-    let status = client.describe(proto::journal::DescribeRequest::default()).await.unwrap_err();
+    let status = client
+        .describe(proto::journal::DescribeRequest::default())
+        .await
+        .unwrap_err();
     assert!(never_sent(&status), "{status:?}");
 }
 
-/// Moves the modification times of the files forward, so that `Reloading` notices the change. The file system's clock
-/// may be so coarse that the old and the new version of a file would get the same time.
+/// Moves the modification times of the files forward, so that `Reloading` notices the change. The
+/// file system's clock may be so coarse that the old and the new version of a file would get the
+/// same time.
 fn touch_later(tls: &Tls) {
     let identity = tls.identity.as_ref().unwrap();
     for path in [&tls.ca, &identity.cert, &identity.key] {
         let file = std::fs::File::options().write(true).open(path).unwrap();
-        file.set_modified(SystemTime::now() + Duration::from_secs(2)).unwrap();
+        file.set_modified(SystemTime::now() + Duration::from_secs(2))
+            .unwrap();
     }
 }
 
@@ -198,8 +264,8 @@ async fn an_expired_certificate_is_refused_on_reconnection() {
     std::fs::write(&files.cert, params.signed_by(&key, &ours).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
 
-    // Use one connector for all connections, so that it would resume the TLS session if the server allowed that. A
-    // resumed session presents no certificate, so the server would miss the expiry.
+    // Use one connector for all connections, so that it would resume the TLS session if the server
+    // allowed that. A resumed session presents no certificate, so the server would miss the expiry.
     let client = connector(&tls);
     for _ in 0..3 {
         let connected = connects(&client, &address).await;
@@ -207,9 +273,15 @@ async fn an_expired_certificate_is_refused_on_reconnection() {
         let may_have_expired = SystemTime::now() + Duration::from_secs(1) > expiry;
         assert!(connected.is_ok() || may_have_expired, "{connected:?}");
     }
-    #[expect(clippy::disallowed_methods, reason = "the certificate expires by the wall clock")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the certificate expires by the wall clock"
+    )]
     tokio::time::sleep(Duration::from_secs(7)).await;
-    assert!(connects(&client, &address).await.is_err(), "an expired certificate was accepted");
+    assert!(
+        connects(&client, &address).await.is_err(),
+        "an expired certificate was accepted"
+    );
 }
 
 #[test]
@@ -236,8 +308,9 @@ fn a_certificate_that_is_not_valid_now_is_refused() {
     assert_ne!(certificates.current(), good);
 }
 
-/// A new certificate is valid from the time of its creation, as the issuer's clock shows it. If that clock is ahead of
-/// the local one, the certificate is refused at first. It must be loaded later, although its files do not change again.
+/// A new certificate is valid from the time of its creation, as the issuer's clock shows it. If
+/// that clock is ahead of the local one, the certificate is refused at first. It must be loaded
+/// later, although its files do not change again.
 #[test]
 fn a_refused_certificate_is_used_once_it_is_valid() {
     let dir = tempfile::tempdir().unwrap();
@@ -255,14 +328,21 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
     touch_later(&tls);
     let deadline = Instant::now() + Duration::from_secs(120);
     while certificates.current() == old {
-        assert!(Instant::now() < deadline, "the new certificate was never loaded");
-        #[expect(clippy::disallowed_methods, reason = "`eventually` is in a crate that depends on this one")]
+        assert!(
+            Instant::now() < deadline,
+            "the new certificate was never loaded"
+        );
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "`eventually` is in a crate that depends on this one"
+        )]
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Writes a self-signed certificate with a P-521 key, which is its own authority. With a host, it is of version 3.
-/// Without one, it is of version 1, as `openssl x509 -req` creates without `-extfile`.
+/// Writes a self-signed certificate with a P-521 key, which is its own authority. With a host, it
+/// is of version 3. Without one, it is of version 1, as `openssl x509 -req` creates without
+/// `-extfile`.
 fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> Tls {
     let key = PKey::ec_gen("secp521r1").unwrap();
     let mut subject = X509Name::builder().unwrap();
@@ -272,18 +352,36 @@ fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> Tls {
     builder.set_subject_name(&subject).unwrap();
     builder.set_issuer_name(&subject).unwrap();
     builder.set_pubkey(&key).unwrap();
-    builder.set_not_before(&Asn1Time::from_unix(1000).unwrap()).unwrap();
-    builder.set_not_after(&Asn1Time::days_from_now(1).unwrap()).unwrap();
+    builder
+        .set_not_before(&Asn1Time::from_unix(1000).unwrap())
+        .unwrap();
+    builder
+        .set_not_after(&Asn1Time::days_from_now(1).unwrap())
+        .unwrap();
     if let Some(host) = host {
         builder.set_version(2).unwrap();
-        let names = SubjectAlternativeName::new().ip(host).build(&builder.x509v3_context(None, None)).unwrap();
+        let names = SubjectAlternativeName::new()
+            .ip(host)
+            .build(&builder.x509v3_context(None, None))
+            .unwrap();
         builder.append_extension(names).unwrap();
     }
     builder.sign(&key, MessageDigest::sha512()).unwrap();
-    let files = Identity { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) };
+    let files = Identity {
+        cert: dir.join(format!("{name}.pem")),
+        key: dir.join(format!("{name}.key")),
+    };
     std::fs::write(&files.cert, builder.build().to_pem().unwrap()).unwrap();
-    std::fs::write(&files.key, key.ec_key().unwrap().private_key_to_pem().unwrap()).unwrap();
-    Tls { ca: files.cert.clone(), identity: Some(files), server_name: None }
+    std::fs::write(
+        &files.key,
+        key.ec_key().unwrap().private_key_to_pem().unwrap(),
+    )
+    .unwrap();
+    Tls {
+        ca: files.cert.clone(),
+        identity: Some(files),
+        server_name: None,
+    }
 }
 
 #[tokio::test]
@@ -291,12 +389,28 @@ async fn both_sides_may_have_p521_keys_and_a_client_version_1() {
     let dir = tempfile::tempdir().unwrap();
     let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
     let client = self_signed_p521(dir.path(), "client", None);
-    let address = echo(Tls { ca: client.ca.clone(), ..server.clone() }).await;
-    assert!(connects(&connector(&client), &address).await.is_err(), "the client accepted a foreign server");
-    let client = Tls { ca: server.ca, ..client };
+    let address = echo(Tls {
+        ca: client.ca.clone(),
+        ..server.clone()
+    })
+    .await;
+    assert!(
+        connects(&connector(&client), &address).await.is_err(),
+        "the client accepted a foreign server"
+    );
+    let client = Tls {
+        ca: server.ca,
+        ..client
+    };
     connects(&connector(&client), &address).await.unwrap();
-    let other_name = Tls { server_name: Some("server".into()), ..client };
-    assert!(connects(&connector(&other_name), &address).await.is_err(), "the common name counted as a host");
+    let other_name = Tls {
+        server_name: Some("server".into()),
+        ..client
+    };
+    assert!(
+        connects(&connector(&other_name), &address).await.is_err(),
+        "the common name counted as a host"
+    );
 }
 
 /// Certificates are public, so a client must prove that it has the key.
@@ -305,15 +419,32 @@ async fn a_certificate_without_its_key_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
     let [client, thief] = ["client", "thief"].map(|name| self_signed_p521(dir.path(), name, None));
-    let address = echo(Tls { ca: client.ca.clone(), ..server.clone() }).await;
+    let address = echo(Tls {
+        ca: client.ca.clone(),
+        ..server.clone()
+    })
+    .await;
     let connects_with_key_of = async |holder: &Tls| {
-        let mut config = Tls { ca: server.ca.clone(), ..holder.clone() }.client_config(Role::Node).unwrap();
-        let key = config.client_auth_cert_resolver.resolve(&[], &[]).unwrap().key.clone();
+        let mut config = Tls {
+            ca: server.ca.clone(),
+            ..holder.clone()
+        }
+        .client_config(Role::Node)
+        .unwrap();
+        let key = config
+            .client_auth_cert_resolver
+            .resolve(&[], &[])
+            .unwrap()
+            .key
+            .clone();
         let chain = vec![CertificateDer::from_pem_file(&client.ca).unwrap()];
-        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
+        config.client_auth_cert_resolver =
+            Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
         let stream = tokio::net::TcpStream::connect(&address).await?;
         let name = "127.0.0.1".try_into().unwrap();
-        let mut stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        let mut stream = tokio_rustls::TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await?;
         stream.write_u8(42).await?;
         stream.read_u8().await
     };
@@ -324,6 +455,12 @@ async fn a_certificate_without_its_key_is_refused() {
 #[test]
 fn a_nodes_certificate_of_version_1_is_refused_with_advice() {
     let dir = tempfile::tempdir().unwrap();
-    let error = self_signed_p521(dir.path(), "old", None).server_config(&[b"h2"]).unwrap_err().to_string();
-    assert!(error.contains("version 1") && error.contains("-extfile"), "{error}");
+    let error = self_signed_p521(dir.path(), "old", None)
+        .server_config(&[b"h2"])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("version 1") && error.contains("-extfile"),
+        "{error}"
+    );
 }

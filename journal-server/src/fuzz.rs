@@ -1,8 +1,9 @@
-//! Fuzz targets: each is a function that takes any bytes. `chaos/fuzz/` runs them with libFuzzer, and `tests/fuzz/`
-//! runs them with seeded mutations of the corpus. The node itself does not use them.
+//! Fuzz targets: each is a function that takes any bytes. `chaos/fuzz/` runs them with libFuzzer,
+//! and `tests/fuzz/` runs them with seeded mutations of the corpus. The node itself does not use
+//! them.
 //!
-//! A target returns a label for the outcome of the input. The labels show whether inputs get past the first checks. A
-//! target panics if an invariant is violated.
+//! A target returns a label for the outcome of the input. The labels show whether inputs get past
+//! the first checks. A target panics if an invariant is violated.
 
 use journal_client::Refusal;
 use prost::Message;
@@ -21,11 +22,31 @@ pub struct Target {
 }
 
 pub const TARGETS: [Target; 5] = [
-    Target { name: "frame", run: journal_log::fuzz::formats, corpus: journal_log::fuzz::frames },
-    Target { name: "log", run: journal_log::fuzz::log, corpus: journal_log::fuzz::logs },
-    Target { name: "wire", run: wire, corpus: messages },
-    Target { name: "state", run: state, corpus: states },
-    Target { name: "node_file", run: node_file, corpus: node_files },
+    Target {
+        name: "frame",
+        run: journal_log::fuzz::formats,
+        corpus: journal_log::fuzz::frames,
+    },
+    Target {
+        name: "log",
+        run: journal_log::fuzz::log,
+        corpus: journal_log::fuzz::logs,
+    },
+    Target {
+        name: "wire",
+        run: wire,
+        corpus: messages,
+    },
+    Target {
+        name: "state",
+        run: state,
+        corpus: states,
+    },
+    Target {
+        name: "node_file",
+        run: node_file,
+        corpus: node_files,
+    },
 ];
 
 pub fn target(name: &str) -> Option<Target> {
@@ -41,7 +62,10 @@ pub fn run(name: &str, data: &[u8]) -> &'static str {
 fn round_trip<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
     let message = M::decode(bytes).ok()?;
     let again = M::decode(message.encode_to_vec().as_slice());
-    assert!(again.as_ref() == Ok(&message), "the message changed in a round trip");
+    assert!(
+        again.as_ref() == Ok(&message),
+        "the message changed in a round trip"
+    );
     Some(message)
 }
 
@@ -65,7 +89,10 @@ impl DecodedMessage {
     }
 
     fn take<M: 'static>(self) -> Result<M, DecodedMessage> {
-        self.0.downcast().map(|message| *message).map_err(DecodedMessage)
+        self.0
+            .downcast()
+            .map(|message| *message)
+            .map_err(DecodedMessage)
     }
 }
 
@@ -90,7 +117,9 @@ const MESSAGES: &[(&str, Read)] = &every_message! {
 };
 
 fn wire(data: &[u8]) -> &'static str {
-    let Some((which, bytes)) = data.split_first() else { return "nothing" };
+    let Some((which, bytes)) = data.split_first() else {
+        return "nothing";
+    };
     let (name, read) = MESSAGES[usize::from(*which) % MESSAGES.len()];
     match read(bytes) {
         None => "no message",
@@ -101,13 +130,17 @@ fn wire(data: &[u8]) -> &'static str {
     }
 }
 
-/// Runs the conversions and checks that a receiver applies to the fields of a decoded message before it trusts them.
+/// Runs the conversions and checks that a receiver applies to the fields of a decoded message
+/// before it trusts them.
 fn check(message: DecodedMessage) {
     let refusal = |wire: journal::Refusal| {
         let refusal = Refusal::from(wire);
         let status = tonic::Status::from(refusal.clone());
         let again = Refusal::of_status(&status).expect("the status contains the refusal");
-        assert_eq!(again.reason, refusal.reason, "the reason changed in a round trip");
+        assert_eq!(
+            again.reason, refusal.reason,
+            "the reason changed in a round trip"
+        );
     };
     let message = match message.take::<peer::AppendEntries>() {
         Ok(request) => {
@@ -119,7 +152,10 @@ fn check(message: DecodedMessage) {
     let message = match message.take::<peer::SnapshotRequest>() {
         Ok(request) => {
             raft::fuzz::version(&request.state);
-            return request.membership.into_iter().for_each(raft::fuzz::membership);
+            return request
+                .membership
+                .into_iter()
+                .for_each(raft::fuzz::membership);
         }
         Err(message) => message,
     };
@@ -156,26 +192,53 @@ fn messages() -> Vec<Vec<u8>> {
         writer: u32::from(kind == 1),
     };
     let membership = peer::Membership {
-        configs: vec![peer::VoterSet { node_ids: vec![1, 2] }],
+        configs: vec![peer::VoterSet {
+            node_ids: vec![1, 2],
+        }],
         members: vec![
-            peer::Member { node_id: 1, name: "n1".into(), address: "a:1".into(), kind: 0 },
-            peer::Member { node_id: 2, name: "n2".into(), address: "b:1".into(), kind: 0 },
+            peer::Member {
+                node_id: 1,
+                name: "n1".into(),
+                address: "a:1".into(),
+                kind: 0,
+            },
+            peer::Member {
+                node_id: 2,
+                name: "n2".into(),
+                address: "b:1".into(),
+                kind: 0,
+            },
         ],
     };
-    let vote = peer::Vote { term: 3, node_id: 1, committed: true };
+    let vote = peer::Vote {
+        term: 3,
+        node_id: 1,
+        committed: true,
+    };
     let append = peer::AppendEntries {
         notice: None,
-        histories: vec![peer::History { group_id: 9, terms: vec![Default::default()], tail: 5, has_majority: true }],
+        histories: vec![peer::History {
+            group_id: 9,
+            terms: vec![Default::default()],
+            tail: 5,
+            has_majority: true,
+        }],
         group_id: 9,
         vote: Some(vote),
-        prev: Some(peer::LogId { term: 2, position: 4 }),
+        prev: Some(peer::LogId {
+            term: 2,
+            position: 4,
+        }),
         entries: vec![
             entry(5, 1, b"an entry".to_vec()),
             entry(6, 4, membership.encode_to_vec()),
             entry(7, 3, vec![1, 2, 3]),
             entry(8, 0, Vec::new()),
         ],
-        committed: Some(peer::LogId { term: 3, position: 5 }),
+        committed: Some(peer::LogId {
+            term: 3,
+            position: 5,
+        }),
         writers: vec!["audit".into()],
     };
     let run = journal::TailRun {
@@ -191,13 +254,23 @@ fn messages() -> Vec<Vec<u8>> {
         watermark: 3,
         term: 1,
         writers: vec!["audit".into()],
-        mark: Some(journal::Mark { position: 2, since: 1, nonce: 7, checksum: 9 }),
+        mark: Some(journal::Mark {
+            position: 2,
+            since: 1,
+            nonce: 7,
+            checksum: 9,
+        }),
     };
-    let tail = journal::TailReply { kind: Some(journal::tail_reply::Kind::Run(run)) };
+    let tail = journal::TailReply {
+        kind: Some(journal::tail_reply::Kind::Run(run)),
+    };
     let refusal = journal::Refusal {
         reason: journal::Reason::NotLeader.into(),
         message: "ask another".into(),
-        leader: Some(journal::NodeAddress { node_id: 2, address: "b:1".into() }),
+        leader: Some(journal::NodeAddress {
+            node_id: 2,
+            address: "b:1".into(),
+        }),
     };
     let full = [
         ("peer::AppendEntries", append.encode_to_vec()),
@@ -207,10 +280,16 @@ fn messages() -> Vec<Vec<u8>> {
         ("journal::Refusal", refusal.encode_to_vec()),
     ];
     let numbered = |(name, bytes): (&str, Vec<u8>)| {
-        let number = MESSAGES.iter().position(|(of, _)| *of == name).expect("the name of a message");
+        let number = MESSAGES
+            .iter()
+            .position(|(of, _)| *of == name)
+            .expect("the name of a message");
         [vec![number as u8], bytes].concat()
     };
-    (0..MESSAGES.len() as u8).map(|number| vec![number]).chain(full.into_iter().map(numbered)).collect()
+    (0..MESSAGES.len() as u8)
+        .map(|number| vec![number])
+        .chain(full.into_iter().map(numbered))
+        .collect()
 }
 
 /// Decodes the bytes both as a control command and as a saved version of the replicated state.
@@ -229,17 +308,23 @@ fn state(data: &[u8]) -> &'static str {
 
 fn states() -> Vec<Vec<u8>> {
     use crate::state::{
-        BeginCheckpoint, Command, FilledFrom, JournalRecord, Member, Registered, Retention, Stage, TrimPolicy,
+        BeginCheckpoint, Command, FilledFrom, JournalRecord, Member, Registered, Retention, Stage,
+        TrimPolicy,
     };
     let voters = [(1, Member::separate("n1", "a:1"))];
     let commands = [
         Command::Trim { before: 7 },
-        Command::Found { members: voters.clone().into() },
+        Command::Found {
+            members: voters.clone().into(),
+        },
         Command::CreateJournal(JournalRecord {
             name: "j".into(),
             policy: TrimPolicy::Free,
             quota_bytes: 9,
-            retention: Retention { age_seconds: 60, bytes: 1 << 20 },
+            retention: Retention {
+                age_seconds: 60,
+                bytes: 1 << 20,
+            },
             voters: voters.clone().into(),
             lineage: 5,
             generation: 1,
@@ -249,18 +334,43 @@ fn states() -> Vec<Vec<u8>> {
             covered: 80,
             stage: Stage::Replaced,
             replaces: vec![4, 6],
-            filled_from: Some(FilledFrom { key: 8, position: 60 }),
+            filled_from: Some(FilledFrom {
+                key: 8,
+                position: 60,
+            }),
         }),
         Command::Close,
-        Command::BeginFilling { record: JournalRecord::default(), holder: 3 },
-        Command::Publish { id: 4, holder: 3, superseded: Default::default() },
+        Command::BeginFilling {
+            record: JournalRecord::default(),
+            holder: 3,
+        },
+        Command::Publish {
+            id: 4,
+            holder: 3,
+            superseded: Default::default(),
+        },
         Command::AbandonFilling { id: 4 },
         Command::DeleteJournal { id: 3 },
-        Command::SetQuota { id: 3, quota_bytes: 1 << 40 },
-        Command::SetRetention { id: 3, retention: Retention { age_seconds: 86_400, bytes: 0 } },
-        Command::ChangeReconciled { change_id: 1, group_id: 2 },
+        Command::SetQuota {
+            id: 3,
+            quota_bytes: 1 << 40,
+        },
+        Command::SetRetention {
+            id: 3,
+            retention: Retention {
+                age_seconds: 86_400,
+                bytes: 0,
+            },
+        },
+        Command::ChangeReconciled {
+            change_id: 1,
+            group_id: 2,
+        },
         Command::Quarantine { node: 4 },
-        Command::RaiseLevel { level: 2, members: [1, 2].into() },
+        Command::RaiseLevel {
+            level: 2,
+            members: [1, 2].into(),
+        },
         Command::BeginCheckpoint(BeginCheckpoint {
             journal: 3,
             replaces: 4,
@@ -271,19 +381,33 @@ fn states() -> Vec<Vec<u8>> {
         }),
         Command::FinishCheckpoint {
             id: 5,
-            registered: Registered { position: 90, end: 7, bytes: 1 << 20, hash: [6; 16], time_ms: 1 << 40 },
+            registered: Registered {
+                position: 90,
+                end: 7,
+                bytes: 1 << 20,
+                hash: [6; 16],
+                time_ms: 1 << 40,
+            },
         },
         Command::KeepNewestCheckpoint { journal: 3 },
     ];
-    commands.iter().map(|command| crate::state::encode_command(command).to_vec()).collect()
+    commands
+        .iter()
+        .map(|command| crate::state::encode_command(command).to_vec())
+        .collect()
 }
 
-/// Treats the bytes as the body of a node file: adds a valid length and checksum, and decodes the result.
+/// Treats the bytes as the body of a node file: adds a valid length and checksum, and decodes the
+/// result.
 fn node_file(data: &[u8]) -> &'static str {
     let sealed = NodeFile::seal(data);
     match NodeFile::decode(&sealed) {
         Ok(file) => {
-            assert_eq!(NodeFile::decode(&file.encode()).ok().as_ref(), Some(&file), "the file changed in a round trip");
+            assert_eq!(
+                NodeFile::decode(&file.encode()).ok().as_ref(),
+                Some(&file),
+                "the file changed in a round trip"
+            );
             "a node file"
         }
         Err(_) => "refused",
@@ -293,7 +417,14 @@ fn node_file(data: &[u8]) -> &'static str {
 /// Bodies of node files: what follows their header.
 fn node_files() -> Vec<Vec<u8>> {
     let alone = [9u64.to_le_bytes().to_vec(), vec![0], vec![0; 4]].concat();
-    let member = [1u64.to_le_bytes().to_vec(), vec![1, 2, 0], b"n1".to_vec(), vec![3, 0], b"a:1".to_vec()].concat();
+    let member = [
+        1u64.to_le_bytes().to_vec(),
+        vec![1, 2, 0],
+        b"n1".to_vec(),
+        vec![3, 0],
+        b"a:1".to_vec(),
+    ]
+    .concat();
     let members = [vec![1, 0, 0, 0], member].concat();
     let formed = [
         9u64.to_le_bytes().to_vec(),

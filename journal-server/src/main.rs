@@ -1,5 +1,5 @@
-//! The entry point: loads the configuration, sets up logging, starts the runtime and the server, and then handles
-//! signals until the process exits.
+//! The entry point: loads the configuration, sets up logging, starts the runtime and the server,
+//! and then handles signals until the process exits.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -21,9 +21,9 @@ use tokio::signal::unix::{SignalKind, signal};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The allocator's settings. After a burst of load, a background thread of the allocator returns the freed memory to
-/// the system within a second or so. Without that thread, jemalloc returns memory only during allocator calls, and an
-/// idle node makes none.
+/// The allocator's settings. After a burst of load, a background thread of the allocator returns
+/// the freed memory to the system within a second or so. Without that thread, jemalloc returns
+/// memory only during allocator calls, and an idle node makes none.
 #[cfg(feature = "jemalloc")]
 #[allow(unsafe_code)]
 mod allocator {
@@ -42,8 +42,8 @@ mod allocator {
     pub static MALLOC_CONF: Settings = Settings(SETTINGS.as_ptr());
 }
 
-/// The recommended limit on open files: enough for 3 TB of journals and thousands of connections. With a lower limit,
-/// the node starts with a warning.
+/// The recommended limit on open files: enough for 3 TB of journals and thousands of connections.
+/// With a lower limit, the node starts with a warning.
 const FILES_MIN: u64 = 65_536;
 
 fn main() -> ExitCode {
@@ -64,9 +64,11 @@ fn main() -> ExitCode {
     }
     fatal::exit_on_panic();
     raise_open_file_limit();
-    // One thread, because a node handles a few batches a millisecond, and handing them from thread to thread would cost
-    // more than handling them. Disks have threads of their own.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    // One thread, because a node handles a few batches a millisecond, and handing them from thread
+    // to thread would cost more than handling them. Disks have threads of their own.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let exit = match runtime {
         Ok(runtime) => {
             let exit = runtime.block_on(run(config));
@@ -87,8 +89,8 @@ fn main() -> ExitCode {
     code(exit)
 }
 
-/// Replaces this process by a new run of the program, so that a retired node needs no service manager to start again.
-/// Returns only if that fails.
+/// Replaces this process by a new run of the program, so that a retired node needs no service
+/// manager to start again. Returns only if that fails.
 fn restart() -> std::io::Error {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
@@ -98,8 +100,8 @@ fn restart() -> std::io::Error {
     }
 }
 
-/// Raises the limit of open files, because every segment and every connection needs a file descriptor. The usual soft
-/// limit is 1024.
+/// Raises the limit of open files, because every segment and every connection needs a file
+/// descriptor. The usual soft limit is 1024.
 fn raise_open_file_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(files) if files >= FILES_MIN => {}
@@ -116,16 +118,30 @@ fn code(exit: ExitReason) -> ExitCode {
 
 async fn run(config: Config) -> ExitReason {
     let started = async {
-        let start = |why: String| Failure { exit: ExitReason::Start, why };
+        let start = |why: String| Failure {
+            exit: ExitReason::Start,
+            why,
+        };
         let connector = reload::connector(&config);
-        let connector = connector.map_err(|error| Failure { exit: ExitReason::Config, why: error.to_string() })?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(|error| start(error.to_string()))?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| start(error.to_string()))?;
+        let connector = connector.map_err(|error| Failure {
+            exit: ExitReason::Config,
+            why: error.to_string(),
+        })?;
+        let mut terminate =
+            signal(SignalKind::terminate()).map_err(|error| start(error.to_string()))?;
+        let mut interrupt =
+            signal(SignalKind::interrupt()).map_err(|error| start(error.to_string()))?;
         let fatal_error = FatalError::with_watchdog();
         let name = config.name.clone();
         let manager = ServiceManager(config.notify_socket.clone());
         let connector = AddressOverrides::around(Arc::new(connector), config.dial.clone());
-        let server = Server::start(config, Env::production(Arc::new(RealFs)), connector, fatal_error).await?;
+        let server = Server::start(
+            config,
+            Env::production(Arc::new(RealFs)),
+            connector,
+            fatal_error,
+        )
+        .await?;
         tracing::info!(name, node = %server.node_id, address = %server.address, "listening");
         // Do not wait for a quorum, because an operator may start the nodes one after the other.
         manager.ready();
@@ -135,7 +151,11 @@ async fn run(config: Config) -> ExitReason {
             _ = terminate.recv() => tracing::info!("stop requested, shutting down"),
             _ = interrupt.recv() => tracing::info!("interrupted"),
         }
-        if server.fatal_error().failure().is_none_or(|failure| failure.exit != ExitReason::Retired) {
+        if server
+            .fatal_error()
+            .failure()
+            .is_none_or(|failure| failure.exit != ExitReason::Retired)
+        {
             manager.stopping();
         }
         Ok::<_, Failure>(server)

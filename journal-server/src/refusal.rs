@@ -12,20 +12,33 @@ pub fn not_leader(leader: Option<String>) -> Refusal {
 }
 
 pub fn moved(leader: Option<String>) -> Refusal {
-    Refusal::new(Reason::Moved, "the leadership of the journal is being moved").with_leader(leader)
+    Refusal::new(
+        Reason::Moved,
+        "the leadership of the journal is being moved",
+    )
+    .with_leader(leader)
 }
 
 pub fn no_quorum() -> Refusal {
-    Refusal::new(Reason::NoQuorum, "the leader cannot reach a majority of the journal's nodes")
+    Refusal::new(
+        Reason::NoQuorum,
+        "the leader cannot reach a majority of the journal's nodes",
+    )
 }
 
 /// A new leader does not know the tail until it has committed its first entry.
 pub fn nothing_committed() -> Refusal {
-    Refusal::new(Reason::NotReady, "the new leader has not committed its first entry yet")
+    Refusal::new(
+        Reason::NotReady,
+        "the new leader has not committed its first entry yet",
+    )
 }
 
 pub fn closed() -> Refusal {
-    Refusal::new(Reason::Closed, "the journal is closed, because a restore replaces it")
+    Refusal::new(
+        Reason::Closed,
+        "the journal is closed, because a restore replaces it",
+    )
 }
 
 pub fn shutting_down() -> Refusal {
@@ -34,10 +47,14 @@ pub fn shutting_down() -> Refusal {
 
 /// Uses the reason `ShuttingDown`, because that makes the client go to another node.
 pub fn removed() -> Refusal {
-    let message = "this node was removed from the cluster: it serves no clients, and can be shut down";
+    let message =
+        "this node was removed from the cluster: it serves no clients, and can be shut down";
     Refusal::new(Reason::ShuttingDown, message)
 }
 
 pub fn no_such_journal(which: impl std::fmt::Display) -> Refusal {
-    Refusal::new(Reason::NoSuchJournal, format!("there is no journal {which}"))
+    Refusal::new(
+        Reason::NoSuchJournal,
+        format!("there is no journal {which}"),
+    )
 }

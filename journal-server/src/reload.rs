@@ -1,10 +1,13 @@
-//! Loads the TLS certificates and the access rules of a node, and reloads them when their files change.
+//! Loads the TLS certificates and the access rules of a node, and reloads them when their files
+//! change.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::TcpConnector;
-use journal_client::tls::{Identity as Certificate, PresentsCertificate, Reloading, Role, Tls, TlsError};
+use journal_client::tls::{
+    Identity as Certificate, PresentsCertificate, Reloading, Role, Tls, TlsError,
+};
 use proto::Trouble;
 
 use crate::api::rules::Rules;
@@ -12,35 +15,54 @@ use crate::config::Config;
 use crate::process::env::Env;
 use crate::process::metrics;
 
-pub(crate) fn acceptor(config: &Config) -> Result<Option<Arc<Reloading<rustls::ServerConfig>>>, String> {
-    let Some(tls) = client_tls(config) else { return Ok(None) };
-    // Install the metrics recorder first, because the expiry of the certificate is recorded right away.
+pub(crate) fn acceptor(
+    config: &Config,
+) -> Result<Option<Arc<Reloading<rustls::ServerConfig>>>, String> {
+    let Some(tls) = client_tls(config) else {
+        return Ok(None);
+    };
+    // Install the metrics recorder first, because the expiry of the certificate is recorded right
+    // away.
     metrics::handle();
-    let tls = Reloading::new(tls, |tls| tls.server_config(&[b"h2", b"http/1.1"])).map_err(|error| error.to_string())?;
+    let tls = Reloading::new(tls, |tls| tls.server_config(&[b"h2", b"http/1.1"]))
+        .map_err(|error| error.to_string())?;
     export_expiry(&tls);
     Ok(Some(Arc::new(tls)))
 }
 
-/// Exports the expiry time of the certificate in use, so that an alert can fire in advance. The call to `certificate`
-/// also reloads the certificate files if they have changed.
+/// Exports the expiry time of the certificate in use, so that an alert can fire in advance. The
+/// call to `certificate` also reloads the certificate files if they have changed.
 fn export_expiry(tls: &Reloading<rustls::ServerConfig>) {
     if let Some(certificate) = tls.certificate() {
-        metrics::journal_tls_certificate_expiry_seconds.series([]).set(certificate.ends as f64);
+        metrics::journal_tls_certificate_expiry_seconds
+            .series([])
+            .set(certificate.ends as f64);
     }
 }
 
-/// Connects to other nodes. A server must be among `tls-peer-names`, as a caller must, because its answers count as
-/// votes, and can make this node retire.
+/// Connects to other nodes. A server must be among `tls-peer-names`, as a caller must, because its
+/// answers count as votes, and can make this node retire.
 pub fn connector(config: &Config) -> Result<TcpConnector, TlsError> {
-    let names = config.tls.iter().flat_map(|tls| tls.peer_names.clone()).collect();
-    TcpConnector::to(Role::Listed(names), client_tls(config), config.tls.is_none())
+    let names = config
+        .tls
+        .iter()
+        .flat_map(|tls| tls.peer_names.clone())
+        .collect();
+    TcpConnector::to(
+        Role::Listed(names),
+        client_tls(config),
+        config.tls.is_none(),
+    )
 }
 
 /// The certificates that this node presents, as a server and as a client of the other nodes.
 fn client_tls(config: &Config) -> Option<Tls> {
     config.tls.as_ref().map(|tls| Tls {
         ca: tls.ca.clone(),
-        identity: Some(Certificate { cert: tls.cert.clone(), key: tls.key.clone() }),
+        identity: Some(Certificate {
+            cert: tls.cert.clone(),
+            key: tls.key.clone(),
+        }),
         server_name: None,
     })
 }
@@ -50,25 +72,34 @@ pub(crate) fn rules(config: &Config) -> Result<Rules, String> {
     match &config.rules {
         None => Ok(Rules::open(peer_names)),
         Some(path) => {
-            let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let text = std::fs::read_to_string(path)
+                .map_err(|error| format!("{}: {error}", path.display()))?;
             Rules::parse(path, &text, peer_names)
         }
     }
 }
 
-/// Reads changed certificate files even while no client connects, so that mistakes in them are logged soon, and the
-/// expiry metric stays current.
-pub(crate) async fn reload_certificates(tls: Arc<Reloading<rustls::ServerConfig>>, every: Duration) {
+/// Reads changed certificate files even while no client connects, so that mistakes in them are
+/// logged soon, and the expiry metric stays current.
+pub(crate) async fn reload_certificates(
+    tls: Arc<Reloading<rustls::ServerConfig>>,
+    every: Duration,
+) {
     loop {
         tokio::time::sleep(every).await;
         let tls = tls.clone();
-        // `export_expiry` does the reloading. The blocking task's result is ignored, because the task can fail only by
-        // panicking, and the panic hook then ends the process.
+        // `export_expiry` does the reloading. The blocking task's result is ignored, because the
+        // task can fail only by panicking, and the panic hook then ends the process.
         let _ = tokio::task::spawn_blocking(move || export_expiry(&tls)).await;
     }
 }
 
-pub(crate) async fn reload_rules(rules: Rules, path: std::path::PathBuf, every: Duration, env: Env) {
+pub(crate) async fn reload_rules(
+    rules: Rules,
+    path: std::path::PathBuf,
+    every: Duration,
+    env: Env,
+) {
     let mut last = None;
     loop {
         tokio::time::sleep(every).await;
@@ -76,7 +107,9 @@ pub(crate) async fn reload_rules(rules: Rules, path: std::path::PathBuf, every: 
         match env.blocking(move || std::fs::read_to_string(read)).await {
             Ok(text) if last.as_ref() != Some(&text) => {
                 if let Err(why) = rules.replace(&path, &text) {
-                    metrics::journal_reload_failures_total.series([]).increment(1);
+                    metrics::journal_reload_failures_total
+                        .series([])
+                        .increment(1);
                     tracing::error!(
                         trouble = %Trouble::RELOAD_FAILED,
                         "changed rules cannot be used, the old ones stay: {why}"

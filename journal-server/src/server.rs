@@ -1,5 +1,6 @@
-//! The whole node. `Server` opens the node's parts in order, and owns its sockets and long-lived tasks. It normally
-//! stops the parts in order (graceful shutdown), but stops at once after a fatal error.
+//! The whole node. `Server` opens the node's parts in order, and owns its sockets and long-lived
+//! tasks. It normally stops the parts in order (graceful shutdown), but stops at once after a fatal
+//! error.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,7 +12,9 @@ use journal_client::tls::Handshakes;
 use journal_client::transport::{self, ChannelOptions};
 use journal_client::{Cluster, Connector, Settings};
 use proto::journal::retirement_server::RetirementServer;
-use proto::journal::{catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer};
+use proto::journal::{
+    catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer,
+};
 use proto::peer::peer_server::PeerServer;
 use proto::{NodeId, NodeKind, Trouble};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
@@ -25,8 +28,8 @@ use crate::api::pages::Pages;
 use crate::api::readers::Readers;
 use crate::api::rules::Rules;
 use crate::api::{
-    CatalogueService, ClusterService, JournalService, PeerService, RetiredLogs, RetirementService, ServiceContext,
-    ServiceGate, add_standard_services,
+    CatalogueService, ClusterService, JournalService, PeerService, RetiredLogs, RetirementService,
+    ServiceContext, ServiceGate, add_standard_services,
 };
 use crate::config::{Config, Start};
 use crate::identity::{DirLock, Identity, NodeFile};
@@ -62,7 +65,10 @@ pub struct Server {
 }
 
 fn failure(exit: ExitReason, why: impl std::fmt::Display) -> Failure {
-    Failure { exit, why: why.to_string() }
+    Failure {
+        exit,
+        why: why.to_string(),
+    }
 }
 
 /// The failure of a node that cannot use its data directory.
@@ -71,10 +77,13 @@ fn unusable(error: impl Into<anyhow::Error>) -> Failure {
     failure(ExitReason::of(&error), error)
 }
 
-/// Refuses the data directory of another node. A copy would run with that node's id, and the node of this name would
-/// never be replaced. A managed node may change its name, because its program may name it after its address.
+/// Refuses the data directory of another node. A copy would run with that node's id, and the node
+/// of this name would never be replaced. A managed node may change its name, because its program
+/// may name it after its address.
 fn check_owner(file: &NodeFile, config: &Config) -> Result<(), Failure> {
-    let Some(listed) = file.own() else { return Ok(()) };
+    let Some(listed) = file.own() else {
+        return Ok(());
+    };
     let dir = config.data_dir.display();
     let name = &listed.name;
     let own = &config.name;
@@ -91,17 +100,20 @@ fn check_owner(file: &NodeFile, config: &Config) -> Result<(), Failure> {
             )
         }
         (NodeKind::Separate, NodeKind::Managed) => {
-            format!("{dir} is the data directory of the separate node `{name}`: only journal-server can run it")
+            format!(
+                "{dir} is the data directory of the separate node `{name}`: only journal-server can run it"
+            )
         }
     };
     Err(failure(ExitReason::DataDir, why))
 }
 
 impl Server {
-    /// Opens the data directory, binds the sockets, and continues in the background: forms or joins a cluster, opens
-    /// groups, serves.
+    /// Opens the data directory, binds the sockets, and continues in the background: forms or joins
+    /// a cluster, opens groups, serves.
     ///
-    /// The future is boxed, because otherwise every program and test that awaits it compiles the whole node again.
+    /// The future is boxed, because otherwise every program and test that awaits it compiles the
+    /// whole node again.
     pub fn start(
         config: Config,
         env: Env,
@@ -131,12 +143,20 @@ impl Server {
         let identity = {
             let env = env.clone();
             let data_dir = data_dir.clone();
-            env.clone().blocking(move || Identity::open(env, &data_dir)).await.map_err(unusable)?
+            env.clone()
+                .blocking(move || Identity::open(env, &data_dir))
+                .await
+                .map_err(unusable)?
         };
         check_owner(&identity.file(), &config)?;
-        let retired = RetiredLogs::find(env.clone(), &data_dir).await.map_err(unusable)?;
+        let retired = RetiredLogs::find(env.clone(), &data_dir)
+            .await
+            .map_err(unusable)?;
         // A node that has retired waits to be added, as with `--join`.
-        if config.start == Start::Resume && identity.cluster().is_none() && retired.listed().is_empty() {
+        if config.start == Start::Resume
+            && identity.cluster().is_none()
+            && retired.listed().is_empty()
+        {
             let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
             return Err(failure(ExitReason::Config, why));
         }
@@ -147,12 +167,19 @@ impl Server {
         let mut listeners = Vec::new();
         for address in &config.listen {
             let listener = env.net.listen(*address).await;
-            listeners.push(
-                listener.map_err(|error| failure(ExitReason::Start, format!("cannot listen on {address}: {error}")))?,
-            );
+            listeners.push(listener.map_err(|error| {
+                failure(
+                    ExitReason::Start,
+                    format!("cannot listen on {address}: {error}"),
+                )
+            })?);
         }
-        let first = listeners.first().ok_or_else(|| failure(ExitReason::Config, "no listen address"))?;
-        let address = first.local_address().map_err(|error| failure(ExitReason::Start, error))?;
+        let first = listeners
+            .first()
+            .ok_or_else(|| failure(ExitReason::Config, "no listen address"))?;
+        let address = first
+            .local_address()
+            .map_err(|error| failure(ExitReason::Start, error))?;
         let advertise = match config.advertise.strip_suffix(":0") {
             Some(host) => format!("{host}:{}", address.port()),
             None => config.advertise.clone(),
@@ -161,12 +188,20 @@ impl Server {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
         let health = Health::default();
-        // The live view (the page that shows the cluster's state) queries this node as a client would, and learns the
-        // addresses of the other nodes from the answer.
-        let cluster = Cluster::new(vec![advertise.clone()], connector.clone(), Settings::default())
-            .map_err(|error| failure(ExitReason::Config, error))?;
+        // The live view (the page that shows the cluster's state) queries this node as a client
+        // would, and learns the addresses of the other nodes from the answer.
+        let cluster = Cluster::new(
+            vec![advertise.clone()],
+            connector.clone(),
+            Settings::default(),
+        )
+        .map_err(|error| failure(ExitReason::Config, error))?;
         let live_view = LiveView::new(cluster.admin());
-        let dial: Arc<dyn Dial> = Arc::new(Dialer { connector, tasks: tasks.clone(), stop: stop.clone() });
+        let dial: Arc<dyn Dial> = Arc::new(Dialer {
+            connector,
+            tasks: tasks.clone(),
+            stop: stop.clone(),
+        });
         let forming = Forming::new(
             identity.clone(),
             &config.name,
@@ -189,8 +224,13 @@ impl Server {
             repairs.clone(),
         );
 
-        let retirement =
-            Retirement::new(config.clone(), identity.clone(), cluster.admin(), fatal_error.clone(), groups.clone());
+        let retirement = Retirement::new(
+            config.clone(),
+            identity.clone(),
+            cluster.admin(),
+            fatal_error.clone(),
+            groups.clone(),
+        );
         let gate = ServiceGate::new(context, node.watch_removed());
         let pages = Pages {
             rules: rules.clone(),
@@ -210,12 +250,17 @@ impl Server {
                 retirement: retirement.clone(),
                 offload: Offload::of(env.drive),
             };
-            let retirement =
-                RetirementService { retirement: retirement.clone(), logs: retired.clone(), rules: rules.clone() };
+            let retirement = RetirementService {
+                retirement: retirement.clone(),
+                logs: retired.clone(),
+                rules: rules.clone(),
+            };
             let receive = limit;
             let send = MESSAGE_BYTES_MAX;
             let journal = JournalServer::new(JournalService(gate.clone()));
-            let journal = journal.max_decoding_message_size(receive).max_encoding_message_size(send);
+            let journal = journal
+                .max_decoding_message_size(receive)
+                .max_encoding_message_size(send);
             let catalogue = CatalogueServer::new(CatalogueService(gate.clone()));
             let cluster = ClusterServer::new(ClusterService {
                 context: gate.clone(),
@@ -226,7 +271,11 @@ impl Server {
             let routes = Routes::new(InterceptedService::new(journal, gate.clone()))
                 .add_service(InterceptedService::new(catalogue, gate.clone()))
                 .add_service(InterceptedService::new(cluster, gate.clone()))
-                .add_service(peers.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(send))
+                .add_service(
+                    peers
+                        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                        .max_encoding_message_size(send),
+                )
                 .add_service(RetirementServer::new(retirement).max_encoding_message_size(send));
             add_standard_services(routes, health.clone()).prepare()
         };
@@ -241,17 +290,37 @@ impl Server {
             rules: rules.clone(),
         };
         for listener in listeners {
-            tasks.spawn(front.clone().accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
+            tasks.spawn(front.clone().accept(
+                listener,
+                fatal_error.clone(),
+                stop.clone(),
+                tasks.clone(),
+            ));
         }
         if let Some(address) = config.metrics_listen {
             let listener = env.net.listen(address).await;
-            let listener =
-                listener.map_err(|error| failure(ExitReason::Start, format!("cannot listen on {address}: {error}")))?;
-            // The metrics listener counts its connections separately (`clients`), because it must answer health probes
-            // even when clients have used up their connection limit. It does not authenticate callers, so the access
-            // rules do not apply to its pages (`gate: None`).
-            let pages = Pages { gate: None, rules: Rules::open(None), ..front.pages };
-            let front = Front { routes: None, tls: None, clients: Arc::default(), pages, ..front };
+            let listener = listener.map_err(|error| {
+                failure(
+                    ExitReason::Start,
+                    format!("cannot listen on {address}: {error}"),
+                )
+            })?;
+            // The metrics listener counts its connections separately (`clients`), because it must
+            // answer health probes even when clients have used up their connection limit. It does
+            // not authenticate callers, so the access rules do not apply to its pages
+            // (`gate: None`).
+            let pages = Pages {
+                gate: None,
+                rules: Rules::open(None),
+                ..front.pages
+            };
+            let front = Front {
+                routes: None,
+                tls: None,
+                clients: Arc::default(),
+                pages,
+                ..front
+            };
             tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
         }
 
@@ -259,8 +328,13 @@ impl Server {
             let stop = stop.clone();
             tasks.spawn(async move { stop.run_until_cancelled(task).await });
         };
-        until_stop(Box::pin(disk.clone().watch_space(env.clone(), health.check("space"))));
-        until_stop(Box::pin(disk.clone().watch_health(health.check("disk"), fatal_error.clone())));
+        until_stop(Box::pin(
+            disk.clone().watch_space(env.clone(), health.check("space")),
+        ));
+        until_stop(Box::pin(
+            disk.clone()
+                .watch_health(health.check("disk"), fatal_error.clone()),
+        ));
         until_stop(Box::pin(forming.run(health.check("cluster"))));
         until_stop(Box::pin(retirement.clone().run(node.clone(), dial.clone())));
         until_stop(Box::pin(retired.watch()));
@@ -269,7 +343,12 @@ impl Server {
             until_stop(Box::pin(reload_certificates(tls, config.reload)));
         }
         if let Some(path) = config.rules.clone() {
-            until_stop(Box::pin(reload_rules(rules.clone(), path, config.reload, env.clone())));
+            until_stop(Box::pin(reload_rules(
+                rules.clone(),
+                path,
+                config.reload,
+                env.clone(),
+            )));
         }
         let opening = Opening {
             env,
@@ -288,7 +367,8 @@ impl Server {
         };
         tasks.spawn(async move {
             let stop = opening.stop.clone();
-            stop.run_until_cancelled(opening.run(publish_groups, publish_context)).await;
+            stop.run_until_cancelled(opening.run(publish_groups, publish_context))
+                .await;
         });
         Ok(Server {
             address,
@@ -307,14 +387,14 @@ impl Server {
         &self.fatal_error
     }
 
-    /// This node's Raft groups. `None` until the node belongs to a cluster and has opened the catalogue's group,
-    /// `system`.
+    /// This node's Raft groups. `None` until the node belongs to a cluster and has opened the
+    /// catalogue's group, `system`.
     pub fn groups(&self) -> Option<Arc<Groups>> {
         self.groups.borrow().clone()
     }
 
-    /// Graceful shutdown: transfers leaderships, answers pending requests where possible, and marks each log as cleanly
-    /// stopped.
+    /// Graceful shutdown: transfers leaderships, answers pending requests where possible, and marks
+    /// each log as cleanly stopped.
     pub async fn shutdown(self) -> ExitReason {
         if let Some(failure) = self.fatal_error.failure() {
             self.stop.cancel();
@@ -332,7 +412,10 @@ impl Server {
             self.tasks.wait().await;
         };
         if tokio::time::timeout(self.drain, orderly).await.is_err() {
-            tracing::warn!("the stop took longer than {:?}: cutting the remaining connections", self.drain);
+            tracing::warn!(
+                "the stop took longer than {:?}: cutting the remaining connections",
+                self.drain
+            );
             self.stop.cancel();
         }
         match self.fatal_error.failure() {
@@ -372,7 +455,11 @@ impl Opening {
         check.not_ready(Trouble::STARTING, "the journals are not opened yet");
         let cluster = self.identity.in_cluster().await;
         let node = self.identity.node_id();
-        let sender_identity = SenderIdentity { cluster: cluster.id, node, level: self.identity.level() };
+        let sender_identity = SenderIdentity {
+            cluster: cluster.id,
+            node,
+            level: self.identity.level(),
+        };
         let config = &self.config;
         let (failed, mut failures) = mpsc::channel(4);
         let shared = Arc::new(Shared {
@@ -381,7 +468,9 @@ impl Opening {
             options: Options {
                 segment_bytes: config.limits.segment_bytes,
                 ring_bytes: config.limits.ring_bytes as usize,
-                ring_budget: Arc::new(RingBudget::new(RINGS_MAX * config.limits.ring_bytes as usize)),
+                ring_budget: Arc::new(RingBudget::new(
+                    RINGS_MAX * config.limits.ring_bytes as usize,
+                )),
                 sync_watch: Some(Arc::new(self.disk.clone())),
                 ..Options::default()
             },
@@ -411,9 +500,10 @@ impl Opening {
         {
             let fatal_error = self.fatal_error.clone();
             let stop = self.stop.clone();
-            // This task turns the first failure that a group reports into a fatal error. It must end on `stop`, because
-            // the graceful shutdown waits for it. It cannot instead wait for the channel `failures` to close, because
-            // the groups hold its sender and outlive the shutdown.
+            // This task turns the first failure that a group reports into a fatal error. It must
+            // end on `stop`, because the graceful shutdown waits for it. It cannot instead wait for
+            // the channel `failures` to close, because the groups hold its sender and outlive the
+            // shutdown.
             self.tasks.spawn(async move {
                 if let Some(Some(failure)) = stop.run_until_cancelled(failures.recv()).await {
                     fatal_error.fail(failure.exit, failure.why);
@@ -421,7 +511,14 @@ impl Opening {
             });
         }
         let own = |m: &crate::identity::Member| {
-            (m.node_id.0, Member { name: m.name.clone(), address: m.address.clone(), kind: m.kind })
+            (
+                m.node_id.0,
+                Member {
+                    name: m.name.clone(),
+                    address: m.address.clone(),
+                    kind: m.kind,
+                },
+            )
         };
         let voters = match cluster.origin {
             crate::identity::Origin::Joined => Default::default(),
@@ -436,19 +533,31 @@ impl Opening {
                     archived_ms: Arc::default(),
                 }));
                 publish_groups.send_replace(Some(groups.clone()));
-                self.tasks.spawn(node::checkpoints::trim(self.node.clone(), groups.clone(), self.stop.clone()));
+                self.tasks.spawn(node::checkpoints::trim(
+                    self.node.clone(),
+                    groups.clone(),
+                    self.stop.clone(),
+                ));
                 let retention = node::retention::run(self.node.clone(), groups.clone());
-                self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(retention));
-                let forks = node::forks::watch(self.retirement.clone(), groups.clone(), self.health.check("forks"));
-                self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(forks));
+                self.tasks
+                    .spawn(self.stop.clone().run_until_cancelled_owned(retention));
+                let forks = node::forks::watch(
+                    self.retirement.clone(),
+                    groups.clone(),
+                    self.health.check("forks"),
+                );
+                self.tasks
+                    .spawn(self.stop.clone().run_until_cancelled_owned(forks));
                 if !config.replace_after.is_zero() {
-                    self.tasks.spawn(node::exchange::run(self.node.clone(), groups.clone()));
+                    self.tasks
+                        .spawn(node::exchange::run(self.node.clone(), groups.clone()));
                 }
                 node::maintenance::run(self.node, groups, self.disk, check, self.stop).await;
             }
-            Err(error) => {
-                self.fatal_error.fail(ExitReason::of(&error), format!("the groups cannot be opened: {error:#}"))
-            }
+            Err(error) => self.fatal_error.fail(
+                ExitReason::of(&error),
+                format!("the groups cannot be opened: {error:#}"),
+            ),
         }
     }
 }
@@ -462,19 +571,26 @@ struct Dialer {
 
 impl Dial for Dialer {
     fn channel(&self, address: &str) -> transport::Channel {
-        // Clients send a keep-alive twice a second. Nodes need fewer, because heartbeats detect a dead peer and every
-        // call has its own timeout. Between nodes, a keep-alive only has to close dead connections eventually.
-        let options = ChannelOptions { keep_alive_interval: Duration::from_secs(2), ..ChannelOptions::default() };
+        // Clients send a keep-alive twice a second. Nodes need fewer, because heartbeats detect a
+        // dead peer and every call has its own timeout. Between nodes, a keep-alive only has to
+        // close dead connections eventually.
+        let options = ChannelOptions {
+            keep_alive_interval: Duration::from_secs(2),
+            ..ChannelOptions::default()
+        };
         let channel = transport::channel(address, self.connector.clone(), &options);
         channel.unwrap_or_else(|error| {
             tracing::error!("a member's address cannot be used: {error}");
-            tonic::transport::Endpoint::from_static("http://invalid.invalid:1").connect_lazy().into()
+            tonic::transport::Endpoint::from_static("http://invalid.invalid:1")
+                .connect_lazy()
+                .into()
         })
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
+        self.tasks
+            .spawn(async move { stop.run_until_cancelled(task).await });
     }
 }
 
@@ -497,18 +613,26 @@ impl journal_log::SyncWatch for Disk {
     }
 
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
-        // The timer lets the health check detect a write batch that hangs. Unlike in `begins`, nothing calls `done` on
-        // it, because `done` would record the duration of the whole batch as that of a sync.
+        // The timer lets the health check detect a write batch that hangs. Unlike in `begins`,
+        // nothing calls `done` on it, because `done` would record the duration of the whole batch
+        // as that of a sync.
         Box::new(self.sync_begins())
     }
 }
 
 impl crate::raft::ReplicationAdmission for Disk {
     fn takes(&self, entries: &[proto::peer::LogEntry]) -> Result<(), String> {
-        let ordinary = entries.iter().filter(|entry| entry.kind == journal_log::Kind::Entry as u32);
+        let ordinary = entries
+            .iter()
+            .filter(|entry| entry.kind == journal_log::Kind::Entry as u32);
         let ordinary_bytes: u64 = ordinary.map(|entry| entry.body.len() as u64).sum();
         if entries.is_empty() || self.has_space_for(ordinary_bytes) {
-            self.count(entries.iter().map(|entry| (entry.body.len() + proto::ENTRY_OVERHEAD_BYTES) as u64).sum());
+            self.count(
+                entries
+                    .iter()
+                    .map(|entry| (entry.body.len() + proto::ENTRY_OVERHEAD_BYTES) as u64)
+                    .sum(),
+            );
             Ok(())
         } else {
             Err(self.space_level().to_string())
@@ -532,13 +656,30 @@ mod tests {
 
     #[test]
     fn a_directory_is_run_only_by_a_node_of_its_kind() {
-        let config = Config::load(["node", "--name=a", "--data-dir=."], Default::default()).unwrap();
+        let config =
+            Config::load(["node", "--name=a", "--data-dir=."], Default::default()).unwrap();
         let may_run = |listed_name: &str, listed_kind, kind| {
             let node_id = NodeId(1);
             let name = listed_name.to_owned();
-            let listed = identity::Member { node_id, name, address: "h:1".into(), voter: true, kind: listed_kind };
-            let file = NodeFile { groups: [(JournalId::SYSTEM, vec![listed])].into(), ..NodeFile::new(node_id) };
-            check_owner(&file, &Config { kind, ..config.clone() }).is_ok()
+            let listed = identity::Member {
+                node_id,
+                name,
+                address: "h:1".into(),
+                voter: true,
+                kind: listed_kind,
+            };
+            let file = NodeFile {
+                groups: [(JournalId::SYSTEM, vec![listed])].into(),
+                ..NodeFile::new(node_id)
+            };
+            check_owner(
+                &file,
+                &Config {
+                    kind,
+                    ..config.clone()
+                },
+            )
+            .is_ok()
         };
         assert!(may_run("a", NodeKind::Separate, NodeKind::Separate));
         assert!(!may_run("b", NodeKind::Separate, NodeKind::Separate));

@@ -1,5 +1,5 @@
-//! Opens the logs in the data directory of a stopped node. That runs the same crash recovery as a start of the node,
-//! and changes nothing else in the directory.
+//! Opens the logs in the data directory of a stopped node. That runs the same crash recovery as a
+//! start of the node, and changes nothing else in the directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ use crate::state::{self, Catalogue, GroupState};
 /// Limit on bytes that are read in one step.
 pub const WINDOW_BYTES: usize = 1 << 20;
 
-/// Why data cannot be read. A recovery goes on without data that is lost, but must not pass over data that may be
-/// readable at the next attempt.
+/// Why data cannot be read. A recovery goes on without data that is lost, but must not pass over
+/// data that may be readable at the next attempt.
 #[derive(Debug, thiserror::Error)]
 pub enum Unreadable {
     /// The data is damaged or missing, so another attempt would fail, too.
@@ -40,9 +40,12 @@ impl Unreadable {
         use journal_log::Error::{Damaged, Failed, Invalid, Io, Lost, Purged, Refused};
         match error {
             Io { source, .. } => Unreadable::of_kind(source.kind(), why),
-            Invalid { .. } | Lost(_) | Damaged { .. } | Purged { .. } | Refused { .. } | Failed(_) => {
-                Unreadable::Lasting(why)
-            }
+            Invalid { .. }
+            | Lost(_)
+            | Damaged { .. }
+            | Purged { .. }
+            | Refused { .. }
+            | Failed(_) => Unreadable::Lasting(why),
         }
     }
 }
@@ -74,24 +77,46 @@ pub struct StoppedNode {
 
 impl StoppedNode {
     /// Also returns the catalogue as of the last entry that the node has.
-    pub fn with_catalogue(fs: Arc<dyn Fs>, dir: &Path) -> Result<(StoppedNode, Catalogue), Unreadable> {
+    pub fn with_catalogue(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+    ) -> Result<(StoppedNode, Catalogue), Unreadable> {
         let path = dir.join("node");
         let file = NodeFile::load(&*fs, &path);
-        let file = file.map_err(|error| Unreadable::Lasting(format!("{}: {error}", path.display())))?;
+        let file =
+            file.map_err(|error| Unreadable::Lasting(format!("{}: {error}", path.display())))?;
         let Some(cluster) = file.cluster else {
-            return Err(Unreadable::Lasting("the node never belonged to a cluster".into()));
+            return Err(Unreadable::Lasting(
+                "the node never belonged to a cluster".into(),
+            ));
         };
-        let ids = Ids { cluster: cluster.id.0, node: file.node_id.0, group: 0 };
-        let node = StoppedNode { fs, dir: dir.to_owned(), ids };
+        let ids = Ids {
+            cluster: cluster.id.0,
+            node: file.node_id.0,
+            group: 0,
+        };
+        let node = StoppedNode {
+            fs,
+            dir: dir.to_owned(),
+            ids,
+        };
         match state_of(&node.open(0)?, GroupState::Catalogue(Catalogue::default()))? {
             GroupState::Catalogue(catalogue) => Ok((node, catalogue)),
-            GroupState::Journal(_) => Err(Unreadable::Lasting("the log of `system` holds no catalogue".into())),
+            GroupState::Journal(_) => Err(Unreadable::Lasting(
+                "the log of `system` holds no catalogue".into(),
+            )),
         }
     }
 
     pub fn open(&self, group: u64) -> Result<Log, Unreadable> {
-        // The label keeps these logs out of the metrics of a running node's journals, which may have the same ids.
-        let options = Options { create: false, read_all: true, metrics_label: Some("retired"), ..Options::default() };
+        // The label keeps these logs out of the metrics of a running node's journals, which may
+        // have the same ids.
+        let options = Options {
+            create: false,
+            read_all: true,
+            metrics_label: Some("retired"),
+            ..Options::default()
+        };
         let dir = self.dir.join("groups").join(group.to_string());
         match journal_log::open(self.fs.clone(), &dir, Ids { group, ..self.ids }, options) {
             Ok(Opened::Ready { log, .. }) => Ok(log),
@@ -99,7 +124,10 @@ impl StoppedNode {
                 "{} is damaged: see `journal verify` and `journal repair`",
                 dir.display()
             ))),
-            Err(error) => Err(Unreadable::of_log(&error, format!("cannot read {}: {error}", dir.display()))),
+            Err(error) => Err(Unreadable::of_log(
+                &error,
+                format!("cannot read {}: {error}", dir.display()),
+            )),
         }
     }
 }
@@ -107,7 +135,10 @@ impl StoppedNode {
 /// The group's state after the last entry of its log.
 pub fn state_of(log: &Log, genesis: GroupState) -> Result<GroupState, Unreadable> {
     let (mut state, mut at) = match log.versions().last() {
-        Some(version) => (state::decode_version(&version.bytes)?.0, log.first_position().max(version.at.position + 1)),
+        Some(version) => (
+            state::decode_version(&version.bytes)?.0,
+            log.first_position().max(version.at.position + 1),
+        ),
         None => (genesis, log.first_position()),
     };
     let end = end_of(log);
@@ -124,7 +155,9 @@ pub fn state_of(log: &Log, genesis: GroupState) -> Result<GroupState, Unreadable
 
 /// The position after the last entry that the node knew to be committed.
 pub fn committed_of(log: &Log) -> u64 {
-    log.recovered_commit().max(log.purged()).map_or(0, |last| last.position + 1)
+    log.recovered_commit()
+        .max(log.purged())
+        .map_or(0, |last| last.position + 1)
 }
 
 pub fn end_of(log: &Log) -> u64 {

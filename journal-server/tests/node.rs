@@ -29,22 +29,37 @@ struct Node {
 }
 
 impl Node {
-    /// Starts the node from a shell, as operators do. The shell first runs the command `limits`, which can set resource
-    /// limits or environment variables.
+    /// Starts the node from a shell, as operators do. The shell first runs the command `limits`,
+    /// which can set resource limits or environment variables.
     fn start(limits: &str) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("{limits}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_journal-server")]);
+        command.args([
+            "-c",
+            &format!("{limits}; exec \"$0\" \"$@\""),
+            env!("CARGO_BIN_EXE_journal-server"),
+        ]);
         command.arg(format!("--data-dir={}", dir.path().display()));
         command.args(FLAGS);
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap());
-        let mut next = |text| serde_json::from_str::<serde_json::Value>(&next_line_with(text, &mut log)).unwrap();
+        let mut next = |text| {
+            serde_json::from_str::<serde_json::Value>(&next_line_with(text, &mut log)).unwrap()
+        };
         // A node logs as an adapter does, and its first line has the version.
         let first = next("\n");
-        assert_eq!([&first["level"], &first["version"]], ["info", journal_service::command_line::RELEASE], "{first}");
+        assert_eq!(
+            [&first["level"], &first["version"]],
+            ["info", journal_service::command_line::RELEASE],
+            "{first}"
+        );
         let address = next("listening")["address"].as_str().unwrap().to_owned();
-        Node { process, log: Some(log), address, _dir: dir }
+        Node {
+            process,
+            log: Some(log),
+            address,
+            _dir: dir,
+        }
     }
 }
 
@@ -52,7 +67,11 @@ fn next_line_with(text: &str, log: &mut impl BufRead) -> String {
     let mut line = String::new();
     while !line.contains(text) {
         line.clear();
-        assert_ne!(log.read_line(&mut line).unwrap(), 0, "the log ends without `{text}`");
+        assert_ne!(
+            log.read_line(&mut line).unwrap(),
+            0,
+            "the log ends without `{text}`"
+        );
     }
     line
 }
@@ -70,7 +89,13 @@ fn a_closed_log_pipe_does_not_crash_the_node() {
     let mut node = Node::start("true");
     drop(node.log.take());
     // On the signal, the node writes a log line to the closed pipe, and then shuts down gracefully.
-    assert!(Command::new("kill").arg(node.process.id().to_string()).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .arg(node.process.id().to_string())
+            .status()
+            .unwrap()
+            .success()
+    );
     let end = node.process.wait().unwrap();
     assert!(end.success(), "{end}");
 }
@@ -80,7 +105,11 @@ fn a_closed_log_pipe_does_not_crash_the_node() {
 fn a_node_answers_while_its_log_is_stuck() {
     let node = Node::start("export JOURNAL_LOG_LEVEL=debug");
     let log = format!("/proc/{}/fd/2", node.process.id());
-    let mut log = OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(log).unwrap();
+    let mut log = OpenOptions::new()
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(log)
+        .unwrap();
     while log.write_all(&[b'\n'; 4096]).is_ok() {}
     let ask = |request: &str| {
         let mut connection = TcpStream::connect(&node.address).unwrap();
@@ -95,8 +124,8 @@ fn a_node_answers_while_its_log_is_stuck() {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-/// A node must not start if a log that its node file lists is missing. With its old id and an empty log, the node would
-/// vote as if it had never voted before.
+/// A node must not start if a log that its node file lists is missing. With its old id and an empty
+/// log, the node would vote as if it had never voted before.
 #[test]
 fn a_node_with_an_incomplete_directory_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -105,9 +134,18 @@ fn a_node_with_an_incomplete_directory_does_not_start() {
     let does_not_start = || {
         let mut command = Command::new("timeout");
         command.arg(PATIENCE.as_secs().to_string());
-        command.arg(env!("CARGO_BIN_EXE_journal-server")).args(FLAGS);
-        let ended = command.arg(format!("--data-dir={}", dir.path().display())).output().unwrap();
-        assert_eq!(ended.status.code(), Some(ExitReason::DataDir as i32), "{ended:?}");
+        command
+            .arg(env!("CARGO_BIN_EXE_journal-server"))
+            .args(FLAGS);
+        let ended = command
+            .arg(format!("--data-dir={}", dir.path().display()))
+            .output()
+            .unwrap();
+        assert_eq!(
+            ended.status.code(),
+            Some(ExitReason::DataDir as i32),
+            "{ended:?}"
+        );
     };
 
     let mut node = NodeFile::new(NodeId(5));
@@ -132,7 +170,10 @@ fn a_node_with_an_incomplete_directory_does_not_start() {
 fn a_node_may_open_as_many_files_as_the_system_lets_it() {
     let node = Node::start("ulimit -Sn 64");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.process.id())).unwrap();
-    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    let files = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"))
+        .unwrap();
     let [soft, hard] = [0, 1].map(|column| files.split_whitespace().nth(column).unwrap());
     assert_eq!(soft, hard);
 }
@@ -145,8 +186,8 @@ fn a_silent_connection_is_closed() {
     assert_eq!(silent.read(&mut [0]).unwrap(), 0);
 }
 
-/// A node must log its own TLS problems. Otherwise its operator finds the reason only in the logs of other machines, if
-/// at all.
+/// A node must log its own TLS problems. Otherwise its operator finds the reason only in the logs
+/// of other machines, if at all.
 #[test]
 fn refused_connections_and_expired_certificates_are_in_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -160,9 +201,13 @@ fn refused_connections_and_expired_certificates_are_in_the_log() {
     };
     write(SystemTime::now() + Duration::from_secs(3600));
     std::fs::write(at("key"), key.serialize_pem()).unwrap();
-    let files =
-        format!("JOURNAL_CA_FILE={0}/cert JOURNAL_CERT_FILE={0}/cert JOURNAL_KEY_FILE={0}/key", at("").display());
-    let mut node = Node::start(&format!("export {files} JOURNAL_TLS_PEER_NAMES=lonely JOURNAL_RELOAD_INTERVAL=100ms"));
+    let files = format!(
+        "JOURNAL_CA_FILE={0}/cert JOURNAL_CERT_FILE={0}/cert JOURNAL_KEY_FILE={0}/key",
+        at("").display()
+    );
+    let mut node = Node::start(&format!(
+        "export {files} JOURNAL_TLS_PEER_NAMES=lonely JOURNAL_RELOAD_INTERVAL=100ms"
+    ));
     let mut log = node.log.take().unwrap();
 
     let mut client = TcpStream::connect(&node.address).unwrap();

@@ -1,5 +1,5 @@
-//! Nodes that are short of disk space: they report it from the start, and a leader transfers its leadership before it
-//! refuses an entry.
+//! Nodes that are short of disk space: they report it from the start, and a leader transfers its
+//! leadership before it refuses an entry.
 
 #![allow(clippy::unwrap_used)]
 #![warn(clippy::disallowed_methods)]
@@ -13,7 +13,11 @@ use journal_client::{AppendError, Cluster, Entry, Journal, Reason, TcpConnector,
 use local_cluster::{Timers, eventually};
 
 /// Space thresholds that suit the small quotas of these tests.
-const SPACE_FLAGS: [&str; 3] = ["--segment-size=1MiB", "--entry-max=256KiB", "--space-low=20MiB"];
+const SPACE_FLAGS: [&str; 3] = [
+    "--segment-size=1MiB",
+    "--entry-max=256KiB",
+    "--space-low=20MiB",
+];
 
 /// The nodes of a cluster, each with its own `--disk-quota`. They end with the test.
 struct Nodes {
@@ -27,24 +31,52 @@ impl Nodes {
     fn start(quotas: &[&str]) -> Nodes {
         let dir = tempfile::tempdir().unwrap();
         let addresses: Vec<_> = quotas.iter().map(|_| address::free_address()).collect();
-        let members: Vec<_> = addresses.iter().enumerate().map(|(at, address)| format!("n{at}={address}")).collect();
+        let members: Vec<_> = addresses
+            .iter()
+            .enumerate()
+            .map(|(at, address)| format!("n{at}={address}"))
+            .collect();
         let start = |(at, quota): (usize, &&str)| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
             command.envs(Timers::Calm.variables());
-            command.args(SPACE_FLAGS).args(["--log-level=error", &format!("--disk-quota={quota}")]);
-            command.args([format!("--name=n{at}"), format!("--listen={}", addresses[at])]);
-            command.arg(format!("--data-dir={}", dir.path().join(at.to_string()).display()));
-            command.arg(format!("--initial-cluster={}", members.join(","))).spawn().unwrap()
+            command
+                .args(SPACE_FLAGS)
+                .args(["--log-level=error", &format!("--disk-quota={quota}")]);
+            command.args([
+                format!("--name=n{at}"),
+                format!("--listen={}", addresses[at]),
+            ]);
+            command.arg(format!(
+                "--data-dir={}",
+                dir.path().join(at.to_string()).display()
+            ));
+            command
+                .arg(format!("--initial-cluster={}", members.join(",")))
+                .spawn()
+                .unwrap()
         };
         let processes = quotas.iter().enumerate().map(start).collect();
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let client = Cluster::new(&addresses, connector, Timers::Calm.client_settings()).unwrap();
-        Nodes { processes, addresses, client, _dir: dir }
+        Nodes {
+            processes,
+            addresses,
+            client,
+            _dir: dir,
+        }
     }
 
     async fn journal(&self) -> Arc<dyn Journal> {
-        let created = async || self.client.journal_or_create(&"a".parse().unwrap(), TrimPolicy::Free, 0).await;
-        Arc::new(eventually("the cluster has started", created).await.unwrap())
+        let created = async || {
+            self.client
+                .journal_or_create(&"a".parse().unwrap(), TrimPolicy::Free, 0)
+                .await
+        };
+        Arc::new(
+            eventually("the cluster has started", created)
+                .await
+                .unwrap(),
+        )
     }
 }
 
@@ -61,18 +93,38 @@ impl Drop for Nodes {
 async fn a_node_short_of_space_reports_it_and_is_not_ready() {
     let nodes = Nodes::start(&["18MiB"]);
     let reported = async || match nodes.client.admin().status(&nodes.addresses[0]).await {
-        Ok(status) if status.troubles.iter().map(|it| it.starts_with("disk-low: ")).eq([true]) => Ok(status),
+        Ok(status)
+            if status
+                .troubles
+                .iter()
+                .map(|it| it.starts_with("disk-low: "))
+                .eq([true]) =>
+        {
+            Ok(status)
+        }
         other => Err(other),
     };
-    let status = eventually("the only trouble is disk-low", reported).await.unwrap();
-    assert!(status.live && !status.ready, "a majority that needs this node refuses entries");
+    let status = eventually("the only trouble is disk-low", reported)
+        .await
+        .unwrap();
+    assert!(
+        status.live && !status.ready,
+        "a majority that needs this node refuses entries"
+    );
     let mut check = Command::new(env!("CARGO_BIN_EXE_journal"));
-    check.args(["--journal-endpoints", &nodes.addresses[0], "status", "--check"]).stdout(Stdio::null());
+    check
+        .args([
+            "--journal-endpoints",
+            &nodes.addresses[0],
+            "status",
+            "--check",
+        ])
+        .stdout(Stdio::null());
     assert_eq!(check.status().unwrap().code(), Some(1));
 }
 
-/// Only the first node has a disk quota. When it runs short of space, it must transfer its leadership instead of
-/// refusing entries, because the other nodes still have space.
+/// Only the first node has a disk quota. When it runs short of space, it must transfer its
+/// leadership instead of refusing entries, because the other nodes still have space.
 #[tokio::test]
 async fn a_leader_short_of_space_hands_over_first() {
     let nodes = Nodes::start(&["28MiB", "0", "0"]);
@@ -93,13 +145,16 @@ async fn a_leader_short_of_space_hands_over_first() {
     .unwrap();
     let mut more = 20;
     while more > 0 {
-        journal.append(Entry::new(vec![7; 64 << 10])).await.expect("the others have space");
+        journal
+            .append(Entry::new(vec![7; 64 << 10]))
+            .await
+            .expect("the others have space");
         more -= i32::from(!leads().await);
     }
 }
 
-/// The writer could fill the disks many times over between two samples of their free space. The space below `low` must
-/// remain for the checkpoint that frees the disks.
+/// The writer could fill the disks many times over between two samples of their free space. The
+/// space below `low` must remain for the checkpoint that frees the disks.
 #[tokio::test]
 async fn a_fast_writer_is_stopped_at_the_low_threshold() {
     let nodes = Nodes::start(&["30MiB"; 3]);
@@ -111,14 +166,15 @@ async fn a_fast_writer_is_stopped_at_the_low_threshold() {
             Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace => break,
             Err(error) => panic!("{error}"),
         }
-        // The quota minus `low`, and one segment, because the size of a journal is measured in whole segments.
+        // The quota minus `low`, and one segment, because the size of a journal is measured in
+        // whole segments.
         assert!(written <= 11 << 20, "{written} bytes were admitted");
     }
     assert!(written > 1 << 20, "only {written} bytes were admitted");
 }
 
-/// Deletes are urgent entries. If the pieces kept their space, no data could be deleted, and no checkpoint would ever
-/// fit.
+/// Deletes are urgent entries. If the pieces kept their space, no data could be deleted, and no
+/// checkpoint would ever fit.
 #[tokio::test]
 async fn a_checkpoint_that_does_not_fit_gives_its_space_back() {
     let nodes = Nodes::start(&["30MiB"]);
@@ -128,7 +184,14 @@ async fn a_checkpoint_that_does_not_fit_gives_its_space_back() {
     let id = journal.begin_checkpoint(None, 100 << 20).await.unwrap();
     let pieces = journal.checkpoint(id);
     while pieces.append(large()).await.is_ok() {}
-    eventually("a delete is accepted", async || journal.append(Entry::urgent("a delete")).await).await.unwrap();
+    eventually("a delete is accepted", async || {
+        journal.append(Entry::urgent("a delete")).await
+    })
+    .await
+    .unwrap();
     let checkpoints = journal.describe().await.unwrap().checkpoints;
-    assert!(matches!(&checkpoints[..], [empty] if empty.id != id && empty.bytes_max == 0), "{checkpoints:?}");
+    assert!(
+        matches!(&checkpoints[..], [empty] if empty.id != id && empty.bytes_max == 0),
+        "{checkpoints:?}"
+    );
 }

@@ -1,9 +1,10 @@
-//! The wire format: generated messages, and newtypes for ids, names and positions. This crate owns what all others must
-//! agree on, which includes the names of troubles and the way to declare a metric. It may not know any other crate of
-//! this project.
+//! The wire format: generated messages, and newtypes for ids, names and positions. This crate owns
+//! what all others must agree on, which includes the names of troubles and the way to declare a
+//! metric. It may not know any other crate of this project.
 //!
-//! The journal's client and the adapter use the newtypes of `types.rs`. The inside of journal-server (`raft/`, `state/`
-//! and the crate `journal-log`) uses bare `u64` for nodes, groups and positions.
+//! The journal's client and the adapter use the newtypes of `types.rs`. The inside of
+//! journal-server (`raft/`, `state/` and the crate `journal-log`) uses bare `u64` for nodes, groups
+//! and positions.
 
 pub mod codec;
 mod mark;
@@ -18,8 +19,9 @@ pub use mark::Mark;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};
 
-/// The cost of an entry in addition to its payload, in bytes: its fields on the wire and its slots in queues. Every
-/// byte limit on entries includes it, because a flood of empty entries would otherwise count as nothing.
+/// The cost of an entry in addition to its payload, in bytes: its fields on the wire and its slots
+/// in queues. Every byte limit on entries includes it, because a flood of empty entries would
+/// otherwise count as nothing.
 pub const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The metadata key for the id of the cluster that a call is meant for.
@@ -61,10 +63,15 @@ pub use generated::grpc::reflection::{v1 as reflection, v1alpha as reflection_v1
 /// The etcd v3 API.
 pub use generated::{authpb, etcdserverpb as etcd, mvccpb, v3electionpb, v3lockpb};
 
-/// One module per package, nested like the packages, because the generated code refers to other packages by relative
-/// paths (`super::`).
+/// One module per package, nested like the packages, because the generated code refers to other
+/// packages by relative paths (`super::`).
 mod generated {
-    #![allow(clippy::all, clippy::unwrap_used, rustdoc::all, missing_debug_implementations)]
+    #![allow(
+        clippy::all,
+        clippy::unwrap_used,
+        rustdoc::all,
+        missing_debug_implementations
+    )]
     pub mod journal {
         pub mod v1 {
             tonic::include_proto!("journal.v1");

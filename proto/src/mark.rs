@@ -2,7 +2,8 @@
 
 use crate::{Position, journal as wire};
 
-/// Identifies a journal's history up to one committed position. `journal.proto` explains the fields.
+/// Identifies a journal's history up to one committed position. `journal.proto` explains the
+/// fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mark {
     pub position: Position,
@@ -12,7 +13,8 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// Whether the two marks give one position to two different leaders, so that they cannot be of one history.
+    /// Whether the two marks give one position to two different leaders, so that they cannot be of
+    /// one history.
     pub fn contradicts(&self, other: &Mark) -> bool {
         let overlaps = self.since <= other.position && other.since <= self.position;
         overlaps && (self.since != other.since || Mark::differ(self.nonce, other.nonce))
@@ -25,13 +27,37 @@ impl Mark {
 }
 
 impl From<wire::Mark> for Mark {
-    fn from(wire::Mark { position, since, nonce, checksum }: wire::Mark) -> Mark {
-        Mark { position: Position(position), since: Position(since), nonce, checksum }
+    fn from(
+        wire::Mark {
+            position,
+            since,
+            nonce,
+            checksum,
+        }: wire::Mark,
+    ) -> Mark {
+        Mark {
+            position: Position(position),
+            since: Position(since),
+            nonce,
+            checksum,
+        }
     }
 }
 
 impl From<Mark> for wire::Mark {
-    fn from(Mark { position, since, nonce, checksum }: Mark) -> wire::Mark {
-        wire::Mark { position: position.0, since: since.0, nonce, checksum }
+    fn from(
+        Mark {
+            position,
+            since,
+            nonce,
+            checksum,
+        }: Mark,
+    ) -> wire::Mark {
+        wire::Mark {
+            position: position.0,
+            since: since.0,
+            nonce,
+            checksum,
+        }
     }
 }

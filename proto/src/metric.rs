@@ -1,8 +1,9 @@
-//! Declarations of metrics. Each metric of this project is declared once, with [`declare_metrics!`]. The `# HELP` and
-//! `# TYPE` lines of every `/metrics` page, and docs/operations/metrics.md, are made from these declarations.
+//! Declarations of metrics. Each metric of this project is declared once, with
+//! [`declare_metrics!`]. The `# HELP` and `# TYPE` lines of every `/metrics` page, and
+//! docs/operations/metrics.md, are made from these declarations.
 //!
-//! This module is not in `journal-service`, which writes the pages, because the client library and the log declare
-//! metrics too, and must not depend on what only servers need.
+//! This module is not in `journal-service`, which writes the pages, because the client library and
+//! the log declare metrics too, and must not depend on what only servers need.
 //!
 //! [`declare_metrics!`]: crate::declare_metrics
 
@@ -31,7 +32,8 @@ macro_rules! declare_metrics {
                 { <[&str]>::len(&[$($(stringify!($label)),+)?]) },
             > = $crate::metric::Family::new($crate::declare_metrics!(@ $kind $name $($($label)+)? $help));
         )+
-        // The list does not refer to the constants above, so that the compiler reports a metric that is never used.
+        // The list does not refer to the constants above, so that the compiler reports a metric
+        // that is never used.
         $(#[$doc])*
         pub const $list: &[$crate::metric::Metric] =
             &[$($crate::declare_metrics!(@ $kind $name $($($label)+)? $help)),+];
@@ -76,7 +78,10 @@ impl Kind {
 
 /// Gives the help texts to the installed recorder of the `metrics` facade, if there is one.
 pub fn describe(list: &[Metric]) {
-    for &Metric { name, kind, help, .. } in list {
+    for &Metric {
+        name, kind, help, ..
+    } in list
+    {
         match kind {
             Kind::Counter => metrics::describe_counter!(name, help),
             Kind::Gauge => metrics::describe_gauge!(name, help),
@@ -85,9 +90,11 @@ pub fn describe(list: &[Metric]) {
     }
 }
 
-/// A metric of kind `K` with `N` labels, so that the compiler checks both wherever the metric is used.
+/// A metric of kind `K` with `N` labels, so that the compiler checks both wherever the metric is
+/// used.
 ///
-/// The method `series` takes the values of the labels, and returns that series of the installed recorder.
+/// The method `series` takes the values of the labels, and returns that series of the installed
+/// recorder.
 pub struct Family<K, const N: usize> {
     pub metric: Metric,
     kind: PhantomData<K>,
@@ -96,11 +103,19 @@ pub struct Family<K, const N: usize> {
 impl<K, const N: usize> Family<K, N> {
     #[doc(hidden)]
     pub const fn new(metric: Metric) -> Self {
-        Family { metric, kind: PhantomData }
+        Family {
+            metric,
+            kind: PhantomData,
+        }
     }
 
     fn labels(&self, values: [&str; N]) -> Vec<Label> {
-        self.metric.labels.iter().zip(values).map(|(label, value)| Label::new(*label, value.to_owned())).collect()
+        self.metric
+            .labels
+            .iter()
+            .zip(values)
+            .map(|(label, value)| Label::new(*label, value.to_owned()))
+            .collect()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Tables that describe the messages and methods of etcd's protocol.
 //!
-//! Code that handles all messages alike, such as the JSON gateway, reads these tables, so no code has to be generated
-//! for each message. `build.rs` generates the tables and the message types from the same protocol files.
+//! Code that handles all messages alike, such as the JSON gateway, reads these tables, so no code
+//! has to be generated for each message. `build.rs` generates the tables and the message types from
+//! the same protocol files.
 
 /// A message type.
 #[derive(Debug)]
@@ -49,7 +50,9 @@ pub struct Method {
 impl Message {
     /// The field with this name, in either spelling.
     pub fn field_named(&self, name: &str) -> Option<&'static Field> {
-        self.fields.iter().find(|field| field.json_name == name || field.name == name)
+        self.fields
+            .iter()
+            .find(|field| field.json_name == name || field.name == name)
     }
 
     pub fn field(&self, number: u32) -> Option<&'static Field> {

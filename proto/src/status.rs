@@ -18,10 +18,14 @@ impl StatusReply {
         self.groups.iter().find(|group| group.id() == id)
     }
 
-    /// Whether the node still receives updates on membership changes. True for a member, and for a removed node that
-    /// still leads the catalogue.
+    /// Whether the node still receives updates on membership changes. True for a member, and for a
+    /// removed node that still leads the catalogue.
     pub fn follows_changes(&self) -> bool {
-        self.members.iter().any(|member| member.node_id == self.node_id)
-            || self.group(JournalId::SYSTEM).is_some_and(GroupStatus::leads)
+        self.members
+            .iter()
+            .any(|member| member.node_id == self.node_id)
+            || self
+                .group(JournalId::SYSTEM)
+                .is_some_and(GroupStatus::leads)
     }
 }

@@ -1,9 +1,11 @@
-//! The short names of troubles (conditions that need an operator). Logs, health pages, `journal status`, metrics and
-//! alerts use them, and `docs/operations/troubles.md` explains what each one means and what to do.
+//! The short names of troubles (conditions that need an operator). Logs, health pages,
+//! `journal status`, metrics and alerts use them, and `docs/operations/troubles.md` explains what
+//! each one means and what to do.
 //!
-//! In `journal-server`, `process/health.rs` reports a node's own troubles, and `journal-view` derives the troubles of
-//! the cluster from the reports of all nodes. Some troubles, such as `trim-waits` and `leader-changes`, are
-//! raised only by the rules in each program's `deploy/alerts.yaml`.
+//! In `journal-server`, `process/health.rs` reports a node's own troubles, and `journal-view`
+//! derives the troubles of the cluster from the reports of all nodes. Some troubles, such as
+//! `trim-waits` and `leader-changes`, are raised only by the rules in each program's
+//! `deploy/alerts.yaml`.
 
 use std::fmt;
 
@@ -89,25 +91,52 @@ mod tests {
 
     /// Converts `JournalDiskLow` to `journal-disk-low`.
     fn in_kebab_case(name: &str) -> String {
-        let word =
-            |letter: char| if letter.is_uppercase() { format!("-{}", letter.to_lowercase()) } else { letter.into() };
-        name.chars().map(word).collect::<String>().trim_start_matches('-').to_owned()
+        let word = |letter: char| {
+            if letter.is_uppercase() {
+                format!("-{}", letter.to_lowercase())
+            } else {
+                letter.into()
+            }
+        };
+        name.chars()
+            .map(word)
+            .collect::<String>()
+            .trim_start_matches('-')
+            .to_owned()
     }
 
     #[test]
     fn troubles_and_alerts_are_documented_and_share_names() {
         let page = read("docs/operations/troubles.md");
-        let rules = read("journal-server/deploy/alerts.yaml") + &read("etcd-adapter/deploy/alerts.yaml");
-        let names = page.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
-        let explained: BTreeSet<&str> = names.flat_map(|names| names.split('`')).filter(|name| *name != ", ").collect();
+        let rules =
+            read("journal-server/deploy/alerts.yaml") + &read("etcd-adapter/deploy/alerts.yaml");
+        let names = page
+            .lines()
+            .filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
+        let explained: BTreeSet<&str> = names
+            .flat_map(|names| names.split('`'))
+            .filter(|name| *name != ", ")
+            .collect();
         for trouble in Trouble::ALL {
-            assert!(explained.contains(trouble.0), "troubles.md does not explain `{trouble}`");
+            assert!(
+                explained.contains(trouble.0),
+                "troubles.md does not explain `{trouble}`"
+            );
         }
-        for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-            assert!(page.contains(&format!("`{alert}`")), "troubles.md does not explain {alert}");
+        for alert in rules
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("- alert: "))
+        {
+            assert!(
+                page.contains(&format!("`{alert}`")),
+                "troubles.md does not explain {alert}"
+            );
             let name = in_kebab_case(alert);
             let is_named = Trouble::ALL.iter().any(|trouble| name.ends_with(trouble.0));
-            assert!(is_named || name.starts_with("archive"), "{alert} is not named for a trouble");
+            assert!(
+                is_named || name.starts_with("archive"),
+                "{alert} is not named for a trouble"
+            );
         }
     }
 }

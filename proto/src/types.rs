@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// The place of an entry in its journal: its Raft log index. Positions rise; not every position holds an
-/// entry. Zero is not a position.
+/// The place of an entry in its journal: its Raft log index. Positions rise; not every position
+/// holds an entry. Zero is not a position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 
@@ -24,14 +24,14 @@ impl fmt::Display for Position {
     }
 }
 
-/// Identifies a journal permanently: the position of the catalogue entry that created the journal. A name may be
-/// reused, but an id is never reused.
+/// Identifies a journal permanently: the position of the catalogue entry that created the journal.
+/// A name may be reused, but an id is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JournalId(pub u64);
 
 impl JournalId {
-    /// The catalogue's own group. No other journal gets this id, because the entries that create journals are always
-    /// above position 0.
+    /// The catalogue's own group. No other journal gets this id, because the entries that create
+    /// journals are always above position 0.
     pub const SYSTEM: JournalId = JournalId(0);
 }
 
@@ -41,13 +41,14 @@ impl fmt::Display for JournalId {
     }
 }
 
-/// A random number that is drawn when a journal is created. Journals restored from that journal keep the number; no
-/// other journal has it.
+/// A random number that is drawn when a journal is created. Journals restored from that journal
+/// keep the number; no other journal has it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lineage(pub u64);
 
 impl Lineage {
-    /// Number of other lineages that one journal may stand in for. The limit keeps the catalogue small.
+    /// Number of other lineages that one journal may stand in for. The limit keeps the catalogue
+    /// small.
     pub const REPLACED_MAX: usize = 16;
 }
 
@@ -58,7 +59,8 @@ impl fmt::Display for Lineage {
     }
 }
 
-/// Identifies the data directory of a journal-server: a random number drawn when the directory is created.
+/// Identifies the data directory of a journal-server: a random number drawn when the directory is
+/// created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -77,8 +79,8 @@ impl FromStr for NodeId {
     }
 }
 
-/// The name of a journal: 1 to 64 characters of `a-z 0-9 - _ .`, beginning with a letter or digit. `system`
-/// is reserved for the catalogue.
+/// The name of a journal: 1 to 64 characters of `a-z 0-9 - _ .`, beginning with a letter or digit.
+/// `system` is reserved for the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JournalName(String);
 
@@ -105,13 +107,22 @@ impl FromStr for JournalName {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let invalid = |why| Err(InvalidName { text: text.chars().take(80).collect(), why });
+        let invalid = |why| {
+            Err(InvalidName {
+                text: text.chars().take(80).collect(),
+                why,
+            })
+        };
         let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_.".contains(c);
         match text.chars().next() {
             None => invalid("it is empty"),
-            Some(first) if !first.is_ascii_alphanumeric() => invalid("it must begin with a letter or a digit"),
+            Some(first) if !first.is_ascii_alphanumeric() => {
+                invalid("it must begin with a letter or a digit")
+            }
             _ if text.len() > Self::BYTES_MAX => invalid("it is longer than 64 characters"),
-            _ if !text.chars().all(allowed) => invalid("only a-z, 0-9, '-', '_' and '.' are allowed"),
+            _ if !text.chars().all(allowed) => {
+                invalid("only a-z, 0-9, '-', '_' and '.' are allowed")
+            }
             _ if text == Self::SYSTEM => invalid("the name is reserved for the catalogue"),
             _ => Ok(JournalName(text.to_owned())),
         }
@@ -134,7 +145,16 @@ mod tests {
             assert_eq!(good.parse::<JournalName>().unwrap().as_str(), good);
         }
         let long = "x".repeat(65);
-        for bad in ["", "-a", "Upper", "a b", "system", "ä", long.as_str(), "a/b"] {
+        for bad in [
+            "",
+            "-a",
+            "Upper",
+            "a b",
+            "system",
+            "ä",
+            long.as_str(),
+            "a/b",
+        ] {
             assert!(bad.parse::<JournalName>().is_err(), "{bad} was accepted");
         }
     }

@@ -1,5 +1,5 @@
-//! Tests the wire format with arbitrary input: no input makes a decoder panic, and every decoded message survives a
-//! round trip.
+//! Tests the wire format with arbitrary input: no input makes a decoder panic, and every decoded
+//! message survives a round trip.
 
 use proptest::prelude::*;
 use prost::Message;
@@ -7,7 +7,11 @@ use proto::{JournalName, NodeId, journal, peer};
 
 /// Bytes that decode more often than random ones, because they consist of field tags and lengths.
 fn almost_messages() -> impl Strategy<Value = Vec<u8>> {
-    let field = (1..8u8, 0..6u8, proptest::collection::vec(any::<u8>(), 0..12));
+    let field = (
+        1..8u8,
+        0..6u8,
+        proptest::collection::vec(any::<u8>(), 0..12),
+    );
     let fields = proptest::collection::vec(field, 0..8).prop_map(|fields| {
         let mut bytes = Vec::new();
         for (number, kind, content) in fields {
@@ -22,7 +26,9 @@ fn almost_messages() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![fields, proptest::collection::vec(any::<u8>(), 0..200)]
 }
 
-fn round_trips<M: Message + Default + PartialEq + std::fmt::Debug>(bytes: &[u8]) -> Result<(), TestCaseError> {
+fn round_trips<M: Message + Default + PartialEq + std::fmt::Debug>(
+    bytes: &[u8],
+) -> Result<(), TestCaseError> {
     if let Ok(message) = M::decode(bytes) {
         let again = M::decode(message.encode_to_vec().as_slice());
         prop_assert_eq!(again, Ok(message));

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use journal_client::tls::Identity;
-use journal_client::{Error, NodeStatus, Reason, RemoteJournal, Settings, TcpConnector, Tls, TrimPolicy};
+use journal_client::{
+    Error, NodeStatus, Reason, RemoteJournal, Settings, TcpConnector, Tls, TrimPolicy,
+};
 use proto::{JournalId, JournalName};
 
 use super::tls::{self, CertificateFiles, Renewal};
@@ -13,7 +15,10 @@ use super::{Cluster, Node, eventually};
 fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
     let tls = files.map(|files| Tls {
         ca: files.ca,
-        identity: files.cert.exists().then_some(Identity { cert: files.cert, key: files.key }),
+        identity: files.cert.exists().then_some(Identity {
+            cert: files.cert,
+            key: files.key,
+        }),
         server_name: None,
     });
     Ok(TcpConnector::new(tls, false)?)
@@ -26,12 +31,19 @@ impl Cluster {
     }
 
     pub fn client_with(&self, settings: Settings) -> anyhow::Result<journal_client::Cluster> {
-        Ok(journal_client::Cluster::new(self.endpoints(), Arc::new(self.connector()?), settings)?)
+        Ok(journal_client::Cluster::new(
+            self.endpoints(),
+            Arc::new(self.connector()?),
+            settings,
+        )?)
     }
 
     /// Connects to the nodes as an ordinary client.
     pub fn connector(&self) -> anyhow::Result<TcpConnector> {
-        connector(self.tls_dir().map(|dir| tls::certificate_files(&dir, tls::CLIENT)))
+        connector(
+            self.tls_dir()
+                .map(|dir| tls::certificate_files(&dir, tls::CLIENT)),
+        )
     }
 
     /// A client that uses TLS with these certificate files, or plaintext if `files` is `None`.
@@ -40,7 +52,11 @@ impl Cluster {
         files: Option<CertificateFiles>,
         settings: Settings,
     ) -> anyhow::Result<journal_client::Cluster> {
-        Ok(journal_client::Cluster::new(self.endpoints(), Arc::new(connector(files)?), settings)?)
+        Ok(journal_client::Cluster::new(
+            self.endpoints(),
+            Arc::new(connector(files)?),
+            settings,
+        )?)
     }
 
     /// Opens a journal. If the journal does not exist, creates it with the trim policy `Free`.
@@ -48,7 +64,8 @@ impl Cluster {
         let name: JournalName = name.parse()?;
         let client = self.client()?;
         let open = async || match client.journal_or_create(&name, TrimPolicy::Free, 0).await {
-            // Retry after a temporary refusal, for example because the catalogue does not know all members yet.
+            // Retry after a temporary refusal, for example because the catalogue does not know all
+            // members yet.
             Err(Error::Refused(refusal)) if refusal.reason.is_transient() => Err(refusal),
             opened => Ok(opened),
         };
@@ -56,7 +73,8 @@ impl Cluster {
         opened.with_context(|| format!("cannot open the journal {name}"))
     }
 
-    /// Creates the journal that adapters use by default, unless it exists. Adapters never create their journal.
+    /// Creates the journal that adapters use by default, unless it exists. Adapters never create
+    /// their journal.
     pub async fn create_adapters_journal(&self) -> anyhow::Result<()> {
         let name = "kubernetes".parse()?;
         let admin = self.client()?.admin();
@@ -73,14 +91,21 @@ impl Cluster {
         Ok(self.client()?.admin().status(&address).await?)
     }
 
-    /// The number of the node that leads a journal. If several nodes report that they lead, returns the node with the
-    /// highest term. Waits for a leader.
+    /// The number of the node that leads a journal. If several nodes report that they lead, returns
+    /// the node with the highest term. Waits for a leader.
     pub async fn leader_of(&self, journal: JournalId) -> anyhow::Result<usize> {
         let admin = self.client()?.admin();
         let find = async || {
             let mut best = None;
-            for (number, node) in self.nodes().iter().enumerate().filter(|(_, node)| node.runs()) {
-                let Ok(status) = admin.status(&node.endpoint().to_string()).await else { continue };
+            for (number, node) in self
+                .nodes()
+                .iter()
+                .enumerate()
+                .filter(|(_, node)| node.runs())
+            {
+                let Ok(status) = admin.status(&node.endpoint().to_string()).await else {
+                    continue;
+                };
                 if let Some(group) = status.group(journal).filter(|group| group.leads()) {
                     best = best.max(Some((group.term, number)));
                 }
@@ -97,18 +122,28 @@ impl Cluster {
 
     /// A certificate for `name` that was issued by an unknown authority.
     pub fn forged_certificate(&self, name: &str) -> anyhow::Result<CertificateFiles> {
-        tls::forge(&self.tls_dir().context("the cluster does not use TLS")?, name)
+        tls::forge(
+            &self.tls_dir().context("the cluster does not use TLS")?,
+            name,
+        )
     }
 
-    /// Begins to replace the certificate authority and all certificates. The caller performs the steps through the
-    /// returned [`Renewal`]. The steps only change files; they send no signal to any process.
+    /// Begins to replace the certificate authority and all certificates. The caller performs the
+    /// steps through the returned [`Renewal`]. The steps only change files; they send no signal to
+    /// any process.
     pub fn renew_certificates(&self) -> anyhow::Result<Renewal> {
         let names: Vec<_> = self.nodes().iter().map(Node::name).collect();
-        Renewal::begin(&self.tls_dir().context("the cluster does not use TLS")?, &names)
+        Renewal::begin(
+            &self.tls_dir().context("the cluster does not use TLS")?,
+            &names,
+        )
     }
 
     /// The running nodes except the one with this number.
     pub fn others(&self, number: usize) -> impl Iterator<Item = (usize, &Node)> {
-        self.nodes().iter().enumerate().filter(move |(other, node)| *other != number && node.runs())
+        self.nodes()
+            .iter()
+            .enumerate()
+            .filter(move |(other, node)| *other != number && node.runs())
     }
 }

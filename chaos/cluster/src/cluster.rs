@@ -21,24 +21,27 @@ use crate::zones::Border;
 /// The configuration of a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Number of initial members. The default is the number recorded in `dir`, or three for a new cluster.
+    /// Number of initial members. The default is the number recorded in `dir`, or three for a new
+    /// cluster.
     pub nodes: Option<usize>,
-    /// Number of additional nodes that can be added later. They get their names and ports at once, but do not run until
-    /// they are started.
+    /// Number of additional nodes that can be added later. They get their names and ports at once,
+    /// but do not run until they are started.
     pub extra_nodes: usize,
-    /// The cluster's directory. The default is a temporary one, in memory if possible, which is removed when the
-    /// cluster is dropped.
+    /// The cluster's directory. The default is a temporary one, in memory if possible, which is
+    /// removed when the cluster is dropped.
     pub dir: Option<PathBuf>,
     /// The first port. The default is the port recorded in `dir`, or a free port for a new cluster.
     pub base_port: Option<u16>,
     /// The nodes' binary. The default is the `journal-server` in this program's directory.
     pub server: Option<PathBuf>,
-    /// Whether nodes connect to each other through proxies, so that a test can inject network faults between them.
-    /// Clients always connect directly, so the faults do not affect their connections.
+    /// Whether nodes connect to each other through proxies, so that a test can inject network
+    /// faults between them. Clients always connect directly, so the faults do not affect their
+    /// connections.
     pub links: bool,
     /// Puts each node into a zone of its own, with this round trip to everything outside.
     pub zones: Option<Duration>,
-    /// Whether all nodes and clients use TLS, with an authority and certificates made for this cluster.
+    /// Whether all nodes and clients use TLS, with an authority and certificates made for this
+    /// cluster.
     pub tls: bool,
     /// Names of additional clients that get certificates.
     pub extra_clients: Vec<String>,
@@ -70,11 +73,13 @@ impl Default for Options {
     }
 }
 
-/// The nodes, running or not, and the links between them. A link is a proxy through which one node calls another.
+/// The nodes, running or not, and the links between them. A link is a proxy through which one node
+/// calls another.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
-    /// The proxies. Each key is a pair of node numbers: (the node that dials, the node that listens).
+    /// The proxies. Each key is a pair of node numbers: (the node that dials, the node that
+    /// listens).
     links: BTreeMap<(usize, usize), Proxy>,
     borders: Vec<Border>,
     dir: PathBuf,
@@ -100,14 +105,23 @@ impl Cluster {
     }
 
     /// Like `start`, and periodically reports which nodes are not ready yet.
-    pub async fn start_reporting(options: Options, report: impl FnMut(&str)) -> anyhow::Result<Cluster> {
+    pub async fn start_reporting(
+        options: Options,
+        report: impl FnMut(&str),
+    ) -> anyhow::Result<Cluster> {
         let cluster = Cluster::prepare(options).await?;
         cluster.start_initial_members(report).await?;
         Ok(cluster)
     }
 
-    pub(crate) async fn start_initial_members(&self, report: impl FnMut(&str)) -> anyhow::Result<()> {
-        self.nodes.iter().filter(|node| node.is_initial_member()).try_for_each(Node::start)?;
+    pub(crate) async fn start_initial_members(
+        &self,
+        report: impl FnMut(&str),
+    ) -> anyhow::Result<()> {
+        self.nodes
+            .iter()
+            .filter(|node| node.is_initial_member())
+            .try_for_each(Node::start)?;
         self.wait_ready_reporting(report).await
     }
 
@@ -120,7 +134,8 @@ impl Cluster {
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
-        std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        std::fs::create_dir_all(&dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
         let lock = layout::Lock::take(&dir)?;
         let server = match &options.server {
@@ -131,10 +146,16 @@ impl Cluster {
         let (layout, ports) = load_or_plan(&dir, &options)?;
         if options.tls {
             let nodes = layout.nodes.iter().map(|node| node.name.as_str());
-            let names: Vec<_> = nodes.chain(options.extra_clients.iter().map(String::as_str)).collect();
+            let names: Vec<_> = nodes
+                .chain(options.extra_clients.iter().map(String::as_str))
+                .collect();
             tls::issue(&dir.join(TLS), &names)?;
         }
-        let links = if options.links { make_links(&layout).await? } else { BTreeMap::new() };
+        let links = if options.links {
+            make_links(&layout).await?
+        } else {
+            BTreeMap::new()
+        };
         let mut nodes = Vec::new();
         let mut borders = Vec::new();
         for (number, node) in layout.nodes.iter().enumerate() {
@@ -148,7 +169,11 @@ impl Cluster {
             let overrides: Vec<String> = (0..layout.nodes.len())
                 .filter_map(|other| {
                     let link = links.get(&(number, other))?;
-                    Some(format!("{}={}", layout.nodes[other].address(), link.address()))
+                    Some(format!(
+                        "{}={}",
+                        layout.nodes[other].address(),
+                        link.address()
+                    ))
                 })
                 .collect();
             if !overrides.is_empty() {
@@ -196,8 +221,8 @@ impl Cluster {
         &self.dir
     }
 
-    /// Puts an adapter's process into the zone of node `number`, if there are zones. Call this right after its start,
-    /// before it connects.
+    /// Puts an adapter's process into the zone of node `number`, if there are zones. Call this
+    /// right after its start, before it connects.
     pub(crate) fn admit(&self, number: usize, pid: u32) {
         if let Some(border) = self.borders.get(number) {
             border.admit(pid);
@@ -206,14 +231,20 @@ impl Cluster {
 
     /// The addresses of the initial members, in order.
     pub fn endpoints(&self) -> Vec<String> {
-        self.nodes.iter().filter(|node| node.is_initial_member()).map(|node| node.endpoint().to_string()).collect()
+        self.nodes
+            .iter()
+            .filter(|node| node.is_initial_member())
+            .map(|node| node.endpoint().to_string())
+            .collect()
     }
 
     /// The link that node `from` uses to call node `to`.
     ///
     /// Panics if [`Options::links`] is not set, or if `from` and `to` are the same node.
     pub fn link(&self, from: usize, to: usize) -> &Proxy {
-        self.links.get(&(from, to)).expect("links exist between different nodes of a cluster with Options::links")
+        self.links
+            .get(&(from, to))
+            .expect("links exist between different nodes of a cluster with Options::links")
     }
 
     /// Partitions node `number` from all others, in both directions. Clients still reach it.
@@ -231,7 +262,8 @@ impl Cluster {
         self.wait_ready_reporting(|_| {}).await
     }
 
-    /// Asks every node to stop, and kills those that do not stop in time. Returns the names of the killed nodes.
+    /// Asks every node to stop, and kills those that do not stop in time. Returns the names of the
+    /// killed nodes.
     pub async fn stop(&self) -> Vec<String> {
         self.stop_within(PATIENCE).await
     }
@@ -245,7 +277,12 @@ impl Cluster {
         let mut killed = Vec::new();
         let deadline = Instant::now() + grace;
         for node in &self.nodes {
-            if node.wait_end_within(deadline.saturating_duration_since(Instant::now())).await.is_none() && node.runs() {
+            if node
+                .wait_end_within(deadline.saturating_duration_since(Instant::now()))
+                .await
+                .is_none()
+                && node.runs()
+            {
                 killed.push(node.name().to_owned());
                 node.kill9();
             }
@@ -262,7 +299,11 @@ impl Cluster {
             let mut not_ready = Vec::new();
             for node in waiting {
                 if let Some(status) = node.end() {
-                    bail!("{} ended during startup ({status}); {}", node.name(), node.log_end());
+                    bail!(
+                        "{} ended during startup ({status}); {}",
+                        node.name(),
+                        node.log_end()
+                    );
                 }
                 if let Err(why) = node.ready().await {
                     if why.contains(REMOVED) {
@@ -280,12 +321,23 @@ impl Cluster {
             waiting = not_ready;
             let waited = begun.elapsed();
             if waited > self.ready_timeout {
-                let log = waiting.first().map(|node| node.log_end()).unwrap_or_default();
-                bail!("not ready after {} s: {}; {log}", waited.as_secs(), reasons.join("; "));
+                let log = waiting
+                    .first()
+                    .map(|node| node.log_end())
+                    .unwrap_or_default();
+                bail!(
+                    "not ready after {} s: {}; {log}",
+                    waited.as_secs(),
+                    reasons.join("; ")
+                );
             }
             if reported_at.elapsed() > Duration::from_secs(1) {
                 let names: Vec<_> = waiting.iter().map(|node| node.name()).collect();
-                report(&format!("{} s: waiting for {} to become ready", waited.as_secs(), names.join(", ")));
+                report(&format!(
+                    "{} s: waiting for {} to become ready",
+                    waited.as_secs(),
+                    names.join(", ")
+                ));
                 reported_at = Instant::now();
             }
             sleep(Duration::from_millis(20)).await;
@@ -297,7 +349,10 @@ impl Cluster {
     }
 
     fn links_of(&self, number: usize) -> impl Iterator<Item = &Proxy> {
-        self.links.iter().filter(move |((from, to), _)| *from == number || *to == number).map(|(_, link)| link)
+        self.links
+            .iter()
+            .filter(move |((from, to), _)| *from == number || *to == number)
+            .map(|(_, link)| link)
     }
 }
 
@@ -305,7 +360,10 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         // Keeps the directory of a failed test, because its files explain the failure.
         if let Some(temporary) = self._temporary.take_if(|_| std::thread::panicking()) {
-            eprintln!("the cluster's directory is kept: {}", temporary.keep().display());
+            eprintln!(
+                "the cluster's directory is kept: {}",
+                temporary.keep().display()
+            );
         }
     }
 }
@@ -348,10 +406,18 @@ fn load_or_plan(dir: &Path, options: &Options) -> anyhow::Result<(ClusterLayout,
     let initial = options.nodes.unwrap_or(3);
     ensure!(initial > 0, "a cluster has at least one node");
     let all = initial + options.extra_nodes;
-    ensure!(all <= usize::from(ports::NODES_MAX), "at most {} nodes are supported", ports::NODES_MAX);
+    ensure!(
+        all <= usize::from(ports::NODES_MAX),
+        "at most {} nodes are supported",
+        ports::NODES_MAX
+    );
     let layout = ClusterLayout::plan(initial, options.extra_nodes, &ports);
     for node in &layout.nodes {
-        ensure!(is_free(node.port), "port {} is in use: choose another --base-port", node.port);
+        ensure!(
+            is_free(node.port),
+            "port {} is in use: choose another --base-port",
+            node.port
+        );
     }
     layout.store(dir)?;
     Ok((layout, ports))
@@ -371,7 +437,12 @@ fn tls_flags(dir: &Path, node: &layout::NodeLayout, layout: &ClusterLayout) -> V
 async fn make_links(layout: &ClusterLayout) -> anyhow::Result<BTreeMap<(usize, usize), Proxy>> {
     let mut links = BTreeMap::new();
     for from in 0..layout.nodes.len() {
-        for (to, node) in layout.nodes.iter().enumerate().filter(|(to, _)| *to != from) {
+        for (to, node) in layout
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(to, _)| *to != from)
+        {
             links.insert((from, to), Proxy::start(node.address()).await?);
         }
     }

@@ -42,29 +42,37 @@ use crate::zones::Border;
 
 /// A directory in memory (tmpfs), for data that need not survive a restart of the machine.
 const MEMORY_DIR: &str = "/dev/shm";
-/// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often has only 64 MiB,
-/// which is too small for a store.
+/// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often
+/// has only 64 MiB, which is too small for a store.
 const MEMORY_MIN: u64 = 1 << 30;
 
-/// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not enough space. The
-/// directory is removed when it is dropped.
+/// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not
+/// enough space. The directory is removed when it is dropped.
 pub fn tempdir_in_memory() -> Option<TempDir> {
     if procfs::free_bytes(Path::new(MEMORY_DIR)).ok()? < MEMORY_MIN {
         return None;
     }
-    tempfile::Builder::new().prefix("etcd-adapter-").tempdir_in(MEMORY_DIR).ok()
+    tempfile::Builder::new()
+        .prefix("etcd-adapter-")
+        .tempdir_in(MEMORY_DIR)
+        .ok()
 }
 
-/// Creates the directory of a test's cluster or deployment. It is in memory if possible, because the syncs of other
-/// tests make a shared disk slow.
+/// Creates the directory of a test's cluster or deployment. It is in memory if possible, because
+/// the syncs of other tests make a shared disk slow.
 pub(crate) fn tempdir(prefix: &str) -> std::io::Result<TempDir> {
     // Three nodes preallocate about a gigabyte, and several tests start at the same time.
     let has_room = |bytes: Option<u64>| bytes.is_some_and(|bytes| bytes >= 6 * MEMORY_MIN);
     // Tests put scripts and libraries into the directory.
-    let runs_programs = statvfs(MEMORY_DIR).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    let runs_programs =
+        statvfs(MEMORY_DIR).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::NOEXEC));
     let free = procfs::free_bytes(Path::new(MEMORY_DIR)).ok();
     let is_usable = runs_programs && has_room(free) && has_room(procfs::available_bytes());
-    let parent = if is_usable { PathBuf::from(MEMORY_DIR) } else { std::env::temp_dir() };
+    let parent = if is_usable {
+        PathBuf::from(MEMORY_DIR)
+    } else {
+        std::env::temp_dir()
+    };
     tempfile::Builder::new().prefix(prefix).tempdir_in(parent)
 }
 
@@ -88,10 +96,19 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Configures the journal nodes of the separate shape. Timers other than the default replace the deployment's.
+    /// Configures the journal nodes of the separate shape. Timers other than the default replace
+    /// the deployment's.
     pub fn nodes(self, options: Options) -> Setup {
-        let timers = if options.timers == Timers::default() { self.timers } else { options.timers };
-        Setup { nodes: Some(options), timers, ..self }
+        let timers = if options.timers == Timers::default() {
+            self.timers
+        } else {
+            options.timers
+        };
+        Setup {
+            nodes: Some(options),
+            timers,
+            ..self
+        }
     }
 
     /// Chooses the timers of the nodes, in either shape.
@@ -99,7 +116,8 @@ impl Setup {
         Setup { timers, ..self }
     }
 
-    /// Adds flags for every server, each as `--name=value`. They replace the default flags of the same name.
+    /// Adds flags for every server, each as `--name=value`. They replace the default flags of the
+    /// same name.
     pub fn flags(mut self, flags: impl IntoIterator<Item = impl Into<String>>) -> Setup {
         self.flags.extend(flags.into_iter().map(Into::into));
         self
@@ -111,29 +129,44 @@ impl Setup {
         self
     }
 
-    /// TLS as kubeadm sets it up: one authority, and every connection needs certificates on both sides.
+    /// TLS as kubeadm sets it up: one authority, and every connection needs certificates on both
+    /// sides.
     pub fn tls(self) -> Setup {
         Setup { tls: true, ..self }
     }
 
-    /// Puts each member, or each node with the adapter of its number, into a zone of its own. Clients are not delayed.
+    /// Puts each member, or each node with the adapter of its number, into a zone of its own.
+    /// Clients are not delayed.
     pub fn zones(self, round_trip: Duration) -> Setup {
-        Setup { zones: Some(round_trip), ..self }
+        Setup {
+            zones: Some(round_trip),
+            ..self
+        }
     }
 
-    /// What [`Program::Stock`] runs. It is also installed beside our program, as `etcd.stock` and `etcdutl`.
+    /// What [`Program::Stock`] runs. It is also installed beside our program, as `etcd.stock` and
+    /// `etcdutl`.
     pub fn stock(self, stock: Stock) -> Setup {
-        Setup { stock: Some(stock), ..self }
+        Setup {
+            stock: Some(stock),
+            ..self
+        }
     }
 
     /// Where the deployment's directory is created. The default is in memory, if that has room.
     pub fn below(self, parent: &Path) -> Setup {
-        Setup { parent: Some(parent.to_owned()), ..self }
+        Setup {
+            parent: Some(parent.to_owned()),
+            ..self
+        }
     }
 
     /// Puts the adapters' data directories into memory, as in production.
     pub fn stores_in_memory(self) -> Setup {
-        Setup { stores_in_memory: true, ..self }
+        Setup {
+            stores_in_memory: true,
+            ..self
+        }
     }
 
     /// Starts everything, and waits until it is ready.
@@ -146,22 +179,33 @@ impl Setup {
     /// Like `start`, with members that run `program`.
     pub async fn start_as(self, program: Program) -> anyhow::Result<Deployment> {
         let deployment = self.prepare().await?;
-        deployment.iter().try_for_each(|member| member.install(program))?;
+        deployment
+            .iter()
+            .try_for_each(|member| member.install(program))?;
         deployment.start().await?;
         Ok(deployment)
     }
 
-    /// Creates directories, ports and certificates. Starts nothing, so that the caller can configure single servers.
+    /// Creates directories, ports and certificates. Starts nothing, so that the caller can
+    /// configure single servers.
     pub async fn prepare(self) -> anyhow::Result<Deployment> {
         let dir = match &self.parent {
             Some(parent) => {
-                std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
-                tempfile::Builder::new().prefix("deployment-").tempdir_in(parent)?
+                std::fs::create_dir_all(parent)
+                    .with_context(|| format!("cannot create {}", parent.display()))?;
+                tempfile::Builder::new()
+                    .prefix("deployment-")
+                    .tempdir_in(parent)?
             }
             None => tempdir("deployment-")?,
         };
-        let memory = self.stores_in_memory.then(|| tempdir_in_memory().context("not enough memory for the stores"));
-        let names: Vec<_> = (0..NODES_MAX.into()).filter(|_| self.tls).map(|number| self.name(number)).collect();
+        let memory = self
+            .stores_in_memory
+            .then(|| tempdir_in_memory().context("not enough memory for the stores"));
+        let names: Vec<_> = (0..NODES_MAX.into())
+            .filter(|_| self.tls)
+            .map(|number| self.name(number))
+            .collect();
         let (cluster, tls) = if let Some(mut options) = self.nodes.clone() {
             options.dir.get_or_insert_with(|| dir.path().to_owned());
             options.zones = self.zones;
@@ -172,7 +216,10 @@ impl Setup {
             let tls = cluster.tls_dir();
             (Some(cluster), tls)
         } else if self.tls {
-            issue(&dir.path().join("tls"), &names.iter().map(String::as_str).collect::<Vec<_>>())?;
+            issue(
+                &dir.path().join("tls"),
+                &names.iter().map(String::as_str).collect::<Vec<_>>(),
+            )?;
             (None, Some(dir.path().join("tls")))
         } else {
             (None, None)
@@ -200,12 +247,17 @@ impl Setup {
     }
 
     fn name(&self, number: usize) -> String {
-        if self.has_members { format!("m{number}") } else { format!("a{}", number + 1) }
+        if self.has_members {
+            format!("m{number}")
+        } else {
+            format!("a{}", number + 1)
+        }
     }
 }
 
-/// The servers of etcd's API, as a slice, and the journal nodes below them. Dropping it kills all processes. If a test
-/// fails, it also prints the ends of the servers' logs, and keeps its directory.
+/// The servers of etcd's API, as a slice, and the journal nodes below them. Dropping it kills all
+/// processes. If a test fails, it also prints the ends of the servers' logs, and keeps its
+/// directory.
 #[derive(Debug)]
 pub struct Deployment {
     servers: Vec<Server>,
@@ -226,20 +278,31 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    /// Three journal nodes, and the adapters `a1`, `a2` and so on. Without adapters the nodes get no journal, so that
-    /// the caller can import or restore into them.
+    /// Three journal nodes, and the adapters `a1`, `a2` and so on. Without adapters the nodes get
+    /// no journal, so that the caller can import or restore into them.
     pub fn separate(adapters: usize) -> Setup {
-        Setup { servers: adapters, nodes: Some(Options::default()), ..Setup::default() }
+        Setup {
+            servers: adapters,
+            nodes: Some(Options::default()),
+            ..Setup::default()
+        }
     }
 
     /// One adapter with `--ephemeral`, which keeps all data in its own process, and needs no nodes.
     pub fn ephemeral() -> Setup {
-        Setup { servers: 1, ..Setup::default() }
+        Setup {
+            servers: 1,
+            ..Setup::default()
+        }
     }
 
     /// The members `m0`, `m1` and so on.
     pub fn members(count: usize) -> Setup {
-        Setup { servers: count, has_members: true, ..Setup::default() }
+        Setup {
+            servers: count,
+            has_members: true,
+            ..Setup::default()
+        }
     }
 
     /// Starts a prepared deployment, and waits until it is ready.
@@ -259,8 +322,9 @@ impl Deployment {
         self.wait_ready().await
     }
 
-    /// Prepares one more server, without starting it. A member gets `--initial-cluster-state=existing`, and all members
-    /// so far in `--initial-cluster`; the caller makes the `MemberAdd` call.
+    /// Prepares one more server, without starting it. A member gets
+    /// `--initial-cluster-state=existing`, and all members so far in `--initial-cluster`; the
+    /// caller makes the `MemberAdd` call.
     pub fn add(&mut self) -> anyhow::Result<Server> {
         let setup = &self.setup;
         let number = self.len();
@@ -283,8 +347,11 @@ impl Deployment {
             server.set_flag("initial-cluster-state", "existing");
             if let Some(round_trip) = setup.zones {
                 let inside = local(self.ports.of(number, 3));
-                self.borders.push(Border::start(server.peer_endpoint(), inside, round_trip)?);
-                let url = server.peer_url().replace(&server.peer_endpoint().to_string(), &inside.to_string());
+                self.borders
+                    .push(Border::start(server.peer_endpoint(), inside, round_trip)?);
+                let url = server
+                    .peer_url()
+                    .replace(&server.peer_endpoint().to_string(), &inside.to_string());
                 server.set_flag("listen-peer-urls", &url);
             }
         } else if let Some(cluster) = &self.cluster {
@@ -293,11 +360,15 @@ impl Deployment {
         }
         server.settings().timers = Some(setup.timers);
         server.set_flags(&setup.flags);
-        setup.variables.iter().for_each(|(name, value)| server.set_variable(name, value));
+        setup
+            .variables
+            .iter()
+            .for_each(|(name, value)| server.set_variable(name, value));
         Ok(server)
     }
 
-    /// Waits until every process that was started, and was not stopped or killed by the caller, is ready.
+    /// Waits until every process that was started, and was not stopped or killed by the caller, is
+    /// ready.
     pub async fn wait_ready(&self) -> anyhow::Result<()> {
         if let Some(cluster) = &self.cluster {
             cluster.wait_ready().await?;
@@ -308,17 +379,27 @@ impl Deployment {
         Ok(())
     }
 
-    /// Stops the servers, and then the nodes. Fails if a process has to be killed, or if our program reports an error.
+    /// Stops the servers, and then the nodes. Fails if a process has to be killed, or if our
+    /// program reports an error.
     pub async fn stop(&self) -> anyhow::Result<()> {
         for server in self.started() {
             let status = server.stop().await?;
             // Stock etcd ends by the signal that asked it to stop.
             let is_clean = server.is_stock() || status.is_some_and(|status| status.success());
-            ensure!(is_clean, "{} ended with {status:?}; {}", server.name(), server.log_end());
+            ensure!(
+                is_clean,
+                "{} ended with {status:?}; {}",
+                server.name(),
+                server.log_end()
+            );
         }
         if let Some(cluster) = &self.cluster {
             let killed = cluster.stop().await;
-            ensure!(killed.is_empty(), "these nodes did not stop in time and were killed: {}", killed.join(", "));
+            ensure!(
+                killed.is_empty(),
+                "these nodes did not stop in time and were killed: {}",
+                killed.join(", ")
+            );
         }
         Ok(())
     }
@@ -329,13 +410,22 @@ impl Deployment {
 
     /// The servers' addresses for clients.
     pub fn endpoints(&self) -> Vec<String> {
-        self.iter().map(|server| server.endpoint().to_string()).collect()
+        self.iter()
+            .map(|server| server.endpoint().to_string())
+            .collect()
     }
 
     /// The addresses of the journal nodes. A member's node listens at the member's peer port.
     pub fn journal_endpoints(&self) -> Vec<String> {
-        let members = self.iter().filter(|_| self.setup.has_members).map(|member| member.peer_endpoint().to_string());
-        self.cluster.iter().flat_map(Cluster::endpoints).chain(members).collect()
+        let members = self
+            .iter()
+            .filter(|_| self.setup.has_members)
+            .map(|member| member.peer_endpoint().to_string());
+        self.cluster
+            .iter()
+            .flat_map(Cluster::endpoints)
+            .chain(members)
+            .collect()
     }
 
     /// A client of server `number`.
@@ -350,7 +440,8 @@ impl Deployment {
 
     /// Sets a variable for all servers, from their next start on.
     pub fn set_variable(&self, name: &str, value: &str) {
-        self.iter().for_each(|server| server.set_variable(name, value));
+        self.iter()
+            .for_each(|server| server.set_variable(name, value));
     }
 
     /// A directory for the caller's own files. The certificates are in `tls/`.
@@ -373,17 +464,27 @@ impl Deployment {
         local(self.ports.of(index / 5, 5 + index as u16 % 5))
     }
 
-    /// A command line of our tool `program`, such as `etcd-adapter` or `journal`. Its environment names the journal
-    /// nodes and a certificate for them, as an operator's shell does.
+    /// A command line of our tool `program`, such as `etcd-adapter` or `journal`. Its environment
+    /// names the journal nodes and a certificate for them, as an operator's shell does.
     pub fn tool(&self, program: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(sibling_program(program).expect("the deployment's programs are built"));
+        let mut command =
+            Command::new(sibling_program(program).expect("the deployment's programs are built"));
         remove_variables(&mut command, "JOURNAL_");
-        command.args(args).env("JOURNAL_ENDPOINTS", self.journal_endpoints().join(","));
+        command
+            .args(args)
+            .env("JOURNAL_ENDPOINTS", self.journal_endpoints().join(","));
         if let Some(dir) = &self.tls {
             // Only peers reach the node of a member.
-            let name = if self.setup.has_members { self[0].name() } else { CLIENT };
+            let name = if self.setup.has_members {
+                self[0].name()
+            } else {
+                CLIENT
+            };
             let CertificateFiles { ca, cert, key } = certificate_files(dir, name);
-            command.env("JOURNAL_CA_FILE", ca).env("JOURNAL_CERT_FILE", cert).env("JOURNAL_KEY_FILE", key);
+            command
+                .env("JOURNAL_CA_FILE", ca)
+                .env("JOURNAL_CERT_FILE", cert)
+                .env("JOURNAL_KEY_FILE", key);
         }
         command
     }
@@ -397,7 +498,15 @@ impl Deployment {
     /// Starts the archiver, with more flags. It writes to [`Deployment::archive`].
     pub fn archiver(&self, flags: &[&str]) -> anyhow::Result<Running> {
         let listen = format!("--metrics-listen={}", self.archiver_metrics());
-        let args = ["archive", "run", "--to", &self.archive(), "--work-dir", &self.path(""), &listen];
+        let args = [
+            "archive",
+            "run",
+            "--to",
+            &self.archive(),
+            "--work-dir",
+            &self.path(""),
+            &listen,
+        ];
         self.spawn(self.tool("etcd-adapter", &[&args, flags].concat()))
     }
 
@@ -419,7 +528,9 @@ impl Deployment {
 
     /// The journal nodes. Panics in another shape.
     pub fn cluster(&self) -> &Cluster {
-        self.cluster.as_ref().expect("only the separate shape has nodes of its own")
+        self.cluster
+            .as_ref()
+            .expect("only the separate shape has nodes of its own")
     }
 }
 
@@ -427,7 +538,9 @@ impl Deployment {
 impl Deployment {
     /// All members, in the format of `--initial-cluster`.
     pub fn initial_cluster(&self) -> String {
-        let each = self.iter().map(|member| format!("{}={}", member.name(), member.peer_url()));
+        let each = self
+            .iter()
+            .map(|member| format!("{}={}", member.name(), member.peer_url()));
         each.collect::<Vec<_>>().join(",")
     }
 
@@ -439,10 +552,14 @@ impl Deployment {
         Ok(())
     }
 
-    /// A rolling change: restarts one member after the other as `program`, each when the previous one is ready.
+    /// A rolling change: restarts one member after the other as `program`, each when the previous
+    /// one is ready.
     pub async fn replace_all(&self, program: Program) -> anyhow::Result<()> {
         for member in self.iter() {
-            member.replace(program).await.with_context(|| format!("cannot replace {}", member.name()))?;
+            member
+                .replace(program)
+                .await
+                .with_context(|| format!("cannot replace {}", member.name()))?;
         }
         Ok(())
     }
@@ -460,8 +577,12 @@ impl Drop for Deployment {
     fn drop(&mut self) {
         self.iter().for_each(Server::kill9);
         if std::thread::panicking() {
-            self.iter().for_each(|server| println!("{}", server.log_end()));
-            println!("the deployment's directory is kept: {}", self.dir().display());
+            self.iter()
+                .for_each(|server| println!("{}", server.log_end()));
+            println!(
+                "the deployment's directory is kept: {}",
+                self.dir().display()
+            );
             self.dir.disable_cleanup(true);
         }
     }

@@ -1,8 +1,8 @@
-//! With `FREEZE_SERVERS=1`, freezes one random server and its children for 0.8 s every ten seconds, as a busy host does
-//! to a virtual machine. Tests must pass regardless.
+//! With `FREEZE_SERVERS=1`, freezes one random server and its children for 0.8 s every ten seconds,
+//! as a busy host does to a virtual machine. Tests must pass regardless.
 //!
-//! The freezer never thaws a process that a test has frozen. So each `SIGSTOP` and `SIGCONT` of a test goes through
-//! this crate, which tells the freezer first.
+//! The freezer never thaws a process that a test has frozen. So each `SIGSTOP` and `SIGCONT` of a
+//! test goes through this crate, which tells the freezer first.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -41,16 +41,29 @@ struct Freezer {
 impl Freezer {
     fn freeze_one(&mut self) {
         let is_free = |server: &u32| family(*server).iter().all(|pid| !self.held.contains(pid));
-        let Some(server) = self.servers.iter().copied().filter(is_free).choose(&mut rand::rng()) else { return };
+        let Some(server) = self
+            .servers
+            .iter()
+            .copied()
+            .filter(is_free)
+            .choose(&mut rand::rng())
+        else {
+            return;
+        };
         // The parent stops before its children are listed, so that it starts no further one.
         sys::signal_one(server, Signal::Stop);
         self.frozen = family(server);
-        self.frozen.iter().for_each(|pid| sys::signal_one(*pid, Signal::Stop));
+        self.frozen
+            .iter()
+            .for_each(|pid| sys::signal_one(*pid, Signal::Stop));
     }
 
     fn thaw(&mut self) {
         // The children come first, because a supervisor kills a child that stays frozen.
-        self.frozen.drain(..).rev().for_each(|pid| sys::signal_one(pid, Signal::Continue));
+        self.frozen
+            .drain(..)
+            .rev()
+            .for_each(|pid| sys::signal_one(pid, Signal::Continue));
     }
 
     fn note(&mut self, pids: &[u32], signal: Signal) {
@@ -118,7 +131,9 @@ mod tests {
     use crate::{Process, eventually};
 
     fn is_stopped(pid: u32) -> bool {
-        std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("State:\tT")
+        std::fs::read_to_string(format!("/proc/{pid}/status"))
+            .unwrap()
+            .contains("State:\tT")
     }
 
     #[tokio::test]
@@ -128,17 +143,31 @@ mod tests {
         command.args(["-c", "sleep 600 & wait"]);
         let process = Process::spawn(command, &dir.path().join("log")).unwrap();
         let server = process.pid();
-        let child = eventually("the server has a child", async || procfs::children(server).pop()).await.unwrap();
-        let mut freezer = Freezer { servers: BTreeSet::from([server]), ..Freezer::default() };
+        let child = eventually("the server has a child", async || {
+            procfs::children(server).pop()
+        })
+        .await
+        .unwrap();
+        let mut freezer = Freezer {
+            servers: BTreeSet::from([server]),
+            ..Freezer::default()
+        };
 
         freezer.freeze_one();
-        eventually("both are frozen", async || is_stopped(server) && is_stopped(child)).await.unwrap();
+        eventually("both are frozen", async || {
+            is_stopped(server) && is_stopped(child)
+        })
+        .await
+        .unwrap();
         freezer.note(&[child], Signal::Stop);
         freezer.thaw();
         assert!(!is_stopped(server) && is_stopped(child));
 
         freezer.freeze_one();
-        assert!(freezer.frozen.is_empty(), "a test holds a process of this server");
+        assert!(
+            freezer.frozen.is_empty(),
+            "a test holds a process of this server"
+        );
         freezer.note(&[child], Signal::Continue);
         freezer.freeze_one();
         assert_eq!(freezer.frozen, [server, child]);

@@ -20,7 +20,9 @@ const PAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// Fetches `path`, with `max_wait` as the timeout.
 pub async fn get(address: SocketAddr, path: &str, max_wait: Duration) -> io::Result<Page> {
-    timeout(max_wait, fetch(address, path)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(max_wait, fetch(address, path))
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 async fn fetch(address: SocketAddr, path: &str) -> io::Result<Page> {
@@ -35,8 +37,16 @@ async fn fetch(address: SocketAddr, path: &str) -> io::Result<Page> {
 
 fn parse(answer: &str) -> Option<Page> {
     let (head, body) = answer.split_once("\r\n\r\n")?;
-    let status = head.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.parse().ok()?;
-    Some(Page { status, body: body.to_owned() })
+    let status = head
+        .strip_prefix("HTTP/1.")?
+        .split(' ')
+        .nth(1)?
+        .parse()
+        .ok()?;
+    Some(Page {
+        status,
+        body: body.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -45,8 +55,16 @@ mod tests {
 
     #[test]
     fn responses_are_parsed() {
-        let page = parse("HTTP/1.0 503 Service Unavailable\r\nContent-Type: text/plain\r\n\r\nno leader\n");
-        assert_eq!(page, Some(Page { status: 503, body: "no leader\n".into() }));
+        let page = parse(
+            "HTTP/1.0 503 Service Unavailable\r\nContent-Type: text/plain\r\n\r\nno leader\n",
+        );
+        assert_eq!(
+            page,
+            Some(Page {
+                status: 503,
+                body: "no leader\n".into()
+            })
+        );
         assert_eq!(parse("SSH-2.0-hello"), None);
     }
 }

@@ -1,5 +1,5 @@
-//! The file `cluster.json`, which records a cluster's nodes and ports, so that the cluster can restart from its
-//! directory.
+//! The file `cluster.json`, which records a cluster's nodes and ports, so that the cluster can
+//! restart from its directory.
 
 use std::net::SocketAddr;
 use std::os::linux::net::SocketAddrExt;
@@ -20,7 +20,8 @@ pub struct ClusterLayout {
     /// The version of the file's format.
     pub version: u32,
     pub base_port: u16,
-    /// The nodes' `--cluster-token`: a random value that distinguishes this cluster from another one on the same ports.
+    /// The nodes' `--cluster-token`: a random value that distinguishes this cluster from another
+    /// one on the same ports.
     pub token: String,
     pub nodes: Vec<NodeLayout>,
 }
@@ -52,7 +53,12 @@ impl ClusterLayout {
             })
             .collect();
         let token = format!("{:08x}", rand::random::<u32>());
-        ClusterLayout { version: 1, base_port: ports.first(), token, nodes }
+        ClusterLayout {
+            version: 1,
+            base_port: ports.first(),
+            token,
+            nodes,
+        }
     }
 
     pub fn load(dir: &Path) -> anyhow::Result<Option<ClusterLayout>> {
@@ -60,12 +66,18 @@ impl ClusterLayout {
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            }
         };
-        let layout: ClusterLayout =
-            serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))?;
+        let layout: ClusterLayout = serde_json::from_str(&text)
+            .with_context(|| format!("cannot parse {}", path.display()))?;
         if layout.version != 1 {
-            bail!("{} has version {}, expected 1", path.display(), layout.version);
+            bail!(
+                "{} has version {}, expected 1",
+                path.display(),
+                layout.version
+            );
         }
         Ok(Some(layout))
     }
@@ -73,7 +85,8 @@ impl ClusterLayout {
     pub fn store(&self, dir: &Path) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(self).expect("all map keys are strings");
         let path = dir.join(FILE);
-        std::fs::write(&path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
+        std::fs::write(&path, text + "\n")
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// The flags of node `number`, except `--data-dir`.
@@ -87,7 +100,9 @@ impl ClusterLayout {
         ];
         if node.is_initial {
             let initial = self.nodes.iter().filter(|node| node.is_initial);
-            let list: Vec<_> = initial.map(|node| format!("{}={}", node.name, node.address())).collect();
+            let list: Vec<_> = initial
+                .map(|node| format!("{}={}", node.name, node.address()))
+                .collect();
             flags.push(format!("--initial-cluster={}", list.join(",")));
             flags.push(format!("--cluster-token={}", self.token));
         } else {
@@ -97,18 +112,25 @@ impl ClusterLayout {
     }
 }
 
-/// A lock on a cluster's directory, so that only one process runs the cluster. The lock is an abstract Unix socket that
-/// is named after the directory. Only one socket can have that name, and the kernel releases the name when this process
-/// ends.
+/// A lock on a cluster's directory, so that only one process runs the cluster. The lock is an
+/// abstract Unix socket that is named after the directory. Only one socket can have that name, and
+/// the kernel releases the name when this process ends.
 #[derive(Debug)]
 pub struct Lock(#[allow(dead_code)] UnixListener);
 
 impl Lock {
     pub fn take(dir: &Path) -> anyhow::Result<Lock> {
         let metadata = std::fs::metadata(dir)?;
-        let name = Name::from_abstract_name(format!("journal-chaos-dir-{}-{}", metadata.dev(), metadata.ino()))?;
+        let name = Name::from_abstract_name(format!(
+            "journal-chaos-dir-{}-{}",
+            metadata.dev(),
+            metadata.ino()
+        ))?;
         let Ok(listener) = UnixListener::bind_addr(&name) else {
-            bail!("the cluster in {} is running already: stop it first, or choose another directory", dir.display());
+            bail!(
+                "the cluster in {} is running already: stop it first, or choose another directory",
+                dir.display()
+            );
         };
         Ok(Lock(listener))
     }
@@ -131,9 +153,17 @@ mod tests {
     fn a_joining_node_is_not_an_initial_member() {
         let layout = ClusterLayout::plan(3, 1, &Ports::at(7400));
         let first = layout.flags_of(0).join(" ");
-        assert!(first.contains("--initial-cluster=n1=127.0.0.1:7400,n2=127.0.0.1:7410,n3=127.0.0.1:7420"), "{first}");
+        assert!(
+            first.contains(
+                "--initial-cluster=n1=127.0.0.1:7400,n2=127.0.0.1:7410,n3=127.0.0.1:7420"
+            ),
+            "{first}"
+        );
         let spare = layout.flags_of(3).join(" ");
-        assert!(spare.contains("--join") && !spare.contains("--initial-cluster"), "{spare}");
+        assert!(
+            spare.contains("--join") && !spare.contains("--initial-cluster"),
+            "{spare}"
+        );
     }
 
     #[test]

@@ -1,21 +1,27 @@
 //! The test bed: real processes on this machine, and the clients that check them.
 //!
-//! A [`Deployment`] starts the product in either of its shapes, and a [`Recorder`] writes to it and checks the answers.
-//! The parts of a deployment are its [`Server`]s, which are adapters or [`members`], and the [`Cluster`] of its journal
-//! nodes. Tests of the journal alone use a `Cluster` directly, and [`check`] for their appends.
+//! A [`Deployment`] starts the product in either of its shapes, and a [`Recorder`] writes to it and
+//! checks the answers. The parts of a deployment are its [`Server`]s, which are adapters or
+//! [`members`], and the [`Cluster`] of its journal nodes. Tests of the journal alone use a
+//! `Cluster` directly, and [`check`] for their appends.
 //!
-//! A deployment or cluster owns the directories, ports, logs and processes of its parts, and kills the processes when
-//! it is dropped. Any number of them can run on one machine at the same time, also in different processes.
+//! A deployment or cluster owns the directories, ports, logs and processes of its parts, and kills
+//! the processes when it is dropped. Any number of them can run on one machine at the same time,
+//! also in different processes.
 //!
-//! The servers are calm by default ([`Timers`]), and a test waits for a condition with [`eventually()`].
+//! The servers are calm by default ([`Timers`]), and a test waits for a condition with
+//! [`eventually()`].
 //!
-//! [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk faults. [`kubernetes`] starts a control plane beside
-//! a deployment, and [`procfs`] measures processes. [`installed`] has machines, on which a test installs the product
-//! from the package's files, with the commands of the documentation.
+//! [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk faults. [`kubernetes`] starts a
+//! control plane beside a deployment, and [`procfs`] measures processes. [`installed`] has
+//! machines, on which a test installs the product from the package's files, with the commands of
+//! the documentation.
 //!
-//! This crate owns the processes and their faults, and may not know the servers' code: it runs their programs.
+//! This crate owns the processes and their faults, and may not know the servers' code: it runs
+//! their programs.
 //!
-//! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
+//! This crate sends no Raft messages. It touches the files of a running node only if a test
+//! explicitly asks for that.
 
 pub mod check;
 mod client;

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use local_cluster::{Adapter, Cluster, Options, Server, Timers, is_free, sibling_program, tempdir_in_memory};
+use local_cluster::{
+    Adapter, Cluster, Options, Server, Timers, is_free, sibling_program, tempdir_in_memory,
+};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How long a process may take to stop before it is killed. This is a little more than a node's `drain-timeout`.
+/// How long a process may take to stop before it is killed. This is a little more than a node's
+/// `drain-timeout`.
 const GRACE: Duration = Duration::from_secs(15);
 /// The default port of `journal-server`.
 const DEFAULT_PORT: u16 = 7400;
@@ -31,11 +34,12 @@ struct Args {
     /// Client port of the first adapter; adapter i uses P + 10 i
     #[arg(long, value_name = "P", default_value_t = 2379)]
     client_port: u16,
-    /// Directory for journals and logs; adapters keep their stores in /dev/shm if it is large enough
+    /// Directory for journals and logs; adapters keep their stores in /dev/shm if it is large
+    /// enough
     #[arg(long, default_value = "data")]
     dir: PathBuf,
-    /// Port of the first node; node i uses P + 10 i [default: the one recorded in DIR, else 7400 or a free
-    /// one]
+    /// Port of the first node; node i uses P + 10 i [default: the one recorded in DIR, else 7400 or
+    /// a free one]
     #[arg(long, value_name = "P")]
     base_port: Option<u16>,
     /// Print one JSON object when ready, instead of text
@@ -70,7 +74,10 @@ async fn run(args: Args) -> anyhow::Result<()> {
     for number in 0..args.adapters {
         // An adapter has three ports: for clients, for other adapters, and for metrics.
         for port in (0..3).map(|offset| client_port(&args, number) + offset) {
-            ensure!(is_free(port), "port {port} is in use: choose other ports with --client-port");
+            ensure!(
+                is_free(port),
+                "port {port} is in use: choose other ports with --client-port"
+            );
         }
     }
     let request = args.clone();
@@ -79,8 +86,11 @@ async fn run(args: Args) -> anyhow::Result<()> {
 
     let cluster_exists = args.dir.join("cluster.json").exists();
     let nodes = args.nodes.unwrap_or(3) as u16;
-    let default_is_free = (0..nodes).all(|node| (0..2).all(|port| is_free(DEFAULT_PORT + 10 * node + port)));
-    let base_port = args.base_port.or((!cluster_exists && default_is_free).then_some(DEFAULT_PORT));
+    let default_is_free =
+        (0..nodes).all(|node| (0..2).all(|port| is_free(DEFAULT_PORT + 10 * node + port)));
+    let base_port = args
+        .base_port
+        .or((!cluster_exists && default_is_free).then_some(DEFAULT_PORT));
     let options = Options {
         nodes: args.nodes,
         dir: Some(args.dir.clone()),
@@ -130,8 +140,8 @@ async fn run(args: Args) -> anyhow::Result<()> {
         dead = watch => Some(dead),
     };
     if let Some((name, log_end)) = died {
-        // The other processes keep running, because the user may have killed this one to see how the cluster tolerates
-        // a failure.
+        // The other processes keep running, because the user may have killed this one to see how
+        // the cluster tolerates a failure.
         eprintln!("{name} ended; {log_end}\nthe others keep running; Ctrl-C stops them");
         tokio::select! {
             biased;
@@ -157,7 +167,11 @@ async fn run(args: Args) -> anyhow::Result<()> {
         _ = interrupt.recv() => return Ok(()),
         killed = stopping => killed,
     };
-    ensure!(killed.is_empty(), "these processes did not stop in time and were killed: {}", killed.join(", "));
+    ensure!(
+        killed.is_empty(),
+        "these processes did not stop in time and were killed: {}",
+        killed.join(", ")
+    );
     eprintln!("stopped; the data is in {}", cluster.dir().display());
     Ok(())
 }
@@ -166,14 +180,23 @@ fn client_port(args: &Args, number: usize) -> u16 {
     args.client_port + 10 * number as u16
 }
 
-async fn start_adapters(args: &Args, cluster: &Cluster, memory: Option<&Path>) -> anyhow::Result<Vec<Adapter>> {
+async fn start_adapters(
+    args: &Args,
+    cluster: &Cluster,
+    memory: Option<&Path>,
+) -> anyhow::Result<Vec<Adapter>> {
     if args.adapters > 0 {
         cluster.create_adapters_journal().await?;
     }
     let mut adapters = Vec::new();
     for number in 0..args.adapters {
         let name = format!("a{}", number + 1);
-        let adapter = Server::adapter(&name, cluster.dir(), client_port(args, number), &cluster.endpoints())?;
+        let adapter = Server::adapter(
+            &name,
+            cluster.dir(),
+            client_port(args, number),
+            &cluster.endpoints(),
+        )?;
         if let Some(memory) = memory {
             adapter.set_flag("data-dir", &memory.join(&name).to_string_lossy());
         }
@@ -184,7 +207,9 @@ async fn start_adapters(args: &Args, cluster: &Cluster, memory: Option<&Path>) -
         adapters.push(adapter);
     }
     for adapter in &adapters {
-        adapter.wait_ready_within(Duration::from_secs(args.timeout)).await?;
+        adapter
+            .wait_ready_within(Duration::from_secs(args.timeout))
+            .await?;
     }
     Ok(adapters)
 }
@@ -224,7 +249,11 @@ fn print_json(cluster: &Cluster, adapters: &[Adapter]) {
 
 fn print_text(cluster: &Cluster, adapters: &[Adapter]) {
     println!("ready");
-    for node in cluster.nodes().iter().filter(|node| node.is_initial_member()) {
+    for node in cluster
+        .nodes()
+        .iter()
+        .filter(|node| node.is_initial_member())
+    {
         let pid = node.pid().map_or("-".into(), |pid| pid.to_string());
         println!(
             "  {:<4} {:<16} pid {:<8} metrics http://{}/metrics  log {}",
@@ -252,22 +281,33 @@ fn print_text(cluster: &Cluster, adapters: &[Adapter]) {
     println!("  try, in another terminal:");
     if !adapters.is_empty() {
         let endpoint = adapters[0].endpoint();
-        println!(r#"    curl {endpoint}/v3/kv/put -d '{{"key": "Z3JlZXRpbmc=", "value": "aGVsbG8="}}'"#);
+        println!(
+            r#"    curl {endpoint}/v3/kv/put -d '{{"key": "Z3JlZXRpbmc=", "value": "aGVsbG8="}}'"#
+        );
         println!(r#"    curl {endpoint}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'"#);
         println!();
         println!("  or, if you have etcdctl (Debian's package etcd-client):");
-        let endpoints: Vec<_> = adapters.iter().map(|adapter| adapter.endpoint().to_string()).collect();
+        let endpoints: Vec<_> = adapters
+            .iter()
+            .map(|adapter| adapter.endpoint().to_string())
+            .collect();
         println!("    export ETCDCTL_ENDPOINTS={}", endpoints.join(","));
         println!("    etcdctl put greeting 'hello again'");
         println!("    etcdctl watch greeting --rev 1");
         println!();
         println!("  and on the journal that the adapters use:");
     }
-    println!("    export JOURNAL_ENDPOINTS={}", cluster.endpoints().join(","));
+    println!(
+        "    export JOURNAL_ENDPOINTS={}",
+        cluster.endpoints().join(",")
+    );
     println!("    {journal} status");
     println!("    {journal} create greetings");
     println!("    {journal} append greetings hello world");
     println!("    {journal} tail greetings --follow");
     println!();
-    println!("  Ctrl-C stops it; the data stays in {}", cluster.dir().display());
+    println!(
+        "  Ctrl-C stops it; the data stays in {}",
+        cluster.dir().display()
+    );
 }

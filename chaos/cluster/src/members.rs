@@ -1,5 +1,6 @@
-//! What only members have. Each [`Member`] runs as stock etcd or as this project's program `etcd`, with the same flags,
-//! certificates, ports and data directory, so a test can replace one by the other as an operator would.
+//! What only members have. Each [`Member`] runs as stock etcd or as this project's program `etcd`,
+//! with the same flags, certificates, ports and data directory, so a test can replace one by the
+//! other as an operator would.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -39,15 +40,24 @@ impl Stock {
     /// The versions that [`Stock::build`] knows.
     pub const VERSIONS: [&str; 3] = ["3.5", "3.6", "3.7"];
 
-    /// Builds the programs unless they are cached. Returns `None` if they cannot be built on this machine.
+    /// Builds the programs unless they are cached. Returns `None` if they cannot be built on this
+    /// machine.
     pub fn build(repository: &Path, version: &str) -> anyhow::Result<Option<Stock>> {
         let (etcd, etcdutl) = if version == "3.7" {
-            (build_peer(repository, "etcd")?, build_peer(repository, "etcdutl")?)
+            (
+                build_peer(repository, "etcd")?,
+                build_peer(repository, "etcdutl")?,
+            )
         } else {
             let etcd = build_peer(repository, &format!("etcd-{version}"))?;
-            (etcd.clone(), etcd.map(|etcd| etcd.with_file_name("etcdutl")))
+            (
+                etcd.clone(),
+                etcd.map(|etcd| etcd.with_file_name("etcdutl")),
+            )
         };
-        Ok(etcd.zip(etcdutl).map(|(etcd, etcdutl)| Stock { etcd, etcdutl }))
+        Ok(etcd
+            .zip(etcdutl)
+            .map(|(etcd, etcdutl)| Stock { etcd, etcdutl }))
     }
 }
 
@@ -62,7 +72,12 @@ pub fn stock(version: &str) -> Option<Stock> {
 
 impl Member {
     /// Prepares a member that runs our program, with stock etcd installed beside it.
-    pub(crate) fn member(name: &str, parent: &Path, port: u16, stock: Option<&Stock>) -> anyhow::Result<Member> {
+    pub(crate) fn member(
+        name: &str,
+        parent: &Path,
+        port: u16,
+        stock: Option<&Stock>,
+    ) -> anyhow::Result<Member> {
         let member = Server::prepare(name, parent, port)?;
         std::fs::create_dir_all(member.bin())?;
         symlink(sibling_program("etcd-adapter")?, member.bin().join("etcd"))?;
@@ -83,7 +98,11 @@ impl Member {
     /// Chooses the program, from the next start on.
     pub(crate) fn install(&self, program: Program) -> anyhow::Result<()> {
         let path = match program {
-            Program::Stock => self.settings().stock.clone().context("the deployment has no stock etcd")?,
+            Program::Stock => self
+                .settings()
+                .stock
+                .clone()
+                .context("the deployment has no stock etcd")?,
             Program::Ours => self.bin().join("etcd"),
         };
         self.set_program(path);
@@ -109,11 +128,22 @@ impl Member {
 
     /// The engine that serves, or `None` if the member is not ready.
     pub async fn engine(&self) -> Option<Engine> {
-        let page = self.page("/readyz?verbose").await.ok().filter(|page| page.status == 200)?;
-        Some(if self.is_stock() || page.body.contains("[+]engine etcd") { Engine::Etcd } else { Engine::Journal })
+        let page = self
+            .page("/readyz?verbose")
+            .await
+            .ok()
+            .filter(|page| page.status == 200)?;
+        Some(if self.is_stock() || page.body.contains("[+]engine etcd") {
+            Engine::Etcd
+        } else {
+            Engine::Journal
+        })
     }
 
     pub async fn wait_engine(&self, engine: Engine) -> anyhow::Result<()> {
-        self.wait_until(&format!("ready on {engine:?}"), async || self.engine().await == Some(engine)).await
+        self.wait_until(&format!("ready on {engine:?}"), async || {
+            self.engine().await == Some(engine)
+        })
+        .await
     }
 }

@@ -37,8 +37,8 @@ struct Overrides {
 
 /// Timeout for fetching a health page.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The most characters of the `/readyz` page that `Node::ready` returns. The limit leaves room for a page that lists
-/// several reasons why the node is not ready.
+/// The most characters of the `/readyz` page that `Node::ready` returns. The limit leaves room for
+/// a page that lists several reasons why the node is not ready.
 const PAGE_CHARS: usize = 2000;
 
 impl Node {
@@ -50,9 +50,21 @@ impl Node {
         timers: Timers,
         environment: BTreeMap<String, String>,
     ) -> anyhow::Result<Node> {
-        std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
-        let overrides = Mutex::new(Overrides { flags: Vec::new(), environment });
-        Ok(Node { node, home, server, flags, timers, overrides, process: ProcessSlot::default() })
+        std::fs::create_dir_all(&home)
+            .with_context(|| format!("cannot create {}", home.display()))?;
+        let overrides = Mutex::new(Overrides {
+            flags: Vec::new(),
+            environment,
+        });
+        Ok(Node {
+            node,
+            home,
+            server,
+            flags,
+            timers,
+            overrides,
+            process: ProcessSlot::default(),
+        })
     }
 
     pub fn name(&self) -> &str {
@@ -64,7 +76,8 @@ impl Node {
         self.node.is_initial
     }
 
-    /// The address that clients dial. Other nodes dial it too, unless the cluster has proxies (`Options::links`).
+    /// The address that clients dial. Other nodes dial it too, unless the cluster has proxies
+    /// (`Options::links`).
     pub fn endpoint(&self) -> SocketAddr {
         self.node.address()
     }
@@ -88,27 +101,38 @@ impl Node {
         self.process.pid()
     }
 
-    /// Sets additional flags, which take effect at the next start. They replace the flags of an earlier call,
-    /// and the cluster's flags of the same name.
+    /// Sets additional flags, which take effect at the next start. They replace the flags of an
+    /// earlier call, and the cluster's flags of the same name.
     pub fn set_flags<S: Into<String>>(&self, flags: impl IntoIterator<Item = S>) {
         self.overrides.lock().flags = flags.into_iter().map(Into::into).collect();
     }
 
     /// Sets an environment variable, from the next start on.
     pub fn set_variable(&self, name: &str, value: impl Into<String>) {
-        self.overrides.lock().environment.insert(name.to_owned(), value.into());
+        self.overrides
+            .lock()
+            .environment
+            .insert(name.to_owned(), value.into());
     }
 
     /// Starts the process. The node is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
         let mut command = Command::new(&self.server);
         let overrides = self.overrides.lock();
-        let is_kept =
-            |flag: &&String| !overrides.flags.iter().any(|own| own.split('=').next() == flag.split('=').next());
-        command.arg(format!("--data-dir={}", self.dir().display())).args(self.flags.iter().filter(is_kept));
+        let is_kept = |flag: &&String| {
+            !overrides
+                .flags
+                .iter()
+                .any(|own| own.split('=').next() == flag.split('=').next())
+        };
+        command
+            .arg(format!("--data-dir={}", self.dir().display()))
+            .args(self.flags.iter().filter(is_kept));
         // Environment variables of the user's shell must not configure the nodes.
         remove_variables(&mut command, "JOURNAL_");
-        command.env("JOURNAL_LOG_FORMAT", "console").envs(self.timers.variables());
+        command
+            .env("JOURNAL_LOG_FORMAT", "console")
+            .envs(self.timers.variables());
         command.args(&overrides.flags).envs(&overrides.environment);
         self.process.start(self.name(), command, &self.log())?;
         if self.timers.tolerate_freezes() {
@@ -136,7 +160,8 @@ impl Node {
         self.process.wait_end(max_wait).await
     }
 
-    /// Kills the node with SIGKILL, to simulate a crash: nothing is flushed, and no other node is notified.
+    /// Kills the node with SIGKILL, to simulate a crash: nothing is flushed, and no other node is
+    /// notified.
     pub fn kill9(&self) {
         self.process.kill9();
     }
@@ -157,7 +182,11 @@ impl Node {
 
     /// Deletes its data directory, as if its disk was replaced. The node must be stopped.
     pub fn wipe(&self) -> anyhow::Result<()> {
-        ensure!(!self.runs(), "{} is running: stop it before wiping its disk", self.name());
+        ensure!(
+            !self.runs(),
+            "{} is running: stop it before wiping its disk",
+            self.name()
+        );
         match std::fs::remove_dir_all(self.dir()) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             done => done.with_context(|| format!("cannot empty {}", self.dir().display())),
@@ -174,7 +203,9 @@ impl Node {
         match self.page("/readyz").await {
             Ok(page) if page.status == 200 => Ok(()),
             Ok(page) => Err(one_line(&page.body)),
-            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => Err("not listening yet".into()),
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+                Err("not listening yet".into())
+            }
             Err(error) => Err(error.to_string()),
         }
     }

@@ -9,11 +9,14 @@ use crate::skipped::skipped;
 
 /// The root of the repository in which this crate was compiled.
 pub fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in chaos/cluster")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("this crate is in chaos/cluster")
 }
 
-/// Builds the program in the folder `chaos/peers/NAME` unless it is cached, and returns its path. Returns `None` if it
-/// cannot be built on this machine; the build script then prints the reason.
+/// Builds the program in the folder `chaos/peers/NAME` unless it is cached, and returns its path.
+/// Returns `None` if it cannot be built on this machine; the build script then prints the reason.
 pub fn build_peer(repository: &Path, name: &str) -> anyhow::Result<Option<PathBuf>> {
     let script = repository.join("chaos/peers").join(name).join("build");
     let output = Command::new(&script).stderr(Stdio::inherit()).output();

@@ -1,8 +1,9 @@
-//! Assigns ports, so that several clusters can run on one machine at the same time, and each keeps its ports when nodes
-//! restart.
+//! Assigns ports, so that several clusters can run on one machine at the same time, and each keeps
+//! its ports when nodes restart.
 //!
-//! The ports are below the range from which the kernel picks ports for outgoing connections. If a node's port were in
-//! that range, the kernel could give it to another program while the node restarts.
+//! The ports are below the range from which the kernel picks ports for outgoing connections. If a
+//! node's port were in that range, the kernel could give it to another program while the node
+//! restarts.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -22,8 +23,8 @@ const BLOCKS: u16 = 200;
 #[derive(Debug)]
 pub struct Ports {
     first: u16,
-    /// The reservation: an abstract Unix socket that is named after the block. The kernel releases the name when this
-    /// process ends, even after a crash.
+    /// The reservation: an abstract Unix socket that is named after the block. The kernel releases
+    /// the name when this process ends, even after a crash.
     _claim: Option<UnixListener>,
 }
 
@@ -35,20 +36,32 @@ impl Ports {
         for step in 0..BLOCKS {
             let block = (begin + step) % BLOCKS;
             let first = FIRST + block * BLOCK;
-            let Ok(name) = SocketAddr::from_abstract_name(format!("journal-chaos-ports-{first}")) else {
+            let Ok(name) = SocketAddr::from_abstract_name(format!("journal-chaos-ports-{first}"))
+            else {
                 continue;
             };
-            let Ok(claim) = UnixListener::bind_addr(&name) else { continue };
+            let Ok(claim) = UnixListener::bind_addr(&name) else {
+                continue;
+            };
             if (first..first + BLOCK).all(is_free) {
-                return Ok(Ports { first, _claim: Some(claim) });
+                return Ok(Ports {
+                    first,
+                    _claim: Some(claim),
+                });
             }
         }
-        Err(io::Error::new(io::ErrorKind::AddrInUse, "no block of a hundred free ports between 10000 and 30000"))
+        Err(io::Error::new(
+            io::ErrorKind::AddrInUse,
+            "no block of a hundred free ports between 10000 and 30000",
+        ))
     }
 
     /// Uses the ports from `first` on, without reserving them.
     pub fn at(first: u16) -> Ports {
-        Ports { first, _claim: None }
+        Ports {
+            first,
+            _claim: None,
+        }
     }
 
     pub fn first(&self) -> u16 {
@@ -57,7 +70,10 @@ impl Ports {
 
     /// Returns the port with index `which` among the ports of node `node`. Both are counted from 0.
     pub fn of(&self, node: usize, which: u16) -> u16 {
-        assert!(node < NODES_MAX as usize, "a cluster has at most {NODES_MAX} nodes");
+        assert!(
+            node < NODES_MAX as usize,
+            "a cluster has at most {NODES_MAX} nodes"
+        );
         assert!(which < PER_NODE, "a node has {PER_NODE} ports");
         self.first + node as u16 * PER_NODE + which
     }

@@ -1,9 +1,10 @@
-//! Child processes. Each runs in its own process group, is killed when its parent dies, and is never left as a zombie.
-//! If a child starts further processes, they belong to the child's group and are killed with the child.
+//! Child processes. Each runs in its own process group, is killed when its parent dies, and is
+//! never left as a zombie. If a child starts further processes, they belong to the child's group
+//! and are killed with the child.
 //!
-//! `PR_SET_PDEATHSIG` makes the kernel kill a child when its parent dies. But the parent in this sense is the *thread*
-//! that created the child, and threads of an async runtime may exit at any time. So all children are created by one
-//! thread that lives as long as this process.
+//! `PR_SET_PDEATHSIG` makes the kernel kill a child when its parent dies. But the parent in this
+//! sense is the *thread* that created the child, and threads of an async runtime may exit at any
+//! time. So all children are created by one thread that lives as long as this process.
 
 use std::fs::File;
 use std::io;
@@ -29,7 +30,8 @@ pub enum Signal {
 }
 
 impl Signal {
-    /// Sends this signal to one process, such as a supervisor without its children. The process may have ended.
+    /// Sends this signal to one process, such as a supervisor without its children. The process may
+    /// have ended.
     pub fn send_to(self, pid: u32) {
         freezer::announce(pid, self);
         sys::signal_one(pid, self);
@@ -46,8 +48,13 @@ impl Process {
     /// Starts `command`, and appends its output to the file `log`.
     pub fn spawn(mut command: Command, log: &Path) -> io::Result<Process> {
         let log = File::options().create(true).append(true).open(log)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        Ok(Process { child: spawner::spawn(command)? })
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        Ok(Process {
+            child: spawner::spawn(command)?,
+        })
     }
 
     pub fn pid(&self) -> u32 {
@@ -67,7 +74,11 @@ impl Process {
 
     /// The exit status, if the process has ended.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().ok().flatten().inspect(|_| freezer::forget(self.pid()))
+        self.child
+            .try_wait()
+            .ok()
+            .flatten()
+            .inspect(|_| freezer::forget(self.pid()))
     }
 }
 
@@ -82,13 +93,14 @@ impl Drop for Process {
     }
 }
 
-/// Holds the current process of a node or an adapter. Each start puts a new process into the slot. Any task may use the
-/// slot at any time.
+/// Holds the current process of a node or an adapter. Each start puts a new process into the slot.
+/// Any task may use the slot at any time.
 #[derive(Debug, Default)]
 pub(super) struct ProcessSlot(Mutex<Option<Process>>);
 
 impl ProcessSlot {
-    /// Starts `command`. Fails if the previous process still runs. Error messages refer to the process as `name`.
+    /// Starts `command`. Fails if the previous process still runs. Error messages refer to the
+    /// process as `name`.
     pub fn start(&self, name: &str, command: Command, log: &Path) -> anyhow::Result<()> {
         let mut process = self.0.lock();
         if let Some(running) = process.as_mut() {
@@ -114,7 +126,10 @@ impl ProcessSlot {
     }
 
     pub fn runs(&self) -> bool {
-        self.0.lock().as_mut().is_some_and(|process| process.ended().is_none())
+        self.0
+            .lock()
+            .as_mut()
+            .is_some_and(|process| process.ended().is_none())
     }
 
     pub fn end(&self) -> Option<ExitStatus> {
@@ -133,7 +148,8 @@ impl ProcessSlot {
     }
 
     pub fn kill9(&self) {
-        // Dropping the `Process` kills the child and waits for its exit, so its ports are free afterwards.
+        // Dropping the `Process` kills the child and waits for its exit, so its ports are free
+        // afterwards.
         *self.0.lock() = None;
     }
 
@@ -146,26 +162,44 @@ impl ProcessSlot {
     }
 }
 
-/// Finds the program `name` in the directory of the running program. Also looks in the parent directory, because cargo
-/// puts test binaries one level below the other binaries.
+/// Finds the program `name` in the directory of the running program. Also looks in the parent
+/// directory, because cargo puts test binaries one level below the other binaries.
 pub fn sibling_program(name: &str) -> anyhow::Result<PathBuf> {
     let this = std::env::current_exe().context("cannot find the path of this program")?;
-    if this.parent().is_some_and(|dir| dir.ends_with("deps")) && std::env::var_os("PROGRAMS_ARE_BUILT").is_none() {
+    if this.parent().is_some_and(|dir| dir.ends_with("deps"))
+        && std::env::var_os("PROGRAMS_ARE_BUILT").is_none()
+    {
         static BUILT: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-        let profile_dir = this.ancestors().nth(2).context("a test has no build directory")?;
-        anyhow::ensure!(*BUILT.get_or_init(|| build_programs(profile_dir)), "`cargo build --workspace --bins` failed");
+        let profile_dir = this
+            .ancestors()
+            .nth(2)
+            .context("a test has no build directory")?;
+        anyhow::ensure!(
+            *BUILT.get_or_init(|| build_programs(profile_dir)),
+            "`cargo build --workspace --bins` failed"
+        );
     }
-    let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.is_file());
+    let found = this
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|dir| dir.join(name))
+        .find(|path| path.is_file());
     found.with_context(|| {
-        format!("there is no {name} next to {}: build it first (cargo build --workspace --bins)", this.display())
+        format!(
+            "there is no {name} next to {}: build it first (cargo build --workspace --bins)",
+            this.display()
+        )
     })
 }
 
-/// Builds the programs for a test, because `cargo test -p CRATE` builds only that crate's own. The test would find no
-/// other program, or an old one. Returns false if the build has failed.
+/// Builds the programs for a test, because `cargo test -p CRATE` builds only that crate's own. The
+/// test would find no other program, or an old one. Returns false if the build has failed.
 fn build_programs(profile_dir: &Path) -> bool {
     // Without this variable, the test was not started by cargo.
-    let Some(cargo) = std::env::var_os("CARGO") else { return true };
+    let Some(cargo) = std::env::var_os("CARGO") else {
+        return true;
+    };
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--workspace", "--bins", "--target-dir"]);
     command.args(profile_dir.parent());
@@ -182,7 +216,9 @@ fn build_programs(profile_dir: &Path) -> bool {
 
 /// Keeps `command` from inheriting the environment variables whose names begin with `prefix`.
 pub(super) fn remove_variables(command: &mut Command, prefix: &str) {
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(prefix)) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(prefix))
+    {
         command.env_remove(name);
     }
 }
@@ -217,8 +253,12 @@ mod spawner {
             requests
         });
         let (answer, child) = mpsc::sync_channel(1);
-        requests.send((command, answer)).expect("the spawner thread lives as long as this process");
-        child.recv().expect("the spawner thread answers every request")
+        requests
+            .send((command, answer))
+            .expect("the spawner thread lives as long as this process");
+        child
+            .recv()
+            .expect("the spawner thread answers every request")
     }
 }
 
@@ -229,19 +269,19 @@ pub(crate) mod sys {
     use std::os::unix::process::CommandExt;
 
     pub fn spawn_tied(command: &mut Command) -> io::Result<Child> {
-        // The child gets its own process group, so that Ctrl-C at the terminal reaches only the parent, which then
-        // stops its children cleanly.
+        // The child gets its own process group, so that Ctrl-C at the terminal reaches only the
+        // parent, which then stops its children cleanly.
         command.process_group(0);
         let parent = std::process::id();
-        // SAFETY: only async-signal-safe calls are allowed between fork and exec. prctl, getppid and creating an error
-        // from errno are all async-signal-safe.
+        // SAFETY: only async-signal-safe calls are allowed between fork and exec. prctl, getppid
+        // and creating an error from errno are all async-signal-safe.
         unsafe {
             command.pre_exec(move || {
                 if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                     return Err(io::Error::last_os_error());
                 }
-                // If the parent died before prctl took effect, the kernel will never send the signal. The child has
-                // another parent in that case, and must not start.
+                // If the parent died before prctl took effect, the kernel will never send the
+                // signal. The child has another parent in that case, and must not start.
                 if libc::getppid() as u32 != parent {
                     return Err(io::Error::from_raw_os_error(libc::ESRCH));
                 }
@@ -288,7 +328,9 @@ mod tests {
         let mut process = sleeper(&dir);
         assert!(process.ended().is_none());
         process.signal(Signal::Kill);
-        let status = crate::eventually("the process has ended", async || process.ended()).await.unwrap();
+        let status = crate::eventually("the process has ended", async || process.ended())
+            .await
+            .unwrap();
         assert!(!status.success());
     }
 

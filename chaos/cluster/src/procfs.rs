@@ -26,7 +26,8 @@ pub fn peak_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "VmHWM:")
 }
 
-/// Proportional set size of a process, in bytes: each shared page is divided among the processes that map it.
+/// Proportional set size of a process, in bytes: each shared page is divided among the processes
+/// that map it.
 pub fn proportional_bytes(pid: u32) -> Option<u64> {
     memory(pid, "smaps_rollup", "Pss:")
 }
@@ -55,14 +56,23 @@ fn memory(pid: u32, file: &str, field: &str) -> Option<u64> {
 fn kibibytes(path: &str, field: &str) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(field))?;
-    Some(line.trim().trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024)
+    Some(
+        line.trim()
+            .trim_end_matches("kB")
+            .trim()
+            .parse::<u64>()
+            .ok()?
+            * 1024,
+    )
 }
 
 /// Processor and kernel, for the heading of a table.
 pub fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
-    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let model = cpuinfo
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let model = model.map_or("unknown processor", |(_, model)| model);
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let kernel = read("/proc/sys/kernel/osrelease");
@@ -75,7 +85,10 @@ mod tests {
 
     #[test]
     fn only_running_processes_have_memory() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
         assert!(children(std::process::id()).contains(&child.id()));
         child.kill().unwrap();
         child.wait().unwrap();

@@ -1,14 +1,15 @@
-//! A TCP proxy that injects network faults. One proxy carries the connections that one node opens to one other node.
+//! A TCP proxy that injects network faults. One proxy carries the connections that one node opens
+//! to one other node.
 //!
 //! There are three faults. The first two can be set separately for each direction of the traffic:
 //!
-//! - *held*: bytes wait until the link heals, and then arrive if the receiver still listens. A TCP connection behaves
-//!   like this when the network drops packets, because TCP retransmits them;
+//! - *held*: bytes wait until the link heals, and then arrive if the receiver still listens. A TCP
+//!   connection behaves like this when the network drops packets, because TCP retransmits them;
 //! - *delayed*: everything arrives later, in order, with unchanged throughput;
 //! - *cut* (both directions): existing connections are reset, and new ones too.
 //!
-//! Bytes are never changed, reordered or dropped from the middle of a connection, because TCP does not do
-//! that either.
+//! Bytes are never changed, reordered or dropped from the middle of a connection, because TCP does
+//! not do that either.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -40,7 +41,8 @@ pub struct Link {
     pub cut: bool,
 }
 
-/// A listening socket that forwards connections to another address. Dropping the proxy resets the connections.
+/// A listening socket that forwards connections to another address. Dropping the proxy resets the
+/// connections.
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
@@ -48,8 +50,8 @@ pub struct Proxy {
     accepting: JoinHandle<()>,
 }
 
-/// Number of chunks queued between the reader and the writer of one direction. With chunks of 16 KiB this is about the
-/// size of a socket buffer.
+/// Number of chunks queued between the reader and the writer of one direction. With chunks of 16
+/// KiB this is about the size of a socket buffer.
 const CHUNKS: usize = 64;
 const CHUNK_BYTES: usize = 16 * 1024;
 
@@ -60,7 +62,11 @@ impl Proxy {
         let address = listener.local_addr()?;
         let link = Arc::new(watch::Sender::new(Link::default()));
         let accepting = tokio::spawn(accept(listener, target, link.clone()));
-        Ok(Proxy { address, link, accepting })
+        Ok(Proxy {
+            address,
+            link,
+            accepting,
+        })
     }
 
     /// The address to dial.
@@ -123,22 +129,29 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     if link.borrow().cut {
         return reset(&client);
     }
-    let Ok(server) = TcpStream::connect(target).await else { return reset(&client) };
+    let Ok(server) = TcpStream::connect(target).await else {
+        return reset(&client);
+    };
     let _ = client.set_nodelay(true);
     let _ = server.set_nodelay(true);
-    // With a linger time of zero, closing a socket resets its connection. Both sides must see a cut as a reset, not as
-    // an orderly shutdown.
+    // With a linger time of zero, closing a socket resets its connection. Both sides must see a cut
+    // as a reset, not as an orderly shutdown.
     let _ = client.set_zero_linger();
     let _ = server.set_zero_linger();
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     let mut both = JoinSet::new();
-    both.spawn(direction(from_client, to_server, link.clone(), |link| link.outbound));
-    both.spawn(direction(from_server, to_client, link.clone(), |link| link.inbound));
+    both.spawn(direction(from_client, to_server, link.clone(), |link| {
+        link.outbound
+    }));
+    both.spawn(direction(from_server, to_client, link.clone(), |link| {
+        link.inbound
+    }));
     tokio::select! {
         biased;
         _ = link.wait_for(|link| link.cut) => {}
-        // Without a cut, wait for both directions. Each one ends with an orderly shutdown when its sender closes.
+        // Without a cut, wait for both directions. Each one ends with an orderly shutdown when its
+        // sender closes.
         _ = async { while both.join_next().await.is_some() {} } => {}
     }
 }
@@ -148,7 +161,12 @@ fn reset(stream: &TcpStream) {
     let _ = stream.set_zero_linger();
 }
 
-async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, link: watch::Receiver<Link>, flow: fn(&Link) -> Flow) {
+async fn direction(
+    from: OwnedReadHalf,
+    to: OwnedWriteHalf,
+    link: watch::Receiver<Link>,
+    flow: fn(&Link) -> Flow,
+) {
     let (sender, receiver) = mpsc::channel(CHUNKS);
     let link_state = link.clone();
     let reading = async move {
@@ -159,7 +177,11 @@ async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, link: watch::Receive
                 Ok(0) | Err(_) => return,
                 Ok(_) => {
                     let delay = flow(&link_state.borrow()).delay;
-                    if sender.send((Instant::now() + delay, chunk.freeze())).await.is_err() {
+                    if sender
+                        .send((Instant::now() + delay, chunk.freeze()))
+                        .await
+                        .is_err()
+                    {
                         return;
                     }
                 }
@@ -187,7 +209,8 @@ async fn write_when_due(
             return;
         }
     }
-    // A held link also holds back the end of the stream, so wait for the link to heal before the shutdown.
+    // A held link also holds back the end of the stream, so wait for the link to heal before the
+    // shutdown.
     if link.wait_for(|link| !flow(link).held).await.is_ok() {
         let _ = to.shutdown().await;
     }
@@ -263,7 +286,11 @@ mod tests {
         dialling.read_exact(&mut received).await.unwrap();
         dialling.write_all(b"there").await.unwrap();
         let mut received = [0; 5];
-        assert!(tokio::time::timeout(SHORT_WAIT, listening.read_exact(&mut received)).await.is_err());
+        assert!(
+            tokio::time::timeout(SHORT_WAIT, listening.read_exact(&mut received))
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test]
@@ -272,7 +299,10 @@ mod tests {
         echoed(&mut stream, b"before").await.unwrap();
         proxy.cut();
         let error = stream.read_u8().await.unwrap_err();
-        assert!(matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof));
+        assert!(matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof
+        ));
         if let Ok(mut again) = TcpStream::connect(proxy.address()).await {
             assert!(echoed(&mut again, b"again").await.is_err());
         }

@@ -28,11 +28,12 @@ use crate::tls::{CLIENT, CertificateFiles, certificate_files};
 
 /// How many lines of a log are shown when a test fails.
 const LOG_LINES: usize = 40;
-/// How many characters of each of those lines are shown. etcd logs its whole configuration in one line.
+/// How many characters of each of those lines are shown. etcd logs its whole configuration in one
+/// line.
 const LOG_COLUMNS: usize = 400;
 
-/// A handle of one adapter, or of one member. Its clones control the same server. [`crate::members`] adds the calls
-/// that only members have.
+/// A handle of one adapter, or of one member. Its clones control the same server.
+/// [`crate::members`] adds the calls that only members have.
 #[derive(Debug, Clone)]
 pub struct Server(Arc<Inner>);
 
@@ -44,7 +45,8 @@ struct Inner {
     name: String,
     home: PathBuf,
     log: PathBuf,
-    /// The address for clients. As in kubeadm's layout, the next two ports are for peers, and for health and metrics.
+    /// The address for clients. As in kubeadm's layout, the next two ports are for peers, and for
+    /// health and metrics.
     endpoint: SocketAddr,
     settings: Mutex<Settings>,
     process: ProcessSlot,
@@ -67,30 +69,53 @@ impl Server {
     fn new(name: &str, home: PathBuf, log: PathBuf, endpoint: SocketAddr) -> Server {
         let settings = Default::default();
         let process = Default::default();
-        Server(Arc::new(Inner { name: name.into(), home, log, endpoint, settings, process }))
+        Server(Arc::new(Inner {
+            name: name.into(),
+            home,
+            log,
+            endpoint,
+            settings,
+            process,
+        }))
     }
 
     /// A server that a service of an installed machine runs.
-    pub(crate) fn installed(name: &str, endpoint: SocketAddr, log: PathBuf, client: CertificateFiles) -> Server {
+    pub(crate) fn installed(
+        name: &str,
+        endpoint: SocketAddr,
+        log: PathBuf,
+        client: CertificateFiles,
+    ) -> Server {
         let server = Server::new(name, PathBuf::new(), log, endpoint);
         server.settings().tls = Some(client);
         server
     }
 
-    /// Creates the directory `name` in `parent`, and sets the flags that all servers have in common.
+    /// Creates the directory `name` in `parent`, and sets the flags that all servers have in
+    /// common.
     pub(crate) fn prepare(name: &str, parent: &Path, port: u16) -> anyhow::Result<Server> {
         let home = parent.join(name);
-        std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
+        std::fs::create_dir_all(&home)
+            .with_context(|| format!("cannot create {}", home.display()))?;
         let server = Server::new(name, home.clone(), home.join("log"), local(port));
         server.set_flag("name", server.name());
         server.set_flag("data-dir", &server.home().join("data").to_string_lossy());
-        server.set_flag("listen-metrics-urls", &format!("http://{}", server.metrics_endpoint()));
+        server.set_flag(
+            "listen-metrics-urls",
+            &format!("http://{}", server.metrics_endpoint()),
+        );
         server.set_urls();
         Ok(server)
     }
 
-    /// Prepares an adapter of these journal nodes, without starting it. Without nodes, it runs with `--ephemeral`.
-    pub fn adapter(name: &str, parent: &Path, port: u16, nodes: &[String]) -> anyhow::Result<Adapter> {
+    /// Prepares an adapter of these journal nodes, without starting it. Without nodes, it runs with
+    /// `--ephemeral`.
+    pub fn adapter(
+        name: &str,
+        parent: &Path,
+        port: u16,
+        nodes: &[String],
+    ) -> anyhow::Result<Adapter> {
         let adapter = Server::prepare(name, parent, port)?;
         adapter.set_program(sibling_program("etcd-adapter")?);
         adapter.set_flag("log-format", "console");
@@ -109,7 +134,11 @@ impl Server {
         let CertificateFiles { ca, cert, key } = certificate_files(dir, self.name());
         for side in ["", "peer-"] {
             self.set_flag(&format!("{side}client-cert-auth"), "true");
-            for (flag, file) in [("trusted-ca-file", &ca), ("cert-file", &cert), ("key-file", &key)] {
+            for (flag, file) in [
+                ("trusted-ca-file", &ca),
+                ("cert-file", &cert),
+                ("key-file", &key),
+            ] {
                 self.set_flag(&format!("{side}{flag}"), &file.to_string_lossy());
             }
         }
@@ -130,7 +159,8 @@ impl Server {
         &self.0.name
     }
 
-    /// The server's working directory. It contains the file `log`, and by default the data directory.
+    /// The server's working directory. It contains the file `log`, and by default the data
+    /// directory.
     pub fn home(&self) -> &Path {
         &self.0.home
     }
@@ -161,7 +191,14 @@ impl Server {
     }
 
     fn url(&self, address: SocketAddr) -> String {
-        format!("{}://{address}", if self.settings().tls.is_some() { "https" } else { "http" })
+        format!(
+            "{}://{address}",
+            if self.settings().tls.is_some() {
+                "https"
+            } else {
+                "http"
+            }
+        )
     }
 
     /// A client's certificate, if the server uses TLS.
@@ -169,28 +206,35 @@ impl Server {
         self.settings().tls.clone()
     }
 
-    /// A channel for etcd's gRPC clients. It connects at the first call, and reconnects when necessary.
+    /// A channel for etcd's gRPC clients. It connects at the first call, and reconnects when
+    /// necessary.
     pub fn channel(&self) -> Channel {
-        let tls = self.client_certificate().map(|CertificateFiles { ca, cert, key }| Tls {
-            ca,
-            identity: Some(Identity { cert, key }),
-            server_name: None,
-        });
+        let tls = self
+            .client_certificate()
+            .map(|CertificateFiles { ca, cert, key }| Tls {
+                ca,
+                identity: Some(Identity { cert, key }),
+                server_name: None,
+            });
         // etcd closes a connection that sends pings often, and a switch lets new connections wait.
         let options = ChannelOptions {
             keep_alive_interval: Duration::from_secs(3600),
             connect_timeout: PATIENCE,
             ..ChannelOptions::default()
         };
-        let connector =
-            TcpConnector::to(Role::Adapter, tls, false).expect("the deployment has issued these certificates");
-        channel(&self.endpoint().to_string(), Arc::new(connector), &options).expect("a socket address is valid")
+        let connector = TcpConnector::to(Role::Adapter, tls, false)
+            .expect("the deployment has issued these certificates");
+        channel(&self.endpoint().to_string(), Arc::new(connector), &options)
+            .expect("a socket address is valid")
     }
 
     /// A client with a connection of its own.
     pub fn client(&self) -> Client {
         let channel = self.channel();
-        Client { kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX), channel }
+        Client {
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            channel,
+        }
     }
 
     /// Replaces the program, from the next start on.
@@ -198,15 +242,21 @@ impl Server {
         self.settings().program = program;
     }
 
-    /// Sets or replaces a flag, from the next start on. The name may be given with or without its dashes.
+    /// Sets or replaces a flag, from the next start on. The name may be given with or without its
+    /// dashes.
     pub fn set_flag(&self, name: &str, value: &str) {
-        self.settings().flags.insert(name.trim_start_matches('-').into(), value.into());
+        self.settings()
+            .flags
+            .insert(name.trim_start_matches('-').into(), value.into());
     }
 
     /// Like `set_flag`, for flags in the form `--name=value` or `--name`.
     pub fn set_flags(&self, flags: impl IntoIterator<Item = impl AsRef<str>>) {
         for flag in flags {
-            let (name, value) = flag.as_ref().split_once('=').unwrap_or((flag.as_ref(), "true"));
+            let (name, value) = flag
+                .as_ref()
+                .split_once('=')
+                .unwrap_or((flag.as_ref(), "true"));
             self.set_flag(name, value);
         }
     }
@@ -227,7 +277,12 @@ impl Server {
         // Environment variables of the user's shell must not configure the server.
         remove_variables(&mut command, "ETCD_");
         remove_variables(&mut command, "JOURNAL_");
-        command.args(settings.flags.iter().map(|(name, value)| format!("--{name}={value}")));
+        command.args(
+            settings
+                .flags
+                .iter()
+                .map(|(name, value)| format!("--{name}={value}")),
+        );
         command.envs(settings.timers.into_iter().flat_map(Timers::variables));
         command.envs(&settings.variables).current_dir(self.home());
         self.0.process.start(self.name(), command, &self.log())?;
@@ -244,8 +299,8 @@ impl Server {
         self.wait_ready().await
     }
 
-    /// Sends SIGTERM, and waits until the process has ended. Returns its status, or `None` if none was started. Fails
-    /// if the process has to be killed.
+    /// Sends SIGTERM, and waits until the process has ended. Returns its status, or `None` if none
+    /// was started. Fails if the process has to be killed.
     pub async fn stop(&self) -> anyhow::Result<Option<ExitStatus>> {
         self.stop_within(PATIENCE).await
     }
@@ -257,7 +312,11 @@ impl Server {
         let status = self.0.process.wait_end(grace).await;
         let runs = self.runs();
         self.kill9();
-        ensure!(!runs, "{} did not stop in time, and was killed", self.name());
+        ensure!(
+            !runs,
+            "{} did not stop in time, and was killed",
+            self.name()
+        );
         Ok(status)
     }
 
@@ -265,16 +324,23 @@ impl Server {
     pub fn kill9(&self) {
         self.send(Signal::Stop);
         let children = self.children();
-        children.iter().for_each(|child| Signal::Stop.send_to(*child));
+        children
+            .iter()
+            .for_each(|child| Signal::Stop.send_to(*child));
         self.0.process.kill9();
-        children.iter().for_each(|child| Signal::Kill.send_to(*child));
+        children
+            .iter()
+            .for_each(|child| Signal::Kill.send_to(*child));
         wait_gone(&children);
     }
 
-    /// Kills only the process that `start` spawned. Returns whether its children then ended by themselves.
+    /// Kills only the process that `start` spawned. Returns whether its children then ended by
+    /// themselves.
     pub fn kill_supervisor(&self) -> bool {
         let children = self.children();
-        self.pid().into_iter().for_each(|pid| Signal::Kill.send_to(pid));
+        self.pid()
+            .into_iter()
+            .for_each(|pid| Signal::Kill.send_to(pid));
         let are_gone = wait_gone(&children);
         self.0.process.kill9();
         are_gone
@@ -282,39 +348,55 @@ impl Server {
 
     /// Kills the child that [`Server::child`] finds, and waits until it is gone.
     pub fn kill_child(&self, word: &str) -> anyhow::Result<()> {
-        let child = self.child(word).with_context(|| format!("{} has no child `{word}`", self.name()))?;
+        let child = self
+            .child(word)
+            .with_context(|| format!("{} has no child `{word}`", self.name()))?;
         Signal::Kill.send_to(child);
         wait_gone(&[child]);
         Ok(())
     }
 
-    /// The child of the supervisor whose first argument contains `word`. The word `child` finds the adapter process,
-    /// which serves the clients. In a member, `node` finds the journal node, and `stock` finds stock etcd.
+    /// The child of the supervisor whose first argument contains `word`. The word `child` finds the
+    /// adapter process, which serves the clients. In a member, `node` finds the journal node, and
+    /// `stock` finds stock etcd.
     pub fn child(&self, word: &str) -> Option<u32> {
         self.children().into_iter().find(|child| {
-            let line = std::fs::read_to_string(format!("/proc/{child}/cmdline")).unwrap_or_default();
+            let line =
+                std::fs::read_to_string(format!("/proc/{child}/cmdline")).unwrap_or_default();
             let mut words = line.split('\0');
-            let is_stock = words.next().is_some_and(|program| program.ends_with("etcd.stock"));
-            if is_stock { word == "stock" } else { words.next().is_some_and(|first| first.contains(word)) }
+            let is_stock = words
+                .next()
+                .is_some_and(|program| program.ends_with("etcd.stock"));
+            if is_stock {
+                word == "stock"
+            } else {
+                words.next().is_some_and(|first| first.contains(word))
+            }
         })
     }
 
     pub fn children(&self) -> Vec<u32> {
-        self.pid().filter(|_| self.runs()).map(procfs::children).unwrap_or_default()
+        self.pid()
+            .filter(|_| self.runs())
+            .map(procfs::children)
+            .unwrap_or_default()
     }
 
     /// Kills the server, and deletes its data directory.
     pub fn wipe(&self) -> anyhow::Result<()> {
         self.kill9();
-        std::fs::remove_dir_all(self.data_dir()).with_context(|| format!("cannot wipe {}", self.name()))
+        std::fs::remove_dir_all(self.data_dir())
+            .with_context(|| format!("cannot wipe {}", self.name()))
     }
 
-    /// `Terminate` and `HangUp` reach the process that `start` spawned. The other signals reach its whole group.
+    /// `Terminate` and `HangUp` reach the process that `start` spawned. The other signals reach its
+    /// whole group.
     pub fn send(&self, signal: Signal) {
         self.0.process.send(signal);
     }
 
-    /// The pid of the process that `start` spawned. `None` after `stop`, after `wait_end`, and after a kill.
+    /// The pid of the process that `start` spawned. `None` after `stop`, after `wait_end`, and
+    /// after a kill.
     pub fn pid(&self) -> Option<u32> {
         self.0.process.pid()
     }
@@ -331,8 +413,12 @@ impl Server {
 
     /// Waits until the process exits by itself.
     pub async fn wait_end(&self) -> anyhow::Result<ExitStatus> {
-        let status =
-            self.0.process.wait_end(PATIENCE).await.with_context(|| format!("{} does not exit", self.name()))?;
+        let status = self
+            .0
+            .process
+            .wait_end(PATIENCE)
+            .await
+            .with_context(|| format!("{} does not exit", self.name()))?;
         self.0.process.kill9();
         Ok(status)
     }
@@ -343,11 +429,14 @@ impl Server {
     }
 
     pub async fn is_ready(&self) -> bool {
-        self.page("/readyz").await.is_ok_and(|page| page.status == 200)
+        self.page("/readyz")
+            .await
+            .is_ok_and(|page| page.status == 200)
     }
 
     pub async fn wait_ready(&self) -> anyhow::Result<()> {
-        self.wait_until("ready", async || self.is_ready().await).await
+        self.wait_until("ready", async || self.is_ready().await)
+            .await
     }
 
     /// Like `wait_ready` with a limit of the caller, for a start that loads much data.
@@ -355,19 +444,28 @@ impl Server {
         let deadline = Instant::now() + max_wait;
         while !self.is_ready().await {
             let is_coming = self.0.process.end().is_none() && Instant::now() < deadline;
-            ensure!(is_coming, "{} does not become ready; {}", self.name(), self.state().await);
+            ensure!(
+                is_coming,
+                "{} does not become ready; {}",
+                self.name(),
+                self.state().await
+            );
             sleep(Duration::from_millis(20)).await;
         }
         Ok(())
     }
 
-    /// Waits until the log contains `text`. The log also holds what earlier processes of this server wrote.
+    /// Waits until the log contains `text`. The log also holds what earlier processes of this
+    /// server wrote.
     pub async fn wait_log(&self, text: &str) -> anyhow::Result<()> {
-        self.wait_until(&format!("logging `{text}`"), async || self.log_text().contains(text)).await
+        self.wait_until(&format!("logging `{text}`"), async || {
+            self.log_text().contains(text)
+        })
+        .await
     }
 
-    /// [`eventually`], for something that this server must do. Fails at once if an attempt fails after the process has
-    /// ended. The error includes the end of the log.
+    /// [`eventually`], for something that this server must do. Fails at once if an attempt fails
+    /// after the process has ended. The error includes the end of the log.
     pub async fn wait_until<A: Attempt>(
         &self,
         what: &str,
@@ -377,7 +475,10 @@ impl Server {
             let end = self.0.process.end();
             match (attempt().await.found(), end) {
                 (Ok(found), _) => Ok(Ok(found)),
-                (Err(_), Some(status)) => Ok(Err(anyhow!("{} ended ({status}) instead of being {what}", self.name()))),
+                (Err(_), Some(status)) => Ok(Err(anyhow!(
+                    "{} ended ({status}) instead of being {what}",
+                    self.name()
+                ))),
                 (Err(why), None) => Err(why),
             }
         };
@@ -389,7 +490,11 @@ impl Server {
 
     /// Describes the server, for an error message.
     async fn state(&self) -> String {
-        format!("its /readyz: {:?}; {}", self.page("/readyz?verbose").await, self.log_end())
+        format!(
+            "its /readyz: {:?}; {}",
+            self.page("/readyz?verbose").await,
+            self.log_end()
+        )
     }
 
     pub fn log(&self) -> PathBuf {
@@ -404,11 +509,18 @@ impl Server {
     pub fn log_end(&self) -> String {
         let text = self.log_text();
         let noise = [r#""level":"info""#, "took too long", "request stats"];
-        let is_noise = |line: &str| line.contains(".go:") && noise.iter().any(|text| line.contains(text));
+        let is_noise =
+            |line: &str| line.contains(".go:") && noise.iter().any(|text| line.contains(text));
         let lines: Vec<_> = text.lines().filter(|line| !is_noise(line)).collect();
         let last = lines[lines.len().saturating_sub(LOG_LINES)..].iter();
-        let last: Vec<String> = last.map(|line| line.chars().take(LOG_COLUMNS).collect()).collect();
-        format!("the end of {}:\n    {}", self.log().display(), last.join("\n    "))
+        let last: Vec<String> = last
+            .map(|line| line.chars().take(LOG_COLUMNS).collect())
+            .collect();
+        format!(
+            "the end of {}:\n    {}",
+            self.log().display(),
+            last.join("\n    ")
+        )
     }
 }
 
@@ -422,24 +534,43 @@ pub struct Client {
 impl Client {
     /// Writes a value, and returns its revision.
     pub async fn put(&mut self, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
-        let request = PutRequest { key: Bytes::from(key.to_owned()), value: value.into(), ..Default::default() };
-        Ok(self.kv.put(request).await?.into_inner().header.map_or(0, |header| header.revision))
+        let request = PutRequest {
+            key: Bytes::from(key.to_owned()),
+            value: value.into(),
+            ..Default::default()
+        };
+        Ok(self
+            .kv
+            .put(request)
+            .await?
+            .into_inner()
+            .header
+            .map_or(0, |header| header.revision))
     }
 
     /// Linearizable read. Returns the value and its mod revision.
     pub async fn get(&mut self, key: &str) -> Result<Option<(Bytes, i64)>, Status> {
-        let request = RangeRequest { key: Bytes::from(key.to_owned()), ..Default::default() };
+        let request = RangeRequest {
+            key: Bytes::from(key.to_owned()),
+            ..Default::default()
+        };
         let response = self.kv.range(request).await?.into_inner();
-        Ok(response.kvs.into_iter().next().map(|kv| (kv.value, kv.mod_revision)))
+        Ok(response
+            .kvs
+            .into_iter()
+            .next()
+            .map(|kv| (kv.value, kv.mod_revision)))
     }
 }
 
-/// Waits until these processes have closed their files and ports. Returns `false` if one still runs after `PATIENCE`.
+/// Waits until these processes have closed their files and ports. Returns `false` if one still runs
+/// after `PATIENCE`.
 pub(crate) fn wait_gone(pids: &[u32]) -> bool {
     // The first thread of a process becomes a zombie before the others have ended.
     let runs = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-        status.is_ok_and(|status| !(status.contains("State:\tZ") && status.contains("Threads:\t1\n")))
+        status
+            .is_ok_and(|status| !(status.contains("State:\tZ") && status.contains("Threads:\t1\n")))
     };
     let deadline = std::time::Instant::now() + PATIENCE;
     while pids.iter().any(runs) {

@@ -1,5 +1,5 @@
-//! Simulates a disk that is slow, hangs or fails, on demand. A small library is preloaded into each node, and
-//! intercepts the node's `fsync` and `fdatasync` calls.
+//! Simulates a disk that is slow, hangs or fails, on demand. A small library is preloaded into each
+//! node, and intercepts the node's `fsync` and `fdatasync` calls.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,23 +9,32 @@ use anyhow::Context;
 
 use super::{Node, Options};
 
-/// Controls the preloaded library through one control file per node process. The library reads its file before every
-/// sync, to learn whether to delay or fail the sync.
+/// Controls the preloaded library through one control file per node process. The library reads its
+/// file before every sync, to learn whether to delay or fail the sync.
 #[derive(Debug)]
 pub struct SlowDiskLibrary(tempfile::TempDir);
 
 impl SlowDiskLibrary {
-    /// Compiles the library, and changes `options` so that every node preloads it. `None` if there is no C compiler.
+    /// Compiles the library, and changes `options` so that every node preloads it. `None` if there
+    /// is no C compiler.
     pub fn preload(options: &mut Options) -> anyhow::Result<Option<SlowDiskLibrary>> {
         let dir = tempfile::tempdir()?;
         let shim = dir.path().join("slow_disk.so");
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("shim/slow_disk.c");
-        let compiled = Command::new("cc").args(["-shared", "-fPIC", "-O2", "-o"]).arg(&shim).arg(source).status();
+        let compiled = Command::new("cc")
+            .args(["-shared", "-fPIC", "-O2", "-o"])
+            .arg(&shim)
+            .arg(source)
+            .status();
         if !compiled.is_ok_and(|status| status.success()) {
             return Ok(None);
         }
-        options.environment.insert("LD_PRELOAD".into(), shim.display().to_string());
-        options.environment.insert("SLOW_DISK_DIR".into(), dir.path().display().to_string());
+        options
+            .environment
+            .insert("LD_PRELOAD".into(), shim.display().to_string());
+        options
+            .environment
+            .insert("SLOW_DISK_DIR".into(), dir.path().display().to_string());
         Ok(Some(SlowDiskLibrary(dir)))
     }
 
@@ -51,6 +60,9 @@ impl SlowDiskLibrary {
     }
 
     fn control_file(&self, node: &Node) -> anyhow::Result<PathBuf> {
-        Ok(self.0.path().join(format!("slow-{}", node.pid().context("the node is not running")?)))
+        Ok(self.0.path().join(format!(
+            "slow-{}",
+            node.pid().context("the node is not running")?
+        )))
     }
 }

@@ -8,12 +8,14 @@ use journal_client::transport::ChannelOptions;
 /// How soon the nodes take a silence or a slow sync for a fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Timers {
-    /// A busy machine causes no election and no slow disk, so a test meets only the faults that it injects. A killed
-    /// leader is still replaced at once, and a frozen one after about three seconds.
+    /// A busy machine causes no election and no slow disk, so a test meets only the faults that it
+    /// injects. A killed leader is still replaced at once, and a frozen one after about three
+    /// seconds.
     #[default]
     Calm,
-    /// Like `Calm`, with the shortest election timeouts that outlast a pause of one second. This is for tests of forks
-    /// and of lost majorities, in which the nodes wait for several election timeouts.
+    /// Like `Calm`, with the shortest election timeouts that outlast a pause of one second. This is
+    /// for tests of forks and of lost majorities, in which the nodes wait for several election
+    /// timeouts.
     Short,
     /// The product's defaults, for `make run`, the demo, the figures, and the tests of a detector.
     Production,
@@ -27,7 +29,11 @@ impl Timers {
             Timers::Short => ["2s", "4s"],
             Timers::Production => return Vec::new(),
         };
-        vec![("JOURNAL_ELECTION_MIN", min), ("JOURNAL_ELECTION_MAX", max), ("JOURNAL_DISK_SLOW", "10m")]
+        vec![
+            ("JOURNAL_ELECTION_MIN", min),
+            ("JOURNAL_ELECTION_MAX", max),
+            ("JOURNAL_DISK_SLOW", "10m"),
+        ]
     }
 
     /// Whether the servers tolerate the freezes of `FREEZE_SERVERS`.
@@ -42,7 +48,8 @@ impl Timers {
             Timers::Calm | Timers::Short => {
                 let silence = Duration::from_secs(5);
                 Settings {
-                    // Covers a failover by the timers alone: the leader's lease, an election timeout, and a split vote.
+                    // Covers a failover by the timers alone: the leader's lease, an election
+                    // timeout, and a split vote.
                     leader_timeout: Duration::from_secs(30),
                     attempt_timeout: silence,
                     channel: ChannelOptions {

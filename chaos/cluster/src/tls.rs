@@ -1,11 +1,14 @@
-//! Certificates for a cluster on this machine: an authority, a certificate for every node and for a client,
-//! and certificates of an unknown authority.
+//! Certificates for a cluster on this machine: an authority, a certificate for every node and for a
+//! client, and certificates of an unknown authority.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    SanType,
+};
 
 /// The paths of a certificate, its key, and the certificate of the authority to trust.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +29,8 @@ impl CertificateFiles {
 /// The name in a client's certificate.
 pub const CLIENT: &str = "operator";
 
-/// Creates an authority in `dir`, and certificates for these names and for `CLIENT`. Does nothing if an earlier call
-/// has already filled `dir`.
+/// Creates an authority in `dir`, and certificates for these names and for `CLIENT`. Does nothing
+/// if an earlier call has already filled `dir`.
 pub fn issue(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     if certificate_files(dir, CLIENT).cert.exists() {
         return Ok(());
@@ -42,9 +45,9 @@ pub fn issue(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a certificate with the name of a node or client, issued by an unknown authority. The returned `ca` is the
-/// real authority in `dir`. A process with these files therefore trusts the nodes, but the nodes reject its
-/// certificate.
+/// Creates a certificate with the name of a node or client, issued by an unknown authority. The
+/// returned `ca` is the real authority in `dir`. A process with these files therefore trusts the
+/// nodes, but the nodes reject its certificate.
 pub fn forge(dir: &Path, name: &str) -> anyhow::Result<CertificateFiles> {
     let mut forged = certificate_files(dir, &format!("forged-{name}"));
     forged.ca = dir.join("ca.pem");
@@ -52,8 +55,8 @@ pub fn forge(dir: &Path, name: &str) -> anyhow::Result<CertificateFiles> {
     Ok(forged)
 }
 
-/// Replaces the authority and all certificates, file by file, as an operator would. Running processes are not
-/// notified.
+/// Replaces the authority and all certificates, file by file, as an operator would. Running
+/// processes are not notified.
 pub struct Renewal {
     dir: PathBuf,
     names: Vec<String>,
@@ -62,7 +65,8 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Creates the new authority, and saves a copy of the client's current certificate for [`Renewal::outdated`].
+    /// Creates the new authority, and saves a copy of the client's current certificate for
+    /// [`Renewal::outdated`].
     pub fn begin(dir: &Path, nodes: &[&str]) -> anyhow::Result<Renewal> {
         let old = std::fs::read_to_string(dir.join("ca.pem"))?;
         let new = Authority::new("the next authority")?;
@@ -71,18 +75,33 @@ impl Renewal {
         std::fs::copy(&now.cert, &kept.cert)?;
         std::fs::copy(&now.key, &kept.key)?;
         write_atomically(&kept.ca, &format!("{old}{}", new.pem))?;
-        let names = nodes.iter().copied().chain([CLIENT]).map(str::to_owned).collect();
-        Ok(Renewal { dir: dir.to_owned(), names, old, new })
+        let names = nodes
+            .iter()
+            .copied()
+            .chain([CLIENT])
+            .map(str::to_owned)
+            .collect();
+        Ok(Renewal {
+            dir: dir.to_owned(),
+            names,
+            old,
+            new,
+        })
     }
 
     /// From now on all nodes and clients trust both authorities.
     pub fn trust_both(&self) -> anyhow::Result<()> {
-        write_atomically(&self.dir.join("ca.pem"), &format!("{}{}", self.old, self.new.pem))
+        write_atomically(
+            &self.dir.join("ca.pem"),
+            &format!("{}{}", self.old, self.new.pem),
+        )
     }
 
     /// Issues new certificates for all nodes and for the client.
     pub fn sign_all(&self) -> anyhow::Result<()> {
-        self.names.iter().try_for_each(|name| self.new.sign(name, &certificate_files(&self.dir, name)))
+        self.names
+            .iter()
+            .try_for_each(|name| self.new.sign(name, &certificate_files(&self.dir, name)))
     }
 
     /// From now on only the new authority is trusted.
@@ -97,7 +116,10 @@ impl Renewal {
 }
 
 fn outdated(dir: &Path) -> CertificateFiles {
-    CertificateFiles { ca: dir.join("both.pem"), ..certificate_files(dir, &format!("outdated-{CLIENT}")) }
+    CertificateFiles {
+        ca: dir.join("both.pem"),
+        ..certificate_files(dir, &format!("outdated-{CLIENT}"))
+    }
 }
 
 /// Replaces a file atomically, so that a reader finds the old content or the new one.
@@ -128,7 +150,10 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate()?;
         let pem = params.self_signed(&key)?.pem();
-        Ok(Authority { issuer: Issuer::new(params, key), pem })
+        Ok(Authority {
+            issuer: Issuer::new(params, key),
+            pem,
+        })
     }
 
     fn publish(&self, at: &Path) -> anyhow::Result<()> {
@@ -138,8 +163,13 @@ impl Authority {
     fn sign(&self, name: &str, at: &CertificateFiles) -> anyhow::Result<()> {
         let mut params = CertificateParams::new(vec![name.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, name);
-        params.subject_alt_names.push(SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST)));
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params
+            .subject_alt_names
+            .push(SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         write_atomically(&at.cert, &certificate.pem())?;
@@ -157,7 +187,10 @@ mod tests {
         issue(dir.path(), &["n1"]).unwrap();
         let before = std::fs::read(certificate_files(dir.path(), "n1").cert).unwrap();
         issue(dir.path(), &["n1"]).unwrap();
-        assert_eq!(std::fs::read(certificate_files(dir.path(), "n1").cert).unwrap(), before);
+        assert_eq!(
+            std::fs::read(certificate_files(dir.path(), "n1").cert).unwrap(),
+            before
+        );
         let forged = forge(dir.path(), "n1").unwrap();
         assert_ne!(std::fs::read(forged.cert).unwrap(), before);
     }

@@ -14,9 +14,19 @@ const TOOL_MAX: Duration = Duration::from_secs(600);
 
 /// Runs a command to its end. Returns its standard output and error, as `Err` if it failed.
 pub fn run(command: &mut Command) -> Result<String, String> {
-    let Output { status, stdout, stderr } = command.output().map_err(|error| format!("{command:?}: {error}"))?;
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = command
+        .output()
+        .map_err(|error| format!("{command:?}: {error}"))?;
     let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
-    if status.success() { Ok(text) } else { Err(text) }
+    if status.success() {
+        Ok(text)
+    } else {
+        Err(text)
+    }
 }
 
 /// A command in the background. Dropping it kills the process.
@@ -55,7 +65,10 @@ impl Running {
             if printed.contains(text) {
                 return Ok(());
             }
-            ensure!(runs && Instant::now() < deadline, "no `{text}` in: {printed}");
+            ensure!(
+                runs && Instant::now() < deadline,
+                "no `{text}` in: {printed}"
+            );
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -64,7 +77,11 @@ impl Running {
     pub async fn finish(self) -> Result<String, String> {
         let status = self.process.wait_end(TOOL_MAX).await;
         let status = status.unwrap_or_else(|| panic!("the tool does not end: {}", self.printed()));
-        if status.success() { Ok(self.printed()) } else { Err(self.printed()) }
+        if status.success() {
+            Ok(self.printed())
+        } else {
+            Err(self.printed())
+        }
     }
 
     /// Sends SIGTERM, and then does what `finish` does.

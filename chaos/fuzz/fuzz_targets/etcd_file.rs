@@ -1,4 +1,5 @@
-//! Fuzzes the readers of etcd's files: the input is read as a database, as a WAL file, and as one request of a WAL.
+//! Fuzzes the readers of etcd's files: the input is read as a database, as a WAL file, and as one
+//! request of a WAL.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

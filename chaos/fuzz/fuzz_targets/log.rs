@@ -1,4 +1,5 @@
-//! Fuzzes log recovery: the input is the segment files of a log, which is then opened, read, verified and dumped.
+//! Fuzzes log recovery: the input is the segment files of a log, which is then opened, read,
+//! verified and dumped.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

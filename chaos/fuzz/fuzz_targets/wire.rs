@@ -1,4 +1,5 @@
-//! Fuzzes the network protocols: the input is decoded as every type of client and peer message, and then validated.
+//! Fuzzes the network protocols: the input is decoded as every type of client and peer message, and
+//! then validated.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -1,8 +1,8 @@
-//! One HTTP/2 connection for gRPC calls, optimised for CPU time: the requests of all streams are sent in one write, and
-//! responses are parsed in place. Plaintext only.
+//! One HTTP/2 connection for gRPC calls, optimised for CPU time: the requests of all streams are
+//! sent in one write, and responses are parsed in place. Plaintext only.
 //!
-//! The load client must not dominate the measurement. A call costs one or two microseconds of CPU time with this code,
-//! and ten with a gRPC library.
+//! The load client must not dominate the measurement. A call costs one or two microseconds of CPU
+//! time with this code, and ten with a gRPC library.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -19,10 +19,11 @@ const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum payload of a sent DATA frame, in bytes. This is the lowest value that HTTP/2 allows for
 /// `SETTINGS_MAX_FRAME_SIZE`, so every server accepts it.
 const DATA_BYTES_MAX: usize = 16_384;
-/// The flow-control window for received data, in bytes. The client sends a window update whenever the server has used a
-/// quarter of it.
+/// The flow-control window for received data, in bytes. The client sends a window update whenever
+/// the server has used a quarter of it.
 const WINDOW: u32 = 1 << 30;
-/// Of a unary response, only the first `HEAD_BYTES` bytes are kept. That is enough for etcd's response header.
+/// Of a unary response, only the first `HEAD_BYTES` bytes are kept. That is enough for etcd's
+/// response header.
 pub const HEAD_BYTES: usize = 96;
 
 const DATA: u8 = 0;
@@ -47,8 +48,13 @@ pub enum CallEvent<'a> {
     Answered { call: u64, head: &'a [u8] },
     /// A complete message arrived on a stream.
     Message { call: u64, message: &'a [u8] },
-    /// The call ended with a status other than OK. A streaming call reports this event whenever it ends, even with OK.
-    Failed { call: u64, status: u32, why: &'a str },
+    /// The call ended with a status other than OK. A streaming call reports this event whenever it
+    /// ends, even with OK.
+    Failed {
+        call: u64,
+        status: u32,
+        why: &'a str,
+    },
 }
 
 #[derive(Debug)]
@@ -83,7 +89,8 @@ pub struct Connection {
     send_window: i64,
     /// How many bytes the server's flow control lets this client send on a new stream.
     stream_window: i64,
-    /// Calls that wait for room in `send_window`. Each tuple holds the arguments of [`Connection::call`].
+    /// Calls that wait for room in `send_window`. Each tuple holds the arguments of
+    /// [`Connection::call`].
     waiting: std::collections::VecDeque<(u64, &'static str, Vec<u8>, bool)>,
     unacknowledged: u32,
     closing: bool,
@@ -91,12 +98,13 @@ pub struct Connection {
 
 impl Connection {
     pub fn open(address: SocketAddr, authority: &str) -> anyhow::Result<Connection> {
-        let socket = std::net::TcpStream::connect(address).with_context(|| format!("cannot connect to {authority}"))?;
+        let socket = std::net::TcpStream::connect(address)
+            .with_context(|| format!("cannot connect to {authority}"))?;
         socket.set_nodelay(true)?;
         socket.set_nonblocking(true)?;
         let mut out = PREFACE.to_vec();
-        // Setting 2 disables server push. Setting 4 gives each stream a large window, so that the server never has to
-        // wait for a window update.
+        // Setting 2 disables server push. Setting 4 gives each stream a large window, so that the
+        // server never has to wait for a window update.
         let settings = [(2u16, 0u32), (4, WINDOW)];
         frame(SETTINGS, 0, 0, settings.len() * 6, &mut out);
         for (name, value) in settings {
@@ -124,8 +132,15 @@ impl Connection {
         })
     }
 
-    /// Begins a call with one request. The request is only buffered; [`Connection::flush`] sends it.
-    pub fn call(&mut self, call: u64, path: &'static str, request: &[u8], streaming: bool) -> anyhow::Result<()> {
+    /// Begins a call with one request. The request is only buffered; [`Connection::flush`] sends
+    /// it.
+    pub fn call(
+        &mut self,
+        call: u64,
+        path: &'static str,
+        request: &[u8],
+        streaming: bool,
+    ) -> anyhow::Result<()> {
         ensure!(
             (request.len() + 5) as i64 <= self.stream_window,
             "a request of {} bytes: the server's window is {}",
@@ -136,7 +151,8 @@ impl Connection {
         if self.send_window >= (request.len() + 5) as i64 && self.waiting.is_empty() {
             self.begin(call, path, request, streaming);
         } else {
-            self.waiting.push_back((call, path, request.to_vec(), streaming));
+            self.waiting
+                .push_back((call, path, request.to_vec(), streaming));
         }
         Ok(())
     }
@@ -153,7 +169,14 @@ impl Connection {
         let flags = if streaming { 0 } else { END_STREAM };
         data_frames(flags, id, request, &mut self.out);
         self.send_window -= (request.len() + 5) as i64;
-        let stream = Stream { call, streaming, head: [0; HEAD_BYTES], length: 0, pending: Vec::new(), taken: 0 };
+        let stream = Stream {
+            call,
+            streaming,
+            head: [0; HEAD_BYTES],
+            length: 0,
+            pending: Vec::new(),
+            taken: 0,
+        };
         self.streams.insert(id, stream);
     }
 
@@ -205,7 +228,9 @@ impl Connection {
             let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
             let id = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & 0x7fff_ffff;
             let begin = at + FRAME_HEADER_BYTES;
-            let Some(payload) = input[begin..self.filled].get(..length) else { break };
+            let Some(payload) = input[begin..self.filled].get(..length) else {
+                break;
+            };
             self.take_frame(header[3], header[4], id, payload, on_event)?;
             at = begin + length;
         }
@@ -239,21 +264,30 @@ impl Connection {
                 self.take_block(id, flags, block, on_event)?;
             }
             CONTINUATION => {
-                let (id, first_flags, mut block) = self.block.take().context("a continuation without headers")?;
+                let (id, first_flags, mut block) = self
+                    .block
+                    .take()
+                    .context("a continuation without headers")?;
                 block.extend_from_slice(payload);
                 self.take_block(id, first_flags | flags & END_HEADERS, &block, on_event)?;
             }
             RST_STREAM => {
-                let code = payload.first_chunk().map_or(0, |code| u32::from_be_bytes(*code));
+                let code = payload
+                    .first_chunk()
+                    .map_or(0, |code| u32::from_be_bytes(*code));
                 let ending = (14, format!("the stream was reset with code {code}"));
                 self.end(id, Some(ending), on_event);
             }
             SETTINGS if flags & ACK == 0 => {
                 for setting in payload.chunks_exact(6) {
                     let name = u16::from_be_bytes([setting[0], setting[1]]);
-                    let value = u32::from_be_bytes([setting[2], setting[3], setting[4], setting[5]]);
+                    let value =
+                        u32::from_be_bytes([setting[2], setting[3], setting[4], setting[5]]);
                     match name {
-                        1 => ensure!(value >= 1024, "the server keeps a header table of {value} bytes only"),
+                        1 => ensure!(
+                            value >= 1024,
+                            "the server keeps a header table of {value} bytes only"
+                        ),
                         4 => self.stream_window = i64::from(value),
                         _ => {}
                     }
@@ -265,7 +299,9 @@ impl Connection {
                 self.out.extend_from_slice(payload);
             }
             WINDOW_UPDATE if id == 0 => {
-                let more = payload.first_chunk().map_or(0, |more| u32::from_be_bytes(*more));
+                let more = payload
+                    .first_chunk()
+                    .map_or(0, |more| u32::from_be_bytes(*more));
                 self.send_window += i64::from(more);
                 self.begin_waiting();
             }
@@ -279,7 +315,9 @@ impl Connection {
     }
 
     fn take_data(&mut self, id: u32, data: &[u8], on_event: &mut impl FnMut(CallEvent<'_>)) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
         if !stream.streaming {
             if stream.length < HEAD_BYTES {
                 let fits = data.len().min(HEAD_BYTES - stream.length);
@@ -291,10 +329,11 @@ impl Connection {
         stream.taken += data.len() as u32;
         if stream.taken > WINDOW / 4 {
             frame(WINDOW_UPDATE, 0, id, 4, &mut self.out);
-            self.out.extend(std::mem::take(&mut stream.taken).to_be_bytes());
+            self.out
+                .extend(std::mem::take(&mut stream.taken).to_be_bytes());
         }
-        // A message that spans frames is assembled in `pending`. Usually a frame contains only complete messages, which
-        // are parsed in place without a copy.
+        // A message that spans frames is assembled in `pending`. Usually a frame contains only
+        // complete messages, which are parsed in place without a copy.
         let mut joined = std::mem::take(&mut stream.pending);
         let mut rest = if joined.is_empty() {
             data
@@ -304,8 +343,13 @@ impl Connection {
         };
         while let Some(prefix) = rest.first_chunk::<5>() {
             let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-            let Some(message) = rest[5..].get(..length) else { break };
-            on_event(CallEvent::Message { call: stream.call, message });
+            let Some(message) = rest[5..].get(..length) else {
+                break;
+            };
+            on_event(CallEvent::Message {
+                call: stream.call,
+                message,
+            });
             rest = &rest[5 + length..];
         }
         stream.pending = rest.to_vec();
@@ -335,12 +379,27 @@ impl Connection {
         Ok(())
     }
 
-    fn end(&mut self, id: u32, failed: Option<(u32, String)>, on_event: &mut impl FnMut(CallEvent<'_>)) {
-        let Some(stream) = self.streams.remove(&id) else { return };
+    fn end(
+        &mut self,
+        id: u32,
+        failed: Option<(u32, String)>,
+        on_event: &mut impl FnMut(CallEvent<'_>),
+    ) {
+        let Some(stream) = self.streams.remove(&id) else {
+            return;
+        };
         let call = stream.call;
         match failed {
-            Some((status, why)) => on_event(CallEvent::Failed { call, status, why: &why }),
-            None if stream.streaming => on_event(CallEvent::Failed { call, status: 0, why: "the stream has ended" }),
+            Some((status, why)) => on_event(CallEvent::Failed {
+                call,
+                status,
+                why: &why,
+            }),
+            None if stream.streaming => on_event(CallEvent::Failed {
+                call,
+                status: 0,
+                why: "the stream has ended",
+            }),
             None => {
                 let length = stream.length.saturating_sub(5);
                 let head = &stream.head[5..][..length.min(HEAD_BYTES - 5)];
@@ -374,16 +433,29 @@ fn frame(kind: u8, flags: u8, id: u32, length: usize, out: &mut Vec<u8>) {
     out.extend(id.to_be_bytes());
 }
 
-/// Writes one gRPC message, with its prefix of 5 bytes, as DATA frames. Only the last frame gets `flags`.
+/// Writes one gRPC message, with its prefix of 5 bytes, as DATA frames. Only the last frame gets
+/// `flags`.
 fn data_frames(flags: u8, id: u32, message: &[u8], out: &mut Vec<u8>) {
     let (first, rest) = message.split_at(message.len().min(DATA_BYTES_MAX - 5));
-    frame(DATA, if rest.is_empty() { flags } else { 0 }, id, first.len() + 5, out);
+    frame(
+        DATA,
+        if rest.is_empty() { flags } else { 0 },
+        id,
+        first.len() + 5,
+        out,
+    );
     out.push(0);
     out.extend((message.len() as u32).to_be_bytes());
     out.extend_from_slice(first);
     let mut chunks = rest.chunks(DATA_BYTES_MAX).peekable();
     while let Some(chunk) = chunks.next() {
-        frame(DATA, if chunks.peek().is_none() { flags } else { 0 }, id, chunk.len(), out);
+        frame(
+            DATA,
+            if chunks.peek().is_none() { flags } else { 0 },
+            id,
+            chunk.len(),
+            out,
+        );
         out.extend_from_slice(chunk);
     }
 }
@@ -393,7 +465,10 @@ fn unpadded(flags: u8, payload: &[u8]) -> anyhow::Result<&[u8]> {
         return Ok(payload);
     }
     let (pad, rest) = payload.split_first().context("padding of unknown length")?;
-    rest.len().checked_sub(usize::from(*pad)).map(|length| &rest[..length]).context("more padding than frame")
+    rest.len()
+        .checked_sub(usize::from(*pad))
+        .map(|length| &rest[..length])
+        .context("more padding than frame")
 }
 
 /// A hasher for stream ids. A cheap hash is enough, because the ids are sequential.
@@ -412,7 +487,9 @@ struct Ids(u64);
 
 impl std::hash::Hasher for Ids {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u32(u32::from(*byte)));
+        bytes
+            .iter()
+            .for_each(|byte| self.write_u32(u32::from(*byte)));
     }
     fn write_u32(&mut self, id: u32) {
         self.0 = (self.0.rotate_left(8) ^ u64::from(id)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -445,6 +522,9 @@ mod tests {
         assert_eq!(frames_of(0), [(5, END_STREAM)]);
         assert_eq!(frames_of(16_379), [(16_384, END_STREAM)]);
         assert_eq!(frames_of(16_380), [(16_384, 0), (1, END_STREAM)]);
-        assert_eq!(frames_of(40_000), [(16_384, 0), (16_384, 0), (7_237, END_STREAM)]);
+        assert_eq!(
+            frames_of(40_000),
+            [(16_384, 0), (16_384, 0), (7_237, END_STREAM)]
+        );
     }
 }

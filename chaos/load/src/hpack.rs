@@ -1,15 +1,18 @@
-//! Header compression (HPACK, RFC 7541). The decoder implements the whole RFC and keeps an exact copy of the peer's
-//! dynamic table, because an index that is off by one would turn one header into another.
+//! Header compression (HPACK, RFC 7541). The decoder implements the whole RFC and keeps an exact
+//! copy of the peer's dynamic table, because an index that is off by one would turn one header into
+//! another.
 
 use std::collections::VecDeque;
 
 use super::huffman;
 
-/// Largest dynamic table of a peer, in bytes. This is the protocol's default, and our settings do not raise it.
+/// Largest dynamic table of a peer, in bytes. This is the protocol's default, and our settings do
+/// not raise it.
 pub const TABLE_BYTES_MAX: usize = 4096;
 /// Overhead in bytes that the RFC adds to the name and value of each table entry.
 const ENTRY_BYTES: usize = 32;
-/// After a block, each buffer for decoded text shrinks to this many bytes. Enough for the tokens of most clients.
+/// After a block, each buffer for decoded text shrinks to this many bytes. Enough for the tokens of
+/// most clients.
 const DECODED_BYTES_KEPT: usize = 1 << 10;
 
 /// The block violates the RFC. No later block of the connection can be decoded either.
@@ -48,13 +51,22 @@ impl Entry {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Decoder { table: VecDeque::new(), bytes: 0, limit: TABLE_BYTES_MAX, decoded: [Vec::new(), Vec::new()] }
+        Decoder {
+            table: VecDeque::new(),
+            bytes: 0,
+            limit: TABLE_BYTES_MAX,
+            decoded: [Vec::new(), Vec::new()],
+        }
     }
 }
 
 impl Decoder {
     /// Decodes a block. Calls `on_header` with the name and the value of each header.
-    pub fn read(&mut self, mut block: &[u8], mut on_header: impl FnMut(&[u8], &[u8])) -> Result<(), BadBlock> {
+    pub fn read(
+        &mut self,
+        mut block: &[u8],
+        mut on_header: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), BadBlock> {
         let mut begun = false;
         while let Some(first) = block.first().copied() {
             match first {
@@ -83,15 +95,18 @@ impl Decoder {
                     let value = read_text(&mut block, decoded_value)?;
                     on_header(name, value);
                     if indexed {
-                        let entry = Entry { text: [name, value].concat().into(), name_bytes: name.len() };
+                        let entry = Entry {
+                            text: [name, value].concat().into(),
+                            name_bytes: name.len(),
+                        };
                         self.insert(entry);
                     }
                 }
             }
             begun = true;
         }
-        // Shrink the buffers, because each idle connection would otherwise keep the memory of its longest header, which
-        // can be half a mebibyte.
+        // Shrink the buffers, because each idle connection would otherwise keep the memory of its
+        // longest header, which can be half a mebibyte.
         for text in &mut self.decoded {
             text.clear();
             text.shrink_to(DECODED_BYTES_KEPT);
@@ -109,7 +124,9 @@ impl Decoder {
 
     fn evict(&mut self, coming: usize) {
         while self.bytes + coming > self.limit {
-            let Some(entry) = self.table.pop_back() else { break };
+            let Some(entry) = self.table.pop_back() else {
+                break;
+            };
             self.bytes -= entry.counted();
         }
     }
@@ -119,7 +136,10 @@ fn entry(table: &VecDeque<Entry>, index: usize) -> Result<(&[u8], &[u8]), BadBlo
     let at = index.checked_sub(1).ok_or(BadBlock)?;
     match STATIC.get(at) {
         Some((name, value)) => Ok((name.as_bytes(), value.as_bytes())),
-        None => table.get(at - STATIC.len()).map(Entry::parts).ok_or(BadBlock),
+        None => table
+            .get(at - STATIC.len())
+            .map(Entry::parts)
+            .ok_or(BadBlock),
     }
 }
 
@@ -145,7 +165,10 @@ fn read_integer(block: &mut &[u8], bits: u32) -> Result<usize, BadBlock> {
 }
 
 /// Reads a string. It borrows from the block or, if it was Huffman-coded, from `decoded`.
-fn read_text<'b: 't, 't>(block: &mut &'b [u8], decoded: &'t mut Vec<u8>) -> Result<&'t [u8], BadBlock> {
+fn read_text<'b: 't, 't>(
+    block: &mut &'b [u8],
+    decoded: &'t mut Vec<u8>,
+) -> Result<&'t [u8], BadBlock> {
     let compressed = block.first().ok_or(BadBlock)? & 0x80 != 0;
     let length = read_integer(block, 7)?;
     let (text, rest) = block.split_at_checked(length).ok_or(BadBlock)?;
@@ -158,8 +181,8 @@ fn read_text<'b: 't, 't>(block: &mut &'b [u8], decoded: &'t mut Vec<u8>) -> Resu
     Ok(decoded)
 }
 
-/// Writes an HPACK integer. Its first byte holds `flags` in the high bits, and the beginning of the integer in the low
-/// `bits` bits.
+/// Writes an HPACK integer. Its first byte holds `flags` in the high bits, and the beginning of the
+/// integer in the low `bits` bits.
 pub fn write_integer(flags: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
     let most = (1usize << bits) - 1;
     if value < most {
@@ -211,11 +234,17 @@ mod tests {
 
     fn hex(text: &str) -> Vec<u8> {
         let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
-        digits.chunks(2).map(|two| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap()).collect()
+        digits
+            .chunks(2)
+            .map(|two| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap())
+            .collect()
     }
 
     fn headers_of(headers: &[(&str, &str)]) -> Result<Vec<(String, String)>, BadBlock> {
-        Ok(headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
+        Ok(headers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect())
     }
 
     /// RFC 7541, C.3 and C.4: the same three requests, without and with Huffman coding.
@@ -239,7 +268,11 @@ mod tests {
             assert_eq!(read(&mut decoder, &hex(blocks[0])), headers_of(&first));
             let second = [&first[..], &[("cache-control", "no-cache")]].concat();
             assert_eq!(read(&mut decoder, &hex(blocks[1])), headers_of(&second));
-            let third = [&get("https", "/index.html")[..], &[host, ("custom-key", "custom-value")]].concat();
+            let third = [
+                &get("https", "/index.html")[..],
+                &[host, ("custom-key", "custom-value")],
+            ]
+            .concat();
             assert_eq!(read(&mut decoder, &hex(blocks[2])), headers_of(&third));
             assert_eq!(decoder.bytes, 164);
         }
@@ -259,16 +292,26 @@ mod tests {
             "4883640effc1c0bf",
         ];
         for blocks in [plain, compressed] {
-            let mut decoder = Decoder { limit: 256, ..Decoder::default() };
+            let mut decoder = Decoder {
+                limit: 256,
+                ..Decoder::default()
+            };
             let rest = [
                 ("cache-control", "private"),
                 ("date", "Mon, 21 Oct 2013 20:13:21 GMT"),
                 ("location", "https://www.example.com"),
             ];
             let answer = |status| [&[(":status", status)][..], &rest].concat();
-            assert_eq!(read(&mut decoder, &hex(blocks[0])), headers_of(&answer("302")));
+            assert_eq!(
+                read(&mut decoder, &hex(blocks[0])),
+                headers_of(&answer("302"))
+            );
             assert_eq!(decoder.bytes, 222);
-            assert_eq!(read(&mut decoder, &hex(blocks[1])), headers_of(&answer("307")), "302 was evicted");
+            assert_eq!(
+                read(&mut decoder, &hex(blocks[1])),
+                headers_of(&answer("307")),
+                "302 was evicted"
+            );
             assert_eq!(decoder.bytes, 222);
         }
     }
@@ -287,7 +330,11 @@ mod tests {
             &[0x82, 0x20],                         // a table size update after a header
         ];
         for block in bad {
-            assert_eq!(read(&mut Decoder::default(), block), Err(BadBlock), "{block:x?}");
+            assert_eq!(
+                read(&mut Decoder::default(), block),
+                Err(BadBlock),
+                "{block:x?}"
+            );
         }
     }
 
@@ -299,13 +346,20 @@ mod tests {
         write_text(b"name", &mut block);
         write_text(b"value", &mut block);
         read(&mut decoder, &block).unwrap();
-        assert_eq!(read(&mut decoder, &[0x80 | 62]), headers_of(&[("name", "value")]));
+        assert_eq!(
+            read(&mut decoder, &[0x80 | 62]),
+            headers_of(&[("name", "value")])
+        );
         let mut huge = vec![0x40 | 62];
         write_text(&[b'y'; 4096], &mut huge);
         read(&mut decoder, &huge).unwrap();
         assert_eq!(read(&mut decoder, &[0x80 | 62]), Err(BadBlock));
         read(&mut decoder, &block).unwrap();
-        assert_eq!(read(&mut decoder, &[0x20, 0x80 | 62]), Err(BadBlock), "the peer has emptied its table");
+        assert_eq!(
+            read(&mut decoder, &[0x20, 0x80 | 62]),
+            Err(BadBlock),
+            "the peer has emptied its table"
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Huffman decoding of header strings (RFC 7541, appendix B).
 //!
-//! The decoder walks a prebuilt tree bit by bit. That is fast enough, because a client sends a repeated header as an
-//! index into the header table. So only the first headers of a connection and the headers that differ between calls are
-//! Huffman-coded, which is a few bytes per call.
+//! The decoder walks a prebuilt tree bit by bit. That is fast enough, because a client sends a
+//! repeated header as an index into the header table. So only the first headers of a connection and
+//! the headers that differ between calls are Huffman-coded, which is a few bytes per call.
 
 use std::sync::LazyLock;
 
@@ -12,7 +12,10 @@ pub fn decode(bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut at = 0u16;
     let mut length = 0u8;
     let mut all_ones = true;
-    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
+    for bit in bytes
+        .iter()
+        .flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1))
+    {
         length += 1;
         all_ones &= bit == 1;
         match tree.get(usize::from(at))?[usize::from(bit)] {
@@ -40,7 +43,9 @@ enum Branch {
 static TREE: LazyLock<Vec<[Branch; 2]>> = LazyLock::new(|| {
     let mut tree = vec![[Branch::End; 2]];
     for (symbol, (code, length)) in CODES.iter().enumerate() {
-        let Ok(symbol) = u8::try_from(symbol) else { continue };
+        let Ok(symbol) = u8::try_from(symbol) else {
+            continue;
+        };
         let mut at = 0;
         for place in (0..*length).rev() {
             let bit = (code >> place & 1) as usize;
@@ -114,20 +119,33 @@ mod tests {
 
     fn encoded(text: &[u8]) -> Vec<u8> {
         let codes = text.iter().map(|byte| CODES[usize::from(*byte)]);
-        let mut bits: Vec<u8> =
-            codes.flat_map(|(code, length)| (0..length).rev().map(move |at| (code >> at & 1) as u8)).collect();
+        let mut bits: Vec<u8> = codes
+            .flat_map(|(code, length)| (0..length).rev().map(move |at| (code >> at & 1) as u8))
+            .collect();
         bits.resize(bits.len().next_multiple_of(8), 1);
-        bits.chunks(8).map(|byte| byte.iter().fold(0, |byte, bit| byte << 1 | bit)).collect()
+        bits.chunks(8)
+            .map(|byte| byte.iter().fold(0, |byte, bit| byte << 1 | bit))
+            .collect()
     }
 
     #[test]
     fn texts_are_read() {
         assert_eq!(decoded(&[0x07]).unwrap(), b"0");
-        assert_eq!(decoded(&[0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0xda, 0x8f]).unwrap(), b"grpc-status");
-        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "contains the end-of-string symbol");
+        assert_eq!(
+            decoded(&[0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0xda, 0x8f]).unwrap(),
+            b"grpc-status"
+        );
+        assert_eq!(
+            decoded(&[0xff, 0xff, 0xff, 0xff]),
+            None,
+            "contains the end-of-string symbol"
+        );
         assert_eq!(decoded(&[0x07, 0xff]), None, "padded with a whole byte");
         assert_eq!(decoded(&[0x00]), None, "padded with zeros");
-        assert_eq!(decoded(&encoded(&(0..=255).collect::<Vec<u8>>())).unwrap(), (0..=255).collect::<Vec<u8>>());
+        assert_eq!(
+            decoded(&encoded(&(0..=255).collect::<Vec<u8>>())).unwrap(),
+            (0..=255).collect::<Vec<u8>>()
+        );
     }
 
     proptest! {

@@ -1,10 +1,11 @@
-//! Load generator for any server that implements the etcd API, with requests like those of kube-apiserver. The client
-//! needs so little CPU time that it does not dominate the measurement. This crate owns the requests, their pace and
-//! their statistics. It may not know the journal or the adapter's server, because it must treat etcd and adapters
-//! alike.
+//! Load generator for any server that implements the etcd API, with requests like those of
+//! kube-apiserver. The client needs so little CPU time that it does not dominate the measurement.
+//! This crate owns the requests, their pace and their statistics. It may not know the journal or
+//! the adapter's server, because it must treat etcd and adapters alike.
 //!
-//! `plan` has the parameters of a load, and `profile` builds its requests. `connection`, `headers`, `hpack` and
-//! `huffman` are a minimal HTTP/2 client. `run` has the loop that sends the requests. `report` presents the results.
+//! `plan` has the parameters of a load, and `profile` builds its requests. `connection`, `headers`,
+//! `hpack` and `huffman` are a minimal HTTP/2 client. `run` has the loop that sends the requests.
+//! `report` presents the results.
 
 mod connection;
 mod headers;

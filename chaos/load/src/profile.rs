@@ -1,14 +1,15 @@
 //! The operations of the clients: how requests are built, and which answers count as a success.
 //!
-//! This module does no I/O and reads no clock. In the profile `watch`, each put carries its send time in its value, so
-//! that the delay of its event can be measured. The caller passes in that time, which is called the stamp.
+//! This module does no I/O and reads no clock. In the profile `watch`, each put carries its send
+//! time in its value, so that the delay of its event can be measured. The caller passes in that
+//! time, which is called the stamp.
 
 use std::fmt::Write as _;
 
 use prost::Message;
 use proto::etcd::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-    compare, request_op, watch_request,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, compare, request_op, watch_request,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -20,17 +21,18 @@ pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Keys per page, as kube-apiserver requests them.
 const PAGE: u64 = 500;
-/// In the profile `old-page`, one in this many operations is a put. Puts are this rare so that they do not affect the
-/// result.
+/// In the profile `old-page`, one in this many operations is a put. Puts are this rare so that they
+/// do not affect the result.
 const PAGES_TO_A_PUT: u32 = 50;
 /// Keys per range in the profile `range`.
 const RANGE_KEYS: u64 = 1000;
 /// Updates of an object between its creation and its deletion.
 const UPDATES: u32 = 8;
-/// Client `n` begins with object number `n`, and adds this step for each new object. The step is larger than the number
-/// of clients, so that no two clients use the same object.
+/// Client `n` begins with object number `n`, and adds this step for each new object. The step is
+/// larger than the number of clients, so that no two clients use the same object.
 const OBJECTS_APART: u64 = 1_000_000;
-/// Size of the Lease object that a kubelet writes for its node. This is the object that Kubernetes writes most often.
+/// Size of the Lease object that a kubelet writes for its node. This is the object that Kubernetes
+/// writes most often.
 const LEASE_BYTES: usize = 579;
 
 /// In the profile `kubernetes`, the number of watchers of each kind that is written.
@@ -41,7 +43,8 @@ pub const API_SERVERS: usize = 3;
 pub enum Profile {
     /// Puts of random keys
     Put,
-    /// Writes as kube-apiserver does them: create, update, delete, each a comparison and a write of 579 bytes
+    /// Writes as kube-apiserver does them: create, update, delete, each a comparison and a write of
+    /// 579 bytes
     Txn,
     /// Linearizable gets of single keys
     Get,
@@ -59,7 +62,8 @@ pub enum Profile {
     Watch,
     /// The requests of a cluster with 100,000 nodes: leases, statuses, pods, events, reads
     Nodes,
-    /// The writes of `nodes`, with watchers: three API servers see each write, and the others watch quiet kinds
+    /// The writes of `nodes`, with watchers: three API servers see each write, and the others watch
+    /// quiet kinds
     Kubernetes,
     /// Renewals of node leases, one Lease for each key
     Leases,
@@ -71,7 +75,10 @@ impl Profile {
     /// Whether the keys must exist before the load begins.
     pub fn reads(self) -> bool {
         use Profile::*;
-        matches!(self, Get | GetSerializable | Range | FirstPage | OldPage | List)
+        matches!(
+            self,
+            Get | GetSerializable | Range | FirstPage | OldPage | List
+        )
     }
 }
 
@@ -113,13 +120,13 @@ pub struct Work {
     profile: Profile,
     keys: u64,
     value_bytes: usize,
-    /// A random number that is part of the keys of objects and Leases, so that these keys differ from those of an
-    /// earlier run on the same store.
+    /// A random number that is part of the keys of objects and Leases, so that these keys differ
+    /// from those of an earlier run on the same store.
     run: u64,
     rng: SmallRng,
     clients: Vec<Client>,
-    /// For each node's Lease object, the revision of its last change, or 0 if the object does not exist yet. These are
-    /// Kubernetes objects, not etcd leases.
+    /// For each node's Lease object, the revision of its last change, or 0 if the object does not
+    /// exist yet. These are Kubernetes objects, not etcd leases.
     leases: Vec<i64>,
     key: String,
 }
@@ -134,7 +141,8 @@ struct Client {
     updates: u32,
     /// The index in `Work::leases` of the client's current Lease object.
     lease: usize,
-    /// The revision at which the client reads its current list, or 0 before the first page is answered.
+    /// The revision at which the client reads its current list, or 0 before the first page is
+    /// answered.
     list: i64,
     /// The number of the list's next page, counted from 0.
     page: u64,
@@ -162,7 +170,16 @@ impl Work {
             client.object = number as u64;
             client.lease = number;
         }
-        Work { profile, keys, value_bytes, run, rng, clients, leases, key: String::new() }
+        Work {
+            profile,
+            keys,
+            value_bytes,
+            run,
+            rng,
+            clients,
+            leases,
+            key: String::new(),
+        }
     }
 
     /// The number of keys that must exist for reads.
@@ -174,7 +191,10 @@ impl Work {
     pub fn fill(&mut self, number: u64, request: &mut Vec<u8>) -> Op {
         self.name(number);
         self.put(self.value_bytes, request);
-        Op { kind: Kind::Put, path: PUT }
+        Op {
+            kind: Kind::Put,
+            path: PUT,
+        }
     }
 
     /// The next operation of a client.
@@ -187,7 +207,10 @@ impl Work {
                 if self.profile == Profile::Watch {
                     stamp_value(request, stamp, self.value_bytes);
                 }
-                return Op { kind: Kind::Put, path: PUT };
+                return Op {
+                    kind: Kind::Put,
+                    path: PUT,
+                };
             }
             Profile::Txn => self.object(client, LEASE_BYTES, request),
             Profile::Leases => self.lease(client, request),
@@ -198,10 +221,19 @@ impl Work {
                 self.get(number, serializable, request)
             }
             Profile::Range => {
-                let first = self.rng.random_range(0..self.keys.saturating_sub(RANGE_KEYS).max(1));
+                let first = self
+                    .rng
+                    .random_range(0..self.keys.saturating_sub(RANGE_KEYS).max(1));
                 let key = self.name(first).to_owned();
                 let range_end = self.name(first + RANGE_KEYS).as_bytes().to_vec().into();
-                encode(RangeRequest { key: key.into(), range_end, ..Default::default() }, request);
+                encode(
+                    RangeRequest {
+                        key: key.into(),
+                        range_end,
+                        ..Default::default()
+                    },
+                    request,
+                );
                 Kind::Range
             }
             Profile::FirstPage => self.page(0, 0, request),
@@ -210,7 +242,10 @@ impl Work {
                 self.name(number);
                 self.put(self.value_bytes, request);
                 self.clients[client].doing = None;
-                return Op { kind: Kind::Put, path: PUT };
+                return Op {
+                    kind: Kind::Put,
+                    path: PUT,
+                };
             }
             Profile::OldPage => {
                 let revision = self.clients[client].list;
@@ -220,8 +255,9 @@ impl Work {
                 let Client { list, page, .. } = self.clients[client];
                 self.page(list, page, request)
             }
-            // The mix follows the load that the system is designed for. Per second, that is 10k updates of Lease
-            // objects, 5k changes of pods and statuses, and 1.5k Kubernetes events, plus reads.
+            // The mix follows the load that the system is designed for. Per second, that is 10k
+            // updates of Lease objects, 5k changes of pods and statuses, and 1.5k Kubernetes
+            // events, plus reads.
             Profile::Kubernetes if self.rng.random_ratio(58, 90) => self.lease(client, request),
             Profile::Kubernetes => self.object(client, self.value_bytes, request),
             Profile::Nodes => match self.rng.random_range(0..100) {
@@ -238,7 +274,8 @@ impl Work {
         Op { kind, path }
     }
 
-    /// Processes the answer to a client's operation. Returns an error if the answer is not a success.
+    /// Processes the answer to a client's operation. Returns an error if the answer is not a
+    /// success.
     pub fn answered(&mut self, client: usize, head: &[u8]) -> Result<(), &'static str> {
         let answer = Head::read(head);
         let profile = self.profile;
@@ -249,9 +286,14 @@ impl Work {
         let compared = matches!(doing, Some(Kind::Create | Kind::Update | Kind::Delete));
         if compared && client.on_lease {
             leases[client.lease] = answer.revision;
-            // Each client has Leases of its own, so that no comparison fails however far the clients drift apart.
+            // Each client has Leases of its own, so that no comparison fails however far the
+            // clients drift apart.
             let next = client.lease + clients;
-            client.lease = if next < leases.len() { next } else { next % clients };
+            client.lease = if next < leases.len() {
+                next
+            } else {
+                next % clients
+            };
         }
         if compared && !answer.succeeded {
             client.begin_another();
@@ -260,9 +302,12 @@ impl Work {
         match doing {
             _ if compared && client.on_lease => {}
             Some(Kind::Create) => (client.revision, client.updates) = (answer.revision, 0),
-            Some(Kind::Update) => (client.revision, client.updates) = (answer.revision, client.updates + 1),
+            Some(Kind::Update) => {
+                (client.revision, client.updates) = (answer.revision, client.updates + 1)
+            }
             Some(Kind::Delete) => client.begin_another(),
-            // `OldPage` keeps reading at the revision of its first answer, so `list` stays as it is once it is set.
+            // `OldPage` keeps reading at the revision of its first answer, so `list` stays as it is
+            // once it is set.
             Some(Kind::FirstPage) if profile == Profile::OldPage && client.list != 0 => {}
             Some(Kind::FirstPage) => (client.list, client.page) = (answer.revision, 1),
             Some(Kind::NextPage) => client.page += 1,
@@ -274,13 +319,14 @@ impl Work {
         Ok(())
     }
 
-    /// Handles a failed operation. The client moves on to another object, because the operation may or may not have
-    /// changed the current object.
+    /// Handles a failed operation. The client moves on to another object, because the operation may
+    /// or may not have changed the current object.
     pub fn failed(&mut self, client: usize) {
         self.clients[client].begin_another();
     }
 
-    /// Encodes the request of a watcher. With [`Profile::Watch`], each watches all keys that are written.
+    /// Encodes the request of a watcher. With [`Profile::Watch`], each watches all keys that are
+    /// written.
     pub fn watch(&self, watcher: usize, request: &mut Vec<u8>) {
         let is_kubernetes = self.profile == Profile::Kubernetes;
         let kind = match watcher / API_SERVERS {
@@ -307,7 +353,11 @@ impl Work {
 
     fn put(&mut self, value_bytes: usize, request: &mut Vec<u8>) {
         let value = self.value(value_bytes);
-        let put = PutRequest { key: self.key.clone().into(), value: value.into(), ..Default::default() };
+        let put = PutRequest {
+            key: self.key.clone().into(),
+            value: value.into(),
+            ..Default::default()
+        };
         encode(put, request);
     }
 
@@ -317,26 +367,51 @@ impl Work {
 
     fn get(&mut self, number: u64, serializable: bool, request: &mut Vec<u8>) -> Kind {
         let key = self.name(number).to_owned().into();
-        encode(RangeRequest { key, serializable, ..Default::default() }, request);
+        encode(
+            RangeRequest {
+                key,
+                serializable,
+                ..Default::default()
+            },
+            request,
+        );
         Kind::Get
     }
 
     fn page(&mut self, revision: i64, page: u64, request: &mut Vec<u8>) -> Kind {
-        let mut key = self.name((page * PAGE).saturating_sub(1)).as_bytes().to_vec();
+        let mut key = self
+            .name((page * PAGE).saturating_sub(1))
+            .as_bytes()
+            .to_vec();
         match page {
             0 => key = b"/registry/load/".to_vec(),
             _ => key.push(0),
         }
         let range_end = b"/registry/load0".as_slice().into();
         encode(
-            RangeRequest { key: key.into(), range_end, limit: PAGE as i64, revision, ..Default::default() },
+            RangeRequest {
+                key: key.into(),
+                range_end,
+                limit: PAGE as i64,
+                revision,
+                ..Default::default()
+            },
             request,
         );
-        if page == 0 { Kind::FirstPage } else { Kind::NextPage }
+        if page == 0 {
+            Kind::FirstPage
+        } else {
+            Kind::NextPage
+        }
     }
 
     fn object(&mut self, client: usize, bytes: usize, request: &mut Vec<u8>) -> Kind {
-        let Client { object, revision, updates, .. } = self.clients[client];
+        let Client {
+            object,
+            revision,
+            updates,
+            ..
+        } = self.clients[client];
         self.clients[client].on_lease = false;
         let run = self.run;
         let key = format!("/registry/pods/run-{run:x}/pod-{object:016}").into_bytes();
@@ -373,10 +448,15 @@ impl Work {
         self.clients[client].on_lease = true;
         let revision = self.leases[lease];
         let run = self.run;
-        let key = format!("/registry/leases/kube-node-lease/run-{run:x}-node-{lease:07}").into_bytes();
+        let key =
+            format!("/registry/leases/kube-node-lease/run-{run:x}-node-{lease:07}").into_bytes();
         let value = self.value(LEASE_BYTES);
         compare_and(key, revision, Some(value), request);
-        if revision == 0 { Kind::Create } else { Kind::Update }
+        if revision == 0 {
+            Kind::Create
+        } else {
+            Kind::Update
+        }
     }
 }
 
@@ -386,17 +466,25 @@ pub fn sample_values(count: usize, bytes: usize) -> Vec<u8> {
     (0..count).flat_map(|_| work.value(bytes)).collect()
 }
 
-/// Encodes the transaction that kube-apiserver uses for every write: if the key has the expected revision, put or
-/// delete the key; otherwise read the key.
+/// Encodes the transaction that kube-apiserver uses for every write: if the key has the expected
+/// revision, put or delete the key; otherwise read the key.
 fn compare_and(key: Vec<u8>, revision: i64, value: Option<Vec<u8>>, request: &mut Vec<u8>) {
     let key = bytes::Bytes::from(key);
     let write = match value {
-        Some(value) => {
-            request_op::Request::RequestPut(PutRequest { key: key.clone(), value: value.into(), ..Default::default() })
-        }
-        None => request_op::Request::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+        Some(value) => request_op::Request::RequestPut(PutRequest {
+            key: key.clone(),
+            value: value.into(),
+            ..Default::default()
+        }),
+        None => request_op::Request::RequestDeleteRange(DeleteRangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        }),
     };
-    let read = request_op::Request::RequestRange(RangeRequest { key: key.clone(), ..Default::default() });
+    let read = request_op::Request::RequestRange(RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    });
     let compare = Compare {
         result: compare::CompareResult::Equal as i32,
         target: compare::CompareTarget::Mod as i32,
@@ -404,8 +492,17 @@ fn compare_and(key: Vec<u8>, revision: i64, value: Option<Vec<u8>>, request: &mu
         target_union: Some(compare::TargetUnion::ModRevision(revision)),
         ..Default::default()
     };
-    let op = |request| RequestOp { request: Some(request) };
-    encode(TxnRequest { compare: vec![compare], success: vec![op(write)], failure: vec![op(read)] }, request);
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    encode(
+        TxnRequest {
+            compare: vec![compare],
+            success: vec![op(write)],
+            failure: vec![op(read)],
+        },
+        request,
+    );
 }
 
 fn encode(message: impl Message, request: &mut Vec<u8>) {
@@ -427,8 +524,9 @@ pub fn stamp_of(value: &[u8]) -> Option<u64> {
     value.first_chunk().map(|stamp| u64::from_le_bytes(*stamp))
 }
 
-/// A value that compresses to a third or a quarter of its size, like objects of the Kubernetes API. It alternates
-/// between new random bytes and a fixed text, so the ratio does not depend on how many values a compressor sees.
+/// A value that compresses to a third or a quarter of its size, like objects of the Kubernetes API.
+/// It alternates between new random bytes and a fixed text, so the ratio does not depend on how
+/// many values a compressor sees.
 pub fn value(rng: &mut impl Rng, bytes: usize) -> Vec<u8> {
     const RANDOM_BYTES: usize = 32;
     const TEXT: &[u8] =
@@ -452,8 +550,9 @@ struct Head {
 }
 
 impl Head {
-    /// Parses the start of a protobuf response: etcd's response header (field 1), and a transaction's `succeeded` flag
-    /// (field 2). Ignores parts that are cut off or have another form.
+    /// Parses the start of a protobuf response: etcd's response header (field 1), and a
+    /// transaction's `succeeded` flag (field 2). Ignores parts that are cut off or have another
+    /// form.
     fn read(head: &[u8]) -> Head {
         let mut answer = Head::default();
         let mut rest = head;
@@ -461,15 +560,22 @@ impl Head {
             return answer;
         }
         rest = &rest[1..];
-        let Some(length) = varint(&mut rest) else { return answer };
-        let Some((mut header, after)) = rest.split_at_checked(length as usize) else { return answer };
+        let Some(length) = varint(&mut rest) else {
+            return answer;
+        };
+        let Some((mut header, after)) = rest.split_at_checked(length as usize) else {
+            return answer;
+        };
         while let Some(tag) = varint(&mut header) {
-            let Some(value) = varint(&mut header) else { break };
+            let Some(value) = varint(&mut header) else {
+                break;
+            };
             if tag == 3 << 3 {
                 answer.revision = value as i64;
             }
         }
-        // These two bytes encode field 2 with the value true. Protobuf omits the field if it is false.
+        // These two bytes encode field 2 with the value true. Protobuf omits the field if it is
+        // false.
         answer.succeeded = after.starts_with(&[0x10, 1]);
         answer
     }
@@ -495,8 +601,12 @@ pub fn events(mut response: &[u8]) -> u64 {
         match tag & 7 {
             0 => drop(varint(&mut response)),
             2 => {
-                let Some(length) = varint(&mut response) else { break };
-                let Some(rest) = response.get(length as usize..) else { break };
+                let Some(length) = varint(&mut response) else {
+                    break;
+                };
+                let Some(rest) = response.get(length as usize..) else {
+                    break;
+                };
                 response = rest;
                 events += u64::from(tag == 11 << 3 | 2);
             }
@@ -513,27 +623,55 @@ mod tests {
     use super::*;
 
     fn answer(revision: i64, succeeded: bool) -> Vec<u8> {
-        let header = Some(ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision, raft_term: 9 });
-        TxnResponse { header, succeeded, responses: vec![ResponseOp::default()] }.encode_to_vec()
+        let header = Some(ResponseHeader {
+            cluster_id: u64::MAX,
+            member_id: u64::MAX,
+            revision,
+            raft_term: 9,
+        });
+        TxnResponse {
+            header,
+            succeeded,
+            responses: vec![ResponseOp::default()],
+        }
+        .encode_to_vec()
     }
 
-    /// The store compresses blocks of 4 KiB with Zstd's level 1. A checkpoint compresses much larger pieces.
+    /// The store compresses blocks of 4 KiB with Zstd's level 1. A checkpoint compresses much
+    /// larger pieces.
     #[test]
     fn values_compress_three_to_four_times() {
         for bytes in [256, 1024, 16 << 10] {
             let values = sample_values((1 << 20) / bytes, bytes);
             for block in [4 << 10, values.len()] {
-                let compressed = values.chunks(block).map(|block| zstd::bulk::compress(block, 1).unwrap().len());
+                let compressed = values
+                    .chunks(block)
+                    .map(|block| zstd::bulk::compress(block, 1).unwrap().len());
                 let ratio = values.len() as f64 / compressed.sum::<usize>() as f64;
-                assert!((3.0..4.0).contains(&ratio), "values of {bytes} bytes in blocks of {block}: {ratio}");
+                assert!(
+                    (3.0..4.0).contains(&ratio),
+                    "values of {bytes} bytes in blocks of {block}: {ratio}"
+                );
             }
         }
     }
 
     #[test]
     fn the_head_has_the_revision_and_the_comparison() {
-        assert_eq!(Head::read(&answer(77, true)), Head { revision: 77, succeeded: true });
-        assert_eq!(Head::read(&answer(1 << 40, false)), Head { revision: 1 << 40, succeeded: false });
+        assert_eq!(
+            Head::read(&answer(77, true)),
+            Head {
+                revision: 77,
+                succeeded: true
+            }
+        );
+        assert_eq!(
+            Head::read(&answer(1 << 40, false)),
+            Head {
+                revision: 1 << 40,
+                succeeded: false
+            }
+        );
         assert_eq!(Head::read(&[0x0a, 200]), Head::default(), "cut off");
     }
 
@@ -549,7 +687,11 @@ mod tests {
                 Some(compare::TargetUnion::ModRevision(known)) => known,
                 _ => panic!("unexpected comparison"),
             };
-            let expected = if matches!(op.kind, Kind::Create) { 0 } else { revision - 1 };
+            let expected = if matches!(op.kind, Kind::Create) {
+                0
+            } else {
+                revision - 1
+            };
             assert_eq!(known, expected);
             if let Some(request_op::Request::RequestPut(put)) = &txn.success[0].request {
                 assert_eq!(put.value.len(), LEASE_BYTES);
@@ -562,7 +704,10 @@ mod tests {
         cycle.extend([Kind::Delete, Kind::Create]);
         assert_eq!(kinds, cycle);
         work.next(0, 0, &mut request);
-        assert!(work.answered(0, &answer(30, false)).is_err(), "a failed comparison is not a success");
+        assert!(
+            work.answered(0, &answer(30, false)).is_err(),
+            "a failed comparison is not a success"
+        );
     }
 
     #[test]
@@ -573,7 +718,9 @@ mod tests {
         // Enough operations for each of these clients to come back to its first Lease.
         for client in [0, 1, 2999].into_iter().cycle().take(600) {
             work.next(client, 0, &mut request);
-            let key = TxnRequest::decode(&request[..]).unwrap().compare[0].key.clone();
+            let key = TxnRequest::decode(&request[..]).unwrap().compare[0]
+                .key
+                .clone();
             assert_eq!(*writers.entry(key).or_insert(client), client);
             work.answered(client, &answer(5, true)).unwrap();
         }
@@ -592,14 +739,28 @@ mod tests {
         }
         let page = |kind, revision, last| (kind, revision, Some(last));
         let next = page(Kind::NextPage, 5, 0);
-        assert_eq!(seen, [page(Kind::FirstPage, 0, b'/'), next, next, page(Kind::FirstPage, 0, b'/')]);
+        assert_eq!(
+            seen,
+            [
+                page(Kind::FirstPage, 0, b'/'),
+                next,
+                next,
+                page(Kind::FirstPage, 0, b'/')
+            ]
+        );
     }
 
     #[test]
     fn events_are_counted_and_values_begin_with_a_time() {
         use proto::etcd::WatchResponse;
         let response = WatchResponse {
-            events: vec![Default::default(), proto::mvccpb::Event { r#type: 1, ..Default::default() }],
+            events: vec![
+                Default::default(),
+                proto::mvccpb::Event {
+                    r#type: 1,
+                    ..Default::default()
+                },
+            ],
             watch_id: 300,
             ..Default::default()
         };
@@ -608,6 +769,9 @@ mod tests {
         let mut request = Vec::new();
         work.next(0, 0x0102_0304_0506_0708, &mut request);
         let put = PutRequest::decode(&request[..]).unwrap();
-        assert_eq!((put.value.len(), stamp_of(&put.value)), (64, Some(0x0102_0304_0506_0708)));
+        assert_eq!(
+            (put.value.len(), stamp_of(&put.value)),
+            (64, Some(0x0102_0304_0506_0708))
+        );
     }
 }

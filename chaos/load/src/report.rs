@@ -77,15 +77,22 @@ impl Latency {
     }
 }
 
-/// The CPU time that the living threads of a process have used, in seconds, with nanosecond resolution. The kernel's
-/// total for the process is only sampled: a thread that runs at a timer tick is charged for the whole tick. That total
-/// is too high if threads wake briefly at each tick, so this function adds up the exact times of the threads.
+/// The CPU time that the living threads of a process have used, in seconds, with nanosecond
+/// resolution. The kernel's total for the process is only sampled: a thread that runs at a timer
+/// tick is charged for the whole tick. That total is too high if threads wake briefly at each tick,
+/// so this function adds up the exact times of the threads.
 pub fn cpu_seconds(pid: u32) -> Option<f64> {
     let mut nanoseconds = 0u64;
     for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
         // The thread may have ended since it was listed.
-        let Ok(schedstat) = fs::read_to_string(task.path().join("schedstat")) else { continue };
-        nanoseconds += schedstat.split_ascii_whitespace().next()?.parse::<u64>().ok()?;
+        let Ok(schedstat) = fs::read_to_string(task.path().join("schedstat")) else {
+            continue;
+        };
+        nanoseconds += schedstat
+            .split_ascii_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()?;
     }
     Some(nanoseconds as f64 / 1e9)
 }
@@ -125,8 +132,9 @@ impl Counters {
         }
     }
 
-    /// The first call after the warm-up records the CPU times from which the measurement starts; other calls do
-    /// nothing. Call it often, so that the times are recorded soon after the warm-up ends.
+    /// The first call after the warm-up records the CPU times from which the measurement starts;
+    /// other calls do nothing. Call it often, so that the times are recorded soon after the warm-up
+    /// ends.
     pub fn tick(&mut self, now: Instant) {
         if self.cpu.is_none() && now >= self.from {
             self.cpu = Some(self.cpu_now());
@@ -135,7 +143,10 @@ impl Counters {
 
     fn cpu_now(&self) -> Cpu {
         let of = |pid: &u32| cpu_seconds(*pid).unwrap_or(0.0);
-        Cpu { client: of(&std::process::id()), servers: self.pids.iter().map(of).collect() }
+        Cpu {
+            client: of(&std::process::id()),
+            servers: self.pids.iter().map(of).collect(),
+        }
     }
 
     fn counts(&self, now: Instant) -> bool {
@@ -152,13 +163,16 @@ impl Counters {
             return;
         }
         self.kinds[kind as usize].saturating_record(latency.as_micros() as u64);
-        if let Some(second) = self.seconds.get_mut(now.duration_since(self.from).as_secs() as usize) {
+        if let Some(second) = self
+            .seconds
+            .get_mut(now.duration_since(self.from).as_secs() as usize)
+        {
             *second += 1;
         }
     }
 
-    /// Counts the events of one watch message. Returns whether the caller should decode the message to measure
-    /// latencies.
+    /// Counts the events of one watch message. Returns whether the caller should decode the message
+    /// to measure latencies.
     pub fn take_events(&mut self, events: u64, now: Instant, sample_every: u64) -> bool {
         if !self.counts(now) || events == 0 {
             return false;
@@ -170,8 +184,10 @@ impl Counters {
 
     /// Records two delays of an event: since its put was sent, and since its put was answered.
     pub fn event_latency(&mut self, after_put: Duration, after_answer: Duration) {
-        self.event_latencies.saturating_record(after_put.as_micros() as u64);
-        self.event_lags.saturating_record(after_answer.as_micros() as u64);
+        self.event_latencies
+            .saturating_record(after_put.as_micros() as u64);
+        self.event_lags
+            .saturating_record(after_answer.as_micros() as u64);
     }
 
     /// Records an event's delay since its put was committed.
@@ -181,23 +197,39 @@ impl Counters {
 
     pub fn watch_ended(&mut self, why: &str) {
         self.failed += 1;
-        self.first_failure.get_or_insert_with(|| format!("a watch ended: {why}"));
+        self.first_failure
+            .get_or_insert_with(|| format!("a watch ended: {why}"));
     }
 
     pub fn finish(self, plan: &LoadPlan) -> Outcome {
         let end = self.cpu_now();
         let begin = self.cpu.as_ref().unwrap_or(&end);
-        let seconds = self.upto.min(Instant::now()).saturating_duration_since(self.from).as_secs_f64().max(1e-3);
+        let seconds = self
+            .upto
+            .min(Instant::now())
+            .saturating_duration_since(self.from)
+            .as_secs_f64()
+            .max(1e-3);
         let mut all = histogram();
-        self.kinds.iter().for_each(|kind| all.add(kind).expect("all histograms have the same bounds"));
+        self.kinds
+            .iter()
+            .for_each(|kind| all.add(kind).expect("all histograms have the same bounds"));
         let answers = all.len();
         let per = |cpu: f64, count: u64| cpu * 1e6 / count.max(1) as f64;
-        let each_server: Vec<f64> = end.servers.iter().zip(&begin.servers).map(|(end, begin)| end - begin).collect();
+        let each_server: Vec<f64> = end
+            .servers
+            .iter()
+            .zip(&begin.servers)
+            .map(|(end, begin)| end - begin)
+            .collect();
         let servers: f64 = each_server.iter().sum();
         let has_servers = !self.pids.is_empty();
         let watched = self.events > 0;
         let is_stamped = !self.event_latencies.is_empty();
-        let kinds = KINDS.iter().zip(&self.kinds).filter(|(_, kind)| !kind.is_empty());
+        let kinds = KINDS
+            .iter()
+            .zip(&self.kinds)
+            .filter(|(_, kind)| !kind.is_empty());
         let mut each_second = self.seconds;
         each_second.truncate(seconds as usize);
         Outcome {
@@ -208,17 +240,23 @@ impl Counters {
             seconds,
             answers,
             per_second: answers as f64 / seconds,
-            kinds: kinds.map(|((_, name), kind)| (*name, latency(kind))).collect(),
+            kinds: kinds
+                .map(|((_, name), kind)| (*name, latency(kind)))
+                .collect(),
             failed: self.failed,
             first_failure: self.first_failure,
             client_cpu_us: per(end.client - begin.client, answers),
             server_cpu_us: has_servers.then(|| per(servers, answers)),
-            each_server_cpu_us: each_server.into_iter().map(|cpu| per(cpu, answers)).collect(),
+            each_server_cpu_us: each_server
+                .into_iter()
+                .map(|cpu| per(cpu, answers))
+                .collect(),
             events_per_second: watched.then(|| self.events as f64 / seconds),
             server_cpu_us_per_event: (watched && has_servers).then(|| per(servers, self.events)),
             event_latency: is_stamped.then(|| latency(&self.event_latencies)),
             event_lag: is_stamped.then(|| latency(&self.event_lags)),
-            event_after_commit: (watched && plan.commits.is_some()).then(|| latency(&self.commit_lags)),
+            event_after_commit: (watched && plan.commits.is_some())
+                .then(|| latency(&self.commit_lags)),
             each_second,
             all: latency(&all),
         }
@@ -228,22 +266,52 @@ impl Counters {
 impl Outcome {
     /// A human-readable summary.
     pub fn lines(&self) -> Vec<String> {
-        let Outcome { profile, per_second, failed, .. } = self;
-        let mut lines = vec![format!("{profile:<16} {per_second:>9.0}/s   {}   failed {failed}", self.all.line())];
+        let Outcome {
+            profile,
+            per_second,
+            failed,
+            ..
+        } = self;
+        let mut lines = vec![format!(
+            "{profile:<16} {per_second:>9.0}/s   {}   failed {failed}",
+            self.all.line()
+        )];
         if self.kinds.len() > 1 {
             lines.extend(self.kinds.iter().map(|(name, one)| {
                 let share = one.count as f64 * 100.0 / self.answers.max(1) as f64;
-                format!("  {name:<14} {share:>8.1} %   p50 {}   p99 {}", time(one.p50_us), time(one.p99_us))
+                format!(
+                    "  {name:<14} {share:>8.1} %   p50 {}   p99 {}",
+                    time(one.p50_us),
+                    time(one.p99_us)
+                )
             }));
         }
-        let each: Vec<_> = self.each_server_cpu_us.iter().map(|us| format!("{us:.1}")).collect();
-        let each = if each.len() > 1 { format!(" ({})", each.join(" + ")) } else { String::new() };
-        let servers = self.server_cpu_us.map_or("not measured".into(), |us| format!("{us:.1} µs{each}"));
-        lines.push(format!("  CPU time per answer: client {:.1} µs, servers {servers}", self.client_cpu_us));
-        if let (Some(rate), Some(latency), Some(lag)) = (self.events_per_second, self.event_latency, self.event_lag) {
-            let cpu =
-                self.server_cpu_us_per_event.map_or(String::new(), |us| format!(", servers {us:.2} µs per event"));
-            let commit = self.event_after_commit.map(|lag| format!(", from its commit p99 {}", time(lag.p99_us)));
+        let each: Vec<_> = self
+            .each_server_cpu_us
+            .iter()
+            .map(|us| format!("{us:.1}"))
+            .collect();
+        let each = if each.len() > 1 {
+            format!(" ({})", each.join(" + "))
+        } else {
+            String::new()
+        };
+        let servers = self
+            .server_cpu_us
+            .map_or("not measured".into(), |us| format!("{us:.1} µs{each}"));
+        lines.push(format!(
+            "  CPU time per answer: client {:.1} µs, servers {servers}",
+            self.client_cpu_us
+        ));
+        if let (Some(rate), Some(latency), Some(lag)) =
+            (self.events_per_second, self.event_latency, self.event_lag)
+        {
+            let cpu = self.server_cpu_us_per_event.map_or(String::new(), |us| {
+                format!(", servers {us:.2} µs per event")
+            });
+            let commit = self
+                .event_after_commit
+                .map(|lag| format!(", from its commit p99 {}", time(lag.p99_us)));
             lines.push(format!(
                 "  events {rate:.0}/s{cpu}; from put to event p50 {} p99 {}, from its answer p99 {}{}",
                 time(latency.p50_us),
@@ -271,7 +339,10 @@ fn time(us: u64) -> String {
 fn sparkline(values: &[u64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let most = values.iter().copied().max().unwrap_or(0).max(1);
-    values.iter().map(|value| BARS[(value * 7 / most) as usize]).collect()
+    values
+        .iter()
+        .map(|value| BARS[(value * 7 / most) as usize])
+        .collect()
 }
 
 #[cfg(test)]

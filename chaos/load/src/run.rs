@@ -1,8 +1,9 @@
 //! The load loop: one thread for all connections, as a closed or an open loop.
 //!
-//! In a closed loop every client waits for its answer before it sends the next operation. In an open loop, operations
-//! are due at fixed times, whether or not earlier ones were answered. Latency is then measured from the due time, so a
-//! stall adds to the latency of every operation that was due during the stall (no coordinated omission).
+//! In a closed loop every client waits for its answer before it sends the next operation. In an
+//! open loop, operations are due at fixed times, whether or not earlier ones were answered. Latency
+//! is then measured from the due time, so a stall adds to the latency of every operation that was
+//! due during the stall (no coordinated omission).
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -28,13 +29,23 @@ const PACE: Duration = Duration::from_micros(250);
 const WAKER: Token = Token(usize::MAX);
 /// Of the watch messages that contain events, one in this many is decoded to measure latencies.
 const SAMPLE_EVERY: u64 = 16;
-/// Watchers use the call numbers from this one on. Lower numbers belong to the clients' unary calls.
+/// Watchers use the call numbers from this one on. Lower numbers belong to the clients' unary
+/// calls.
 const WATCHES: u64 = 1 << 32;
 
 pub fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
-    let mut work = Work::new(plan.profile, plan.clients, plan.keys, plan.value_bytes, plan.seed);
+    let mut work = Work::new(
+        plan.profile,
+        plan.clients,
+        plan.keys,
+        plan.value_bytes,
+        plan.seed,
+    );
     if plan.profile.reads() || plan.profile == Profile::Nodes {
-        let filling = LoadPlan { connections: plan.connections.min(8), ..plan.clone() };
+        let filling = LoadPlan {
+            connections: plan.connections.min(8),
+            ..plan.clone()
+        };
         Driver::open(&filling, FILL_CLIENTS)?.fill(&mut work)?;
     }
     Driver::open(plan, plan.clients)?.load(&mut work, plan)
@@ -47,7 +58,8 @@ struct Driver {
     unary: usize,
     /// Whether a connection has something to write.
     dirty: Vec<bool>,
-    /// Whether each socket's send buffer is full. Polling reports when the socket is writable again.
+    /// Whether each socket's send buffer is full. Polling reports when the socket is writable
+    /// again.
     full: Vec<bool>,
     calls: Vec<Call>,
     origin: Instant,
@@ -62,7 +74,11 @@ struct Call {
 
 impl Driver {
     fn open(plan: &LoadPlan, clients: usize) -> anyhow::Result<Driver> {
-        let addresses = plan.endpoints.iter().map(|text| resolve(text)).collect::<anyhow::Result<Vec<_>>>()?;
+        let addresses = plan
+            .endpoints
+            .iter()
+            .map(|text| resolve(text))
+            .collect::<anyhow::Result<Vec<_>>>()?;
         ensure!(!addresses.is_empty(), "no endpoint is given");
         let poll = Poll::new()?;
         let mut connections = Vec::new();
@@ -76,7 +92,13 @@ impl Driver {
             dirty: vec![true; connections.len()],
             full: vec![false; connections.len()],
             connections,
-            calls: vec![Call { kind: Kind::Put, due: Instant::now() }; clients],
+            calls: vec![
+                Call {
+                    kind: Kind::Put,
+                    due: Instant::now()
+                };
+                clients
+            ],
             origin: Instant::now(),
             request: Vec::new(),
         };
@@ -88,7 +110,9 @@ impl Driver {
 
     fn register(&mut self, number: usize) -> anyhow::Result<()> {
         let both = Interest::READABLE.add(Interest::WRITABLE);
-        self.poll.registry().register(&mut self.connections[number].socket, Token(number), both)?;
+        self.poll
+            .registry()
+            .register(&mut self.connections[number].socket, Token(number), both)?;
         Ok(())
     }
 
@@ -125,27 +149,38 @@ impl Driver {
             if !events.is_empty() {
                 last_answer = Instant::now();
             }
-            ensure!(last_answer.elapsed() < TIMEOUT, "no answer to puts for {TIMEOUT:?}");
+            ensure!(
+                last_answer.elapsed() < TIMEOUT,
+                "no answer to puts for {TIMEOUT:?}"
+            );
         }
         Ok(())
     }
 
     fn load(&mut self, work: &mut Work, plan: &LoadPlan) -> anyhow::Result<Outcome> {
-        let watchers = if matches!(plan.profile, Profile::Watch | Profile::Kubernetes) { plan.watchers } else { 0 };
+        let watchers = if matches!(plan.profile, Profile::Watch | Profile::Kubernetes) {
+            plan.watchers
+        } else {
+            0
+        };
         self.watch(work, plan, watchers)?;
         let is_stamped = plan.profile == Profile::Watch && watchers > 0;
         let begun = Instant::now();
         let from = begun + plan.warm_up;
         let upto = begun + plan.warm_up + plan.length;
         let mut counters = Counters::new(plan, from, upto);
-        let pacer = plan.rate.map(|rate| Pacer::start(&self.poll, rate, begun)).transpose()?;
+        let pacer = plan
+            .rate
+            .map(|rate| Pacer::start(&self.poll, rate, begun))
+            .transpose()?;
         let mut late: VecDeque<Instant> = VecDeque::new();
         let mut free: VecDeque<usize> = (0..self.calls.len()).collect();
         let mut events = Events::with_capacity(1024);
         let mut answered = Vec::new();
-        // A put's stamp is its send time, which is written into its value and so comes back in its watch event.
-        // `stamps` holds the stamp of each client's current put, and `answers` maps a stamp to the time at which the
-        // put was answered. Together they give the delay from a put's answer to its event.
+        // A put's stamp is its send time, which is written into its value and so comes back in its
+        // watch event. `stamps` holds the stamp of each client's current put, and `answers` maps a
+        // stamp to the time at which the put was answered. Together they give the delay from a
+        // put's answer to its event.
         let mut stamps = vec![0; self.calls.len()];
         let mut answers: HashMap<u64, Instant> = HashMap::new();
         let mut last_answer = begun;
@@ -153,7 +188,12 @@ impl Driver {
         loop {
             let now = Instant::now();
             counters.tick(now);
-            if now >= upto || plan.stop.as_ref().is_some_and(|stop| stop.load(Ordering::Relaxed)) {
+            if now >= upto
+                || plan
+                    .stop
+                    .as_ref()
+                    .is_some_and(|stop| stop.load(Ordering::Relaxed))
+            {
                 break;
             }
             // Begin the operations that are due.
@@ -162,7 +202,10 @@ impl Driver {
                     late.push_back(due);
                     sent += 1;
                 }
-                ensure!(late.len() < 10_000_000, "the servers do not keep up: lower the rate");
+                ensure!(
+                    late.len() < 10_000_000,
+                    "the servers do not keep up: lower the rate"
+                );
             }
             while let Some(client) = free.front().copied() {
                 let due = match plan.rate {
@@ -173,14 +216,16 @@ impl Driver {
                     },
                 };
                 free.pop_front();
-                // Add the client number, so that operations sent at the same time get different stamps.
+                // Add the client number, so that operations sent at the same time get different
+                // stamps.
                 let stamp = now.duration_since(self.origin).as_nanos() as u64 + client as u64;
                 stamps[client] = stamp;
                 let op = work.next(client, stamp, &mut self.request);
                 self.send(client, op.kind, op.path, due)?;
             }
             self.flush()?;
-            self.poll.poll(&mut events, Some(Duration::from_millis(100)))?;
+            self.poll
+                .poll(&mut events, Some(Duration::from_millis(100)))?;
             let now = Instant::now();
             let origin = self.origin;
             self.take(&events, |call, call_event| match call_event {
@@ -198,14 +243,20 @@ impl Driver {
                     if sample && is_stamped {
                         each_stamp(message, |stamp| {
                             let sent = origin + Duration::from_nanos(stamp);
-                            let since = |at: Option<&Instant>| at.map_or(Duration::ZERO, |at| now.duration_since(*at));
+                            let since = |at: Option<&Instant>| {
+                                at.map_or(Duration::ZERO, |at| now.duration_since(*at))
+                            };
                             let after_answer = since(answers.get(&stamp));
-                            counters.event_latency(now.saturating_duration_since(sent), after_answer);
+                            counters
+                                .event_latency(now.saturating_duration_since(sent), after_answer);
                             if let Some(commits) = &plan.commits {
-                                // A recorded commit time can be too late: the task that reads the journal may see the
-                                // commit only after the put was answered. The real commit precedes the answer, so the
-                                // delay since the commit is at least the delay since the answer.
-                                counters.event_after_commit(since(commits.lock().get(&stamp)).max(after_answer));
+                                // A recorded commit time can be too late: the task that reads the
+                                // journal may see the commit only after the put was answered. The
+                                // real commit precedes the answer, so the delay since the commit is
+                                // at least the delay since the answer.
+                                counters.event_after_commit(
+                                    since(commits.lock().get(&stamp)).max(after_answer),
+                                );
                             }
                         });
                     }
@@ -221,7 +272,10 @@ impl Driver {
                 free.push_back(client);
             }
             let waits = free.len() < self.calls.len();
-            ensure!(!waits || last_answer.elapsed() < TIMEOUT, "no answer for {TIMEOUT:?}");
+            ensure!(
+                !waits || last_answer.elapsed() < TIMEOUT,
+                "no answer for {TIMEOUT:?}"
+            );
         }
         drop(pacer);
         Ok(counters.finish(plan))
@@ -236,7 +290,8 @@ impl Driver {
         let count = watchers.div_ceil(25);
         for number in 0..count {
             let (address, authority) = resolve(&plan.endpoints[number % plan.endpoints.len()])?;
-            self.connections.push(Connection::open(address, &authority)?);
+            self.connections
+                .push(Connection::open(address, &authority)?);
             self.dirty.push(true);
             self.full.push(false);
             self.register(first + number)?;
@@ -244,7 +299,12 @@ impl Driver {
         for watcher in 0..watchers {
             work.watch(watcher, &mut self.request);
             let number = first + watcher % count;
-            self.connections[number].call(WATCHES + watcher as u64, profile::WATCH, &self.request, true)?;
+            self.connections[number].call(
+                WATCHES + watcher as u64,
+                profile::WATCH,
+                &self.request,
+                true,
+            )?;
         }
         self.flush()?;
         // Wait until all watches are confirmed.
@@ -252,7 +312,8 @@ impl Driver {
         let mut created = 0;
         let begun = Instant::now();
         while created < watchers {
-            self.poll.poll(&mut events, Some(Duration::from_millis(100)))?;
+            self.poll
+                .poll(&mut events, Some(Duration::from_millis(100)))?;
             let mut failure = None;
             self.take(&events, |_, call_event| match call_event {
                 CallEvent::Message { .. } => created += 1,
@@ -263,12 +324,21 @@ impl Driver {
             if let Some(why) = failure {
                 bail!("cannot watch: {why}");
             }
-            ensure!(begun.elapsed() < TIMEOUT, "only {created} of {watchers} watches were created");
+            ensure!(
+                begun.elapsed() < TIMEOUT,
+                "only {created} of {watchers} watches were created"
+            );
         }
         Ok(())
     }
 
-    fn send(&mut self, client: usize, kind: Kind, path: &'static str, due: Instant) -> anyhow::Result<()> {
+    fn send(
+        &mut self,
+        client: usize,
+        kind: Kind,
+        path: &'static str,
+        due: Instant,
+    ) -> anyhow::Result<()> {
         self.calls[client] = Call { kind, due };
         let number = client % self.unary;
         self.dirty[number] = true;
@@ -278,7 +348,9 @@ impl Driver {
     fn flush(&mut self) -> anyhow::Result<()> {
         for number in 0..self.connections.len() {
             if self.dirty[number] && !self.full[number] {
-                let done = self.connections[number].flush().context("the connection has failed")?;
+                let done = self.connections[number]
+                    .flush()
+                    .context("the connection has failed")?;
                 self.full[number] = !done;
                 self.dirty[number] = !done;
             }
@@ -286,7 +358,11 @@ impl Driver {
         Ok(())
     }
 
-    fn take(&mut self, events: &Events, mut on_event: impl FnMut(u64, CallEvent<'_>)) -> anyhow::Result<()> {
+    fn take(
+        &mut self,
+        events: &Events,
+        mut on_event: impl FnMut(u64, CallEvent<'_>),
+    ) -> anyhow::Result<()> {
         for event in events.iter().filter(|event| event.token() != WAKER) {
             let Token(number) = event.token();
             if event.is_writable() {
@@ -310,15 +386,27 @@ impl Driver {
 }
 
 fn resolve(endpoint: &str) -> anyhow::Result<(SocketAddr, String)> {
-    ensure!(!endpoint.starts_with("https:"), "{endpoint}: the load client supports only plaintext");
+    ensure!(
+        !endpoint.starts_with("https:"),
+        "{endpoint}: the load client supports only plaintext"
+    );
     let authority = endpoint.trim_start_matches("http://").trim_end_matches('/');
-    let address = authority.to_socket_addrs().with_context(|| format!("`{endpoint}` is not a host:port"))?.next();
-    Ok((address.with_context(|| format!("`{endpoint}` has no address"))?, authority.to_owned()))
+    let address = authority
+        .to_socket_addrs()
+        .with_context(|| format!("`{endpoint}` is not a host:port"))?
+        .next();
+    Ok((
+        address.with_context(|| format!("`{endpoint}` has no address"))?,
+        authority.to_owned(),
+    ))
 }
 
-/// Calls `on_stamp` for each event of a watch response, with the stamp (the put's send time) in the event's value.
+/// Calls `on_stamp` for each event of a watch response, with the stamp (the put's send time) in the
+/// event's value.
 fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
-    let Ok(response) = WatchResponse::decode(message) else { return };
+    let Ok(response) = WatchResponse::decode(message) else {
+        return;
+    };
     for event in response.events {
         let value = event.kv.map(|kv| kv.value).unwrap_or_default();
         if let Some(stamp) = profile::stamp_of(&value) {
@@ -327,8 +415,9 @@ fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
     }
 }
 
-/// The schedule of an open loop. A dedicated thread wakes the loop when operations are due. The timeout of the loop's
-/// own socket polling is too coarse for that, because it is rounded to milliseconds.
+/// The schedule of an open loop. A dedicated thread wakes the loop when operations are due. The
+/// timeout of the loop's own socket polling is too coarse for that, because it is rounded to
+/// milliseconds.
 struct Pacer {
     every: Duration,
     begun: Instant,
@@ -343,15 +432,22 @@ impl Pacer {
         let stopped = stop.clone();
         let every = Duration::from_nanos(1_000_000_000 / rate.max(1));
         let rest = every.max(PACE);
-        let thread = std::thread::Builder::new().name("pacer".into()).spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
-                std::thread::sleep(rest);
-                if waker.wake().is_err() {
-                    return;
+        let thread = std::thread::Builder::new()
+            .name("pacer".into())
+            .spawn(move || {
+                while !stopped.load(Ordering::Relaxed) {
+                    std::thread::sleep(rest);
+                    if waker.wake().is_err() {
+                        return;
+                    }
                 }
-            }
-        })?;
-        Ok(Pacer { every, begun, stop, thread: Some(thread) })
+            })?;
+        Ok(Pacer {
+            every,
+            begun,
+            stop,
+            thread: Some(thread),
+        })
     }
 
     /// When operation `number` is due, if that time has come.

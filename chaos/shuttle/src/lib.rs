@@ -1,12 +1,14 @@
-//! The source files of `journal-log`, compiled with the locks of `shuttle` in the place of those of `parking_lot`. This
-//! crate owns only those locks and the tests. It may not know anything above the storage engine.
+//! The source files of `journal-log`, compiled with the locks of `shuttle` in the place of those of
+//! `parking_lot`. This crate owns only those locks and the tests. It may not know anything above
+//! the storage engine.
 //!
-//! `shuttle` decides at each lock which thread runs next, so `tests/schedules.rs` can try thousands of interleavings,
-//! and replay one that fails. A Cargo feature of `journal-log` could swap the locks too, but would swap them for every
-//! user of `journal-log` in the workspace. So this is a crate of its own.
+//! `shuttle` decides at each lock which thread runs next, so `tests/schedules.rs` can try thousands
+//! of interleavings, and replay one that fails. A Cargo feature of `journal-log` could swap the
+//! locks too, but would swap them for every user of `journal-log` in the workspace. So this is a
+//! crate of its own.
 
-// Compile nothing in a test build of this crate, because the included files contain `journal-log`'s own tests. Those
-// tests use real threads, on which these locks do not work.
+// Compile nothing in a test build of this crate, because the included files contain `journal-log`'s
+// own tests. Those tests use real threads, on which these locks do not work.
 #![cfg(not(any(test, doctest)))]
 
 extern crate self as parking_lot;
@@ -54,6 +56,6 @@ pub use format::{FrameHeader, FrameKind, NUMBERS_END, is_segment};
 pub use log::Log;
 pub use open::{Opened, open};
 pub use types::{
-    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version, Vote, WriterTable,
-    chain_next,
+    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version,
+    Vote, WriterTable, chain_next,
 };

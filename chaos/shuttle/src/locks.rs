@@ -1,5 +1,5 @@
-//! The part of `parking_lot`'s interface that the engine uses, on top of `shuttle`. (The crate `shuttle-parking_lot`
-//! has no `Condvar`.)
+//! The part of `parking_lot`'s interface that the engine uses, on top of `shuttle`. (The crate
+//! `shuttle-parking_lot` has no `Condvar`.)
 
 use std::ops::{Deref, DerefMut};
 use std::sync::PoisonError;
@@ -75,7 +75,10 @@ impl Condvar {
     }
 
     pub fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        guard.0 = guard.0.take().map(|held| self.0.wait(held).unwrap_or_else(PoisonError::into_inner));
+        guard.0 = guard
+            .0
+            .take()
+            .map(|held| self.0.wait(held).unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Ignores the time limit, so that a lost wake-up shows as a deadlock, and not just as a delay.

@@ -1,4 +1,5 @@
-//! The threads of one log under schedules that `shuttle` chooses: requests, the writer, the keeper, readers and repair.
+//! The threads of one log under schedules that `shuttle` chooses: requests, the writer, the keeper,
+//! readers and repair.
 //!
 //! A failure prints its schedule. `SHUTTLE_RUNS` sets the number of schedules per scheduler.
 
@@ -9,7 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use journal_log_shuttle::disk::fault::FaultDisk;
-use journal_log_shuttle::{Error, Ids, Keeper, Kind, Log, LogEntry, LogId, Opened, Options, Writer, open};
+use journal_log_shuttle::{
+    Error, Ids, Keeper, Kind, Log, LogEntry, LogId, Opened, Options, Writer, open,
+};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use shuttle::rand::{Rng, thread_rng};
@@ -27,7 +30,8 @@ fn no_random_schedule_loses_a_wakeup_or_an_entry() {
     shuttle::check_random(run, runs());
 }
 
-/// The PCT scheduler runs each thread for long stretches, which finds races that need one thread to be far ahead.
+/// The PCT scheduler runs each thread for long stretches, which finds races that need one thread to
+/// be far ahead.
 #[test]
 fn no_schedule_with_few_switches_loses_a_wakeup_or_an_entry() {
     shuttle::check_pct(run, runs(), 4);
@@ -39,16 +43,41 @@ fn runs() -> usize {
 
 /// The entry with this id. Its body differs from that of every other entry.
 fn entry(id: LogId) -> LogEntry {
-    LogEntry::new(id, Kind::Entry, format!("{:04}@{:04};", id.position, id.term).repeat(BODY_BYTES / 10))
+    LogEntry::new(
+        id,
+        Kind::Entry,
+        format!("{:04}@{:04};", id.position, id.term).repeat(BODY_BYTES / 10),
+    )
 }
 
 fn open_log(disk: &FaultDisk) -> (Log, Writer, Keeper) {
     let ring_bytes = thread_rng().gen_range(0..2) * BODY_BYTES;
     // With the lower limit, a flood begins while the keeper may be zeroing a segment.
     let preallocate_batch_bytes = [700, u64::MAX][thread_rng().gen_range(0..2)];
-    let options = Options { segment_bytes: 32 << 10, ring_bytes, preallocate_batch_bytes, ..Options::default() };
-    match open(disk.mount(), Path::new(DIR), Ids { cluster: 1, node: 1, group: 1 }, options).unwrap() {
-        Opened::Ready { log, writer, keeper, .. } => (log, writer, keeper),
+    let options = Options {
+        segment_bytes: 32 << 10,
+        ring_bytes,
+        preallocate_batch_bytes,
+        ..Options::default()
+    };
+    match open(
+        disk.mount(),
+        Path::new(DIR),
+        Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        },
+        options,
+    )
+    .unwrap()
+    {
+        Opened::Ready {
+            log,
+            writer,
+            keeper,
+            ..
+        } => (log, writer, keeper),
         Opened::Damaged(damaged) => panic!("the log has holes: {:?}", damaged.holes()),
     }
 }
@@ -56,8 +85,16 @@ fn open_log(disk: &FaultDisk) -> (Log, Writer, Keeper) {
 fn run() {
     let disk = FaultDisk::new(1);
     let (log, writer, keeper) = open_log(&disk);
-    let engine = [thread::spawn(|| writer.run_blocking()), thread::spawn(|| keeper.run_blocking())];
-    let mut requests = Requests { log: log.clone(), ids: Vec::new(), term: 1, committed: Arc::default() };
+    let engine = [
+        thread::spawn(|| writer.run_blocking()),
+        thread::spawn(|| keeper.run_blocking()),
+    ];
+    let mut requests = Requests {
+        log: log.clone(),
+        ids: Vec::new(),
+        term: 1,
+        committed: Arc::default(),
+    };
     for _ in 0..OLD_ENTRIES {
         requests.append();
         requests.commit();
@@ -79,7 +116,9 @@ fn run() {
         }
     }
     requests.commit();
-    readers.into_iter().for_each(|reader| reader.join().unwrap());
+    readers
+        .into_iter()
+        .for_each(|reader| reader.join().unwrap());
     // The readers may have missed the damage.
     read_and_repair(&log, rotten.position);
 
@@ -93,7 +132,13 @@ fn run() {
     let (reopened, ..) = open_log(&after_crash);
     assert_eq!(reopened.last(), requests.ids.last().copied());
     for id in &requests.ids[first as usize..] {
-        assert!(reopened.read_blocking(id.position, id.position + 1, 1).unwrap() == [entry(*id)], "{id} was lost");
+        assert!(
+            reopened
+                .read_blocking(id.position, id.position + 1, 1)
+                .unwrap()
+                == [entry(*id)],
+            "{id} was lost"
+        );
     }
 }
 
@@ -111,19 +156,23 @@ impl Requests {
     fn append(&mut self) {
         let id = LogId::new(self.term, self.ids.len() as u64);
         self.ids.push(id);
-        self.log.append(vec![entry(id)], Box::new(|result| result.unwrap()));
+        self.log
+            .append(vec![entry(id)], Box::new(|result| result.unwrap()));
     }
 
     /// Waits for the writer, so this never returns if the writer has missed a wake-up.
     fn commit(&mut self) {
         let (done, synced) = mpsc::channel();
-        self.log.barrier(Box::new(move |result| done.send(result).unwrap()));
+        self.log
+            .barrier(Box::new(move |result| done.send(result).unwrap()));
         synced.recv().unwrap().unwrap();
-        self.committed.store(self.ids.len() as u64, Ordering::SeqCst);
+        self.committed
+            .store(self.ids.len() as u64, Ordering::SeqCst);
     }
 
     fn truncate(&mut self) {
-        self.ids.truncate(self.committed.load(Ordering::SeqCst) as usize);
+        self.ids
+            .truncate(self.committed.load(Ordering::SeqCst) as usize);
         self.log.truncate_after(self.ids.last().copied());
         self.term += 1;
     }
@@ -141,7 +190,10 @@ fn rot(disk: &FaultDisk, id: LogId) {
     let start = &entry(id).body[..10];
     let flipped = disk.files(Path::new(DIR)).iter().any(|path| {
         let bytes = disk.durable_bytes(path).unwrap_or_default();
-        bytes.windows(start.len()).position(|some| some == start).is_some_and(|at| disk.flip(path, at as u64, 1))
+        bytes
+            .windows(start.len())
+            .position(|some| some == start)
+            .is_some_and(|at| disk.flip(path, at as u64, 1))
     });
     assert!(flipped, "{id} is in no file");
 }
@@ -151,14 +203,19 @@ fn read(log: &Log, committed: u64) {
     let position = thread_rng().gen_range(0..committed);
     let id = log.log_id_at(position);
     if let Some(read) = read_and_repair(log, position) {
-        assert!(Some(read) == id.map(entry), "a wrong entry was read at {position}");
+        assert!(
+            Some(read) == id.map(entry),
+            "a wrong entry was read at {position}"
+        );
     }
 }
 
-/// Reads an entry, and repairs the damage that the read finds. Returns `None` if the entry was purged.
+/// Reads an entry, and repairs the damage that the read finds. Returns `None` if the entry was
+/// purged.
 fn read_and_repair(log: &Log, position: u64) -> Option<LogEntry> {
     let mut errors = Vec::new();
-    // A read may fail because it finds the damage, or because it races with the repair by another thread.
+    // A read may fail because it finds the damage, or because it races with the repair by another
+    // thread.
     while errors.len() < 4 {
         match log.read_blocking(position, position + 1, 1) {
             Ok(mut entries) if entries.len() == 1 => return entries.pop(),
@@ -167,7 +224,12 @@ fn read_and_repair(log: &Log, position: u64) -> Option<LogEntry> {
             Err(error) => errors.push(error),
         }
         let holes = log.holes();
-        let lost: Vec<_> = holes.iter().flat_map(|hole| hole.identities.iter().flatten()).copied().map(entry).collect();
+        let lost: Vec<_> = holes
+            .iter()
+            .flat_map(|hole| hole.identities.iter().flatten())
+            .copied()
+            .map(entry)
+            .collect();
         match log.patch_blocking(&lost) {
             Ok(()) | Err(Error::Refused { .. }) => {}
             Err(error) => panic!("the repair of {holes:?} failed: {error}"),

@@ -74,7 +74,10 @@ const fn ms(ms: u64) -> Duration {
 impl AdapterProfile {
     pub fn draw(rng: &mut StdRng, adapters: usize) -> AdapterProfile {
         let share = *[0.2, 0.5, 0.8].choose(rng).expect("not empty");
-        let kinds = KINDS.into_iter().filter(|_| rng.random_bool(share)).collect();
+        let kinds = KINDS
+            .into_iter()
+            .filter(|_| rng.random_bool(share))
+            .collect();
         AdapterProfile {
             adapters,
             kinds,

@@ -1,9 +1,9 @@
 //! Time and randomness for the whole process while it simulates.
 //!
-//! Our own code uses injected random generators and tokio's paused clock. Libraries bypass both: `HashMap` seeds its
-//! hasher from `getrandom`, and `std::time::Instant` calls `clock_gettime`. The `chaos` program overrides both C
-//! functions, in `interpose.rs`. After [`begin`], the overrides return this module's values, so that one seed decides
-//! everything in the process.
+//! Our own code uses injected random generators and tokio's paused clock. Libraries bypass both:
+//! `HashMap` seeds its hasher from `getrandom`, and `std::time::Instant` calls `clock_gettime`. The
+//! `chaos` program overrides both C functions, in `interpose.rs`. After [`begin`], the overrides
+//! return this module's values, so that one seed decides everything in the process.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -12,13 +12,15 @@ static CALIBRATING: AtomicBool = AtomicBool::new(false);
 static NOW_MS: AtomicU64 = AtomicU64::new(0);
 static RANDOM_STATE: AtomicU64 = AtomicU64::new(0);
 
-/// From now on this process gets time and randomness only from the simulation. This cannot be undone.
+/// From now on this process gets time and randomness only from the simulation. This cannot be
+/// undone.
 pub fn begin(seed: u64) {
     CALIBRATING.store(true, Ordering::Relaxed);
     SIMULATING.store(true, Ordering::Relaxed);
-    // Creating the metrics handle calibrates the processor's clock against the system clock. The calibration waits for
-    // the system clock to advance, and would hang on a simulated clock that stands still. So create the handle now,
-    // while `CALIBRATING` makes each call of `now_ms` advance the simulated clock.
+    // Creating the metrics handle calibrates the processor's clock against the system clock. The
+    // calibration waits for the system clock to advance, and would hang on a simulated clock that
+    // stands still. So create the handle now, while `CALIBRATING` makes each call of `now_ms`
+    // advance the simulated clock.
     journal_server::process::metrics::handle();
     CALIBRATING.store(false, Ordering::Relaxed);
     NOW_MS.store(0, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! A running cluster with one journal, and clients that append to the journal, read it and query its tail. At the end,
-//! the clients' answers are checked against the nodes' logs.
+//! A running cluster with one journal, and clients that append to the journal, read it and query
+//! its tail. At the end, the clients' answers are checked against the nodes' logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,8 +43,8 @@ const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The appender number of the entries that a scenario appends.
 const OWN: u32 = 900_000;
-/// The appender number of appends that only probe whether the cluster works again. Their outcomes are not recorded, so
-/// the final check leaves their entries out.
+/// The appender number of appends that only probe whether the cluster works again. Their outcomes
+/// are not recorded, so the final check leaves their entries out.
 pub const PROBE: u32 = u32::MAX;
 
 impl TestCluster {
@@ -57,7 +57,12 @@ impl TestCluster {
         let mut journals = Vec::new();
         for host in CLIENTS {
             let client = world.client(host);
-            journals.push(world.journal(&client, RECOVERY).await.context("the cluster does not start")?);
+            journals.push(
+                world
+                    .journal(&client, RECOVERY)
+                    .await
+                    .context("the cluster does not start")?,
+            );
         }
         let stop_readers = CancellationToken::new();
         let readers = readers(&world, &journals, &stop_readers);
@@ -85,18 +90,29 @@ impl TestCluster {
             tail_checks: true,
         };
         for (journal, number) in self.journals.iter().zip(0..) {
-            self.traffic.push(Traffic::start(journal.clone(), load.clone(), 1000 * number));
+            self.traffic
+                .push(Traffic::start(journal.clone(), load.clone(), 1000 * number));
         }
     }
 
     /// Appends one entry on behalf of a scenario, and records the outcome.
     pub async fn append(&mut self) -> Outcome {
-        let id = EntryId { appender: OWN, number: self.own_number };
+        let id = EntryId {
+            appender: OWN,
+            number: self.own_number,
+        };
         self.own_number += 1;
         let called = Instant::now();
         let outcome = outcome_of(self.journals[0].append(Entry::new(own_payload(id))).await);
-        self.world.trace.event(format_args!("append {}: {outcome:?}", id.number));
-        self.own.appends.push(Append { id, called, answered: Instant::now(), outcome: outcome.clone() });
+        self.world
+            .trace
+            .event(format_args!("append {}: {outcome:?}", id.number));
+        self.own.appends.push(Append {
+            id,
+            called,
+            answered: Instant::now(),
+            outcome: outcome.clone(),
+        });
         outcome
     }
 
@@ -107,17 +123,26 @@ impl TestCluster {
 
     /// The payload of the scenario's last append.
     pub fn last_own(&self) -> Bytes {
-        own_payload(EntryId { appender: OWN, number: self.own_number.saturating_sub(1) })
+        own_payload(EntryId {
+            appender: OWN,
+            number: self.own_number.saturating_sub(1),
+        })
     }
 
-    /// Waits until the cluster accepts appends again and has finished its member changes. Call this after all faults
-    /// have ended.
+    /// Waits until the cluster accepts appends again and has finished its member changes. Call this
+    /// after all faults have ended.
     pub async fn recovers(&self) -> anyhow::Result<()> {
         let healed = Instant::now();
         wait_for_append(&self.journals[0], healed + RECOVERY).await?;
-        self.world.trace.event(format_args!("answers again {:?} after all faults ended", healed.elapsed()));
+        self.world.trace.event(format_args!(
+            "answers again {:?} after all faults ended",
+            healed.elapsed()
+        ));
         self.settled(healed + MEMBER_CHANGE_TIMEOUT).await?;
-        self.world.trace.event(format_args!("member changes finished {:?} after all faults ended", healed.elapsed()));
+        self.world.trace.event(format_args!(
+            "member changes finished {:?} after all faults ended",
+            healed.elapsed()
+        ));
         Ok(())
     }
 
@@ -125,7 +150,9 @@ impl TestCluster {
     pub async fn end(self) -> anyhow::Result<Verdict> {
         let mut history = self.own;
         for traffic in self.traffic {
-            let one = timeout(ANSWER_TIMEOUT, traffic.stop()).await.context("an append got no answer")?;
+            let one = timeout(ANSWER_TIMEOUT, traffic.stop())
+                .await
+                .context("an append got no answer")?;
             history.appends.extend(one.appends);
             history.tail_checks.extend(one.tail_checks);
         }
@@ -137,14 +164,24 @@ impl TestCluster {
         Ok(verdict)
     }
 
-    /// Judges whether a node has recovered from the bit flips on its disk. Like an operator, this uses only the status
-    /// that the node reports.
+    /// Judges whether a node has recovered from the bit flips on its disk. Like an operator, this
+    /// uses only the status that the node reports.
     fn disk_state(&self, host: Host) -> DiskState {
-        let Some(groups) = self.world.node(host).server().and_then(|server| server.groups()) else {
+        let Some(groups) = self
+            .world
+            .node(host)
+            .server()
+            .and_then(|server| server.groups())
+        else {
             return DiskState::Unknown;
         };
-        // A node closes a group with this reason if no other node still has the data that a repair needs.
-        if groups.closed().values().any(|reason| reason.contains("must be replaced")) {
+        // A node closes a group with this reason if no other node still has the data that a repair
+        // needs.
+        if groups
+            .closed()
+            .values()
+            .any(|reason| reason.contains("must be replaced"))
+        {
             return DiskState::Unrepairable;
         }
         match self.journals[1].id().0 {
@@ -153,34 +190,45 @@ impl TestCluster {
         }
     }
 
-    /// Waits until all member changes have finished. If a node had bit flips on its disk (`World::bad_disk`), also
-    /// waits until that node is healthy again, and replaces it if it is quarantined or cannot be repaired.
+    /// Waits until all member changes have finished. If a node had bit flips on its disk
+    /// (`World::bad_disk`), also waits until that node is healthy again, and replaces it if it is
+    /// quarantined or cannot be repaired.
     async fn settled(&self, deadline: Instant) -> anyhow::Result<()> {
         loop {
             let members = self.world.members();
             if !self.operator.is_busy() && !members.changing {
-                // A bit flip can destroy synced data in a way that the node cannot detect. The node then lacks entries
-                // that it acknowledged, so the cluster is right to quarantine it. Replace that node, as an operator
-                // would. Any other quarantined node fails the run.
+                // A bit flip can destroy synced data in a way that the node cannot detect. The node
+                // then lacks entries that it acknowledged, so the cluster is right to quarantine
+                // it. Replace that node, as an operator would. Any other quarantined node fails the
+                // run.
                 let bad = *self.world.bad_disk.lock();
-                let quarantined =
-                    |(id, host, _): &&(_, Host, _)| members.quarantined.contains(id) && bad == Some(*host);
+                let quarantined = |(id, host, _): &&(_, Host, _)| {
+                    members.quarantined.contains(id) && bad == Some(*host)
+                };
                 match members.list.iter().find(quarantined) {
                     Some((_, host, _)) => drop(self.operator.wipe(*host)),
                     None => {
-                        ensure!(members.quarantined.is_empty(), "nodes are quarantined: {:?}", members.quarantined);
+                        ensure!(
+                            members.quarantined.is_empty(),
+                            "nodes are quarantined: {:?}",
+                            members.quarantined
+                        );
                         let bad = bad.filter(|host| self.operator.is_used(*host));
                         match bad.map_or(DiskState::Healthy, |host| self.disk_state(host)) {
                             DiskState::Healthy => return Ok(()),
                             DiskState::Unrepairable => {
-                                self.operator.wipe(bad.expect("only a bad disk is unrepairable"));
+                                self.operator
+                                    .wipe(bad.expect("only a bad disk is unrepairable"));
                             }
                             DiskState::Unknown => {}
                         }
                     }
                 }
             }
-            ensure!(Instant::now() < deadline, "a member change did not finish: {members:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "a member change did not finish: {members:?}"
+            );
             sleep(Duration::from_millis(100)).await;
         }
     }
@@ -196,11 +244,19 @@ fn own_payload(id: EntryId) -> Bytes {
     id.payload(200)
 }
 
-/// Starts three readers, spread over the two client hosts. One reads from the leader and the near node, and the other
-/// two each read from a fixed node.
-fn readers(world: &World, journals: &[Arc<RemoteJournal>], stop: &CancellationToken) -> Vec<JoinHandle<Position>> {
+/// Starts three readers, spread over the two client hosts. One reads from the leader and the near
+/// node, and the other two each read from a fixed node.
+fn readers(
+    world: &World,
+    journals: &[Arc<RemoteJournal>],
+    stop: &CancellationToken,
+) -> Vec<JoinHandle<Position>> {
     let from = |host: usize| TailFrom::Node(world.nodes[host].host.address());
-    let plans = [("r-nearest", 0, TailFrom::Nearest), ("r-n1", 0, from(0)), ("r-n3", 1, from(2))];
+    let plans = [
+        ("r-nearest", 0, TailFrom::Nearest),
+        ("r-n1", 0, from(0)),
+        ("r-n3", 1, from(2)),
+    ];
     let readers = plans.into_iter().map(|(name, journal, from)| Reader {
         name: name.to_owned(),
         journal: journals[journal].clone(),
@@ -208,31 +264,46 @@ fn readers(world: &World, journals: &[Arc<RemoteJournal>], stop: &CancellationTo
         invariants: world.invariants.clone(),
         trace: world.trace.clone(),
     });
-    readers.map(|reader| tokio::spawn(reader.follow(stop.clone()))).collect()
+    readers
+        .map(|reader| tokio::spawn(reader.follow(stop.clone())))
+        .collect()
 }
 
 /// Waits until an append succeeds.
 async fn wait_for_append(journal: &RemoteJournal, deadline: Instant) -> anyhow::Result<()> {
     for number in 0.. {
-        let entry = Entry::new(EntryId { appender: PROBE, number }.payload(16));
+        let entry = Entry::new(
+            EntryId {
+                appender: PROBE,
+                number,
+            }
+            .payload(16),
+        );
         match timeout(Duration::from_secs(5), journal.append(entry)).await {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) if Instant::now() > deadline => bail!("no append succeeds after all faults ended: {error}"),
-            Err(_) if Instant::now() > deadline => bail!("an append gets no answer after all faults ended"),
+            Ok(Err(error)) if Instant::now() > deadline => {
+                bail!("no append succeeds after all faults ended: {error}")
+            }
+            Err(_) if Instant::now() > deadline => {
+                bail!("an append gets no answer after all faults ended")
+            }
             _ => sleep(Duration::from_millis(50)).await,
         }
     }
     Ok(())
 }
 
-/// Checks that all members hold the same entries, and that the entries match the answers that the clients got.
+/// Checks that all members hold the same entries, and that the entries match the answers that the
+/// clients got.
 async fn compare(
     world: &World,
     operator: &Operator,
     journal: &RemoteJournal,
     history: &History,
 ) -> anyhow::Result<Verdict> {
-    let now = timeout(RECOVERY, journal.check_tail()).await.context("no answer to a tail check")??;
+    let now = timeout(RECOVERY, journal.check_tail())
+        .await
+        .context("no answer to a tail check")??;
     let id = journal.id().0;
     let tail = now.tail.0;
     let deadline = Instant::now() + RECOVERY;
@@ -241,10 +312,17 @@ async fn compare(
     for host in operator.used() {
         let node = world.node(host);
         let group = loop {
-            let group = node.server().and_then(|server| server.groups()).and_then(|groups| groups.get(id).ok());
+            let group = node
+                .server()
+                .and_then(|server| server.groups())
+                .and_then(|groups| groups.get(id).ok());
             match group {
                 Some(group) if group.progress().applied >= tail => break group,
-                _ => ensure!(Instant::now() < deadline, "{} does not reach the tail {tail}", node.name),
+                _ => ensure!(
+                    Instant::now() < deadline,
+                    "{} does not reach the tail {tail}",
+                    node.name
+                ),
             }
             sleep(Duration::from_millis(50)).await;
         };
@@ -253,48 +331,71 @@ async fn compare(
         while at < tail {
             let entries = match log.read_blocking(at, tail, 1 << 20) {
                 Ok(entries) => entries,
-                // The node applied a trim after this loop chose `at`. Continue at the log's new first entry.
+                // The node applied a trim after this loop chose `at`. Continue at the log's new
+                // first entry.
                 Err(LogError::Purged { first }) if first > at => {
                     at = first;
                     continue;
                 }
                 Err(error) => {
                     ensure!(Instant::now() < deadline, "{} at {at}: {error}", node.name);
-                    // The log may be damaged at this position. Read through a tail stream, because the node then finds
-                    // the damage and repairs it from peers while the stream waits.
+                    // The log may be damaged at this position. Read through a tail stream, because
+                    // the node then finds the damage and repairs it from peers while the stream
+                    // waits.
                     let _ = timeout(RECOVERY / 4, group.tail(at).next()).await;
                     sleep(Duration::from_millis(50)).await;
                     continue;
                 }
             };
-            ensure!(!entries.is_empty(), "{} has no entry at {at}, below the tail {tail}", node.name);
+            ensure!(
+                !entries.is_empty(),
+                "{} has no entry at {at}, below the tail {tail}",
+                node.name
+            );
             for entry in entries {
-                ensure!(entry.id.position == at, "{} returned {} instead of {at}", node.name, entry.id.position);
+                ensure!(
+                    entry.id.position == at,
+                    "{} returned {} instead of {at}",
+                    node.name,
+                    entry.id.position
+                );
                 at += 1;
                 let found = (entry.id.term, entry.kind, entry.body);
-                world.invariants.committed(&node.name, id, entry.id.position, found.0);
+                world
+                    .invariants
+                    .committed(&node.name, id, entry.id.position, found.0);
                 match all.get(&entry.id.position) {
                     None => drop(all.insert(entry.id.position, found)),
-                    Some(known) => ensure!(*known == found, "{} differs at {}", node.name, entry.id.position),
+                    Some(known) => ensure!(
+                        *known == found,
+                        "{} differs at {}",
+                        node.name,
+                        entry.id.position
+                    ),
                 }
             }
         }
         start = start.max(group.progress().start);
     }
-    // Merge the logs with the entries that readers received, because only the readers still have the trimmed entries.
-    // An entry that appears in both must be the same in both.
+    // Merge the logs with the entries that readers received, because only the readers still have
+    // the trimmed entries. An entry that appears in both must be the same in both.
     let mut entries: BTreeMap<Position, Bytes> = world.invariants.entries().into_iter().collect();
     for (at, (_, kind, body)) in &all {
         let position = Position(*at);
         match (kind, entries.get(&position)) {
             (Kind::Entry, None) => drop(entries.insert(position, body.clone())),
-            (Kind::Entry, Some(received)) => ensure!(received == body, "at {at} readers received another payload"),
+            (Kind::Entry, Some(received)) => {
+                ensure!(received == body, "at {at} readers received another payload")
+            }
             (_, Some(_)) => bail!("at {at} readers received an entry, but the log has {kind:?}"),
             (_, None) => {}
         }
     }
     let is_probe = |payload: &Bytes| EntryId::of(payload).is_some_and(|id| id.appender == PROBE);
-    let entries: Vec<(Position, Bytes)> = entries.into_iter().filter(|(_, payload)| !is_probe(payload)).collect();
+    let entries: Vec<(Position, Bytes)> = entries
+        .into_iter()
+        .filter(|(_, payload)| !is_probe(payload))
+        .collect();
     let checked = check::check_from(history, Position(start), &entries);
     checked.map_err(|violations| anyhow::anyhow!("{violations:#?}"))
 }

@@ -1,8 +1,8 @@
 //! A disk that keeps failing during a repair.
 //!
-//! A repair rewrites a damaged segment in one blocking call, so no task of the simulation can inject a fault in the
-//! middle of it. This file system wrapper does: it recognizes a repair by the temporary file beside the segment, and
-//! injects one fault into each of the next repairs.
+//! A repair rewrites a damaged segment in one blocking call, so no task of the simulation can
+//! inject a fault in the middle of it. This file system wrapper does: it recognizes a repair by the
+//! temporary file beside the segment, and injects one fault into each of the next repairs.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,13 @@ struct State {
 
 impl Decay {
     pub fn new(name: String, trace: Trace, rng: StdRng) -> Decay {
-        Decay(Arc::new(Mutex::new(State { name, trace, rng, left: 0, disturbed: 0 })))
+        Decay(Arc::new(Mutex::new(State {
+            name,
+            trace,
+            rng,
+            left: 0,
+            disturbed: 0,
+        })))
     }
 
     /// Injects a fault into each of the next `repairs` repairs.
@@ -48,7 +54,12 @@ impl Decay {
 
     /// Mounts the disk for a new process.
     pub fn mount(&self, disk: FaultDisk, data_dir: &'static Path) -> Arc<dyn Fs> {
-        Arc::new(DecayingFs { fs: disk.mount(), disk, data_dir, decay: self.clone() })
+        Arc::new(DecayingFs {
+            fs: disk.mount(),
+            disk,
+            data_dir,
+            decay: self.clone(),
+        })
     }
 }
 
@@ -67,28 +78,54 @@ struct DecayingFs {
 }
 
 impl DecayingFs {
-    /// Injects a fault into the repair that has just created `file`, at `new`, to replace the segment `old`.
+    /// Injects a fault into the repair that has just created `file`, at `new`, to replace the
+    /// segment `old`.
     fn disturb(&self, old: &Path, new: &Path, file: Arc<dyn File>) -> Arc<dyn File> {
-        let State { name, trace, rng, left, disturbed } = &mut *self.decay.0.lock();
+        let State {
+            name,
+            trace,
+            rng,
+            left,
+            disturbed,
+        } = &mut *self.decay.0.lock();
         (*left, *disturbed) = (*left - 1, *disturbed + 1);
-        let log = |what: String| trace.event(format_args!("FAULT {name} repairs {}: {what}", old.display()));
+        let log = |what: String| {
+            trace.event(format_args!(
+                "FAULT {name} repairs {}: {what}",
+                old.display()
+            ))
+        };
         match rng.random_range(0..8) {
             0..3 => {
-                // The first reads of a repair copy the old file, and the later ones check the new file.
+                // The first reads of a repair copy the old file, and the later ones check the new
+                // file.
                 let skip = rng.random_range(0..10);
                 let times = rng.random_range(1..5);
                 log(format!("{times} reads fail after {skip} successful ones"));
-                self.disk.fail(Fault { times, ..Fault::eio(Op::Read, skip) });
+                self.disk.fail(Fault {
+                    times,
+                    ..Fault::eio(Op::Read, skip)
+                });
             }
             kind @ 3..6 => {
-                let damage = if kind == 3 { Damage::UnreadablePage } else { Damage::Flip };
-                let at = flip::within(&self.disk, self.data_dir, &[old.to_owned()], damage, rng).map(|(_, at)| at);
+                let damage = if kind == 3 {
+                    Damage::UnreadablePage
+                } else {
+                    Damage::Flip
+                };
+                let at = flip::within(&self.disk, self.data_dir, &[old.to_owned()], damage, rng)
+                    .map(|(_, at)| at);
                 log(format!("{damage:?} at {at:?} of the old file"));
             }
             _ => {
                 log("a bit of the new file flips".to_owned());
                 let flip = Mutex::new(Some((rng.random(), 1 << rng.random_range(0..8))));
-                return Arc::new(NewFile { file, disk: self.disk.clone(), path: new.to_owned(), flip });
+                return Arc::new(NewFile {
+                    file,
+                    disk: self.disk.clone(),
+                    path: new.to_owned(),
+                    flip,
+                });
             }
         }
         file
@@ -106,12 +143,20 @@ impl Fs for DecayingFs {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = self.fs.create(path)?;
-        if self.decay.0.lock().left == 0 || path.extension().is_none_or(|extension| extension != "tmp") {
+        if self.decay.0.lock().left == 0
+            || path.extension().is_none_or(|extension| extension != "tmp")
+        {
             return Ok(file);
         }
         let old = path.with_extension("seg");
-        let is_repair = path.parent().is_some_and(|dir| self.disk.files(dir).contains(&old));
-        Ok(if is_repair { self.disturb(&old, path, file) } else { file })
+        let is_repair = path
+            .parent()
+            .is_some_and(|dir| self.disk.files(dir).contains(&old));
+        Ok(if is_repair {
+            self.disturb(&old, path, file)
+        } else {
+            file
+        })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -139,13 +184,15 @@ impl Fs for DecayingFs {
     }
 }
 
-/// The new file of a repair. One of its bits flips after it is written, just before the repair reads it back.
+/// The new file of a repair. One of its bits flips after it is written, just before the repair
+/// reads it back.
 #[derive(Debug)]
 struct NewFile {
     file: Arc<dyn File>,
     disk: FaultDisk,
     path: PathBuf,
-    /// The place of the flip, as a share of the file's length, and the bit. `None` once the bit has flipped.
+    /// The place of the flip, as a share of the file's length, and the bit. `None` once the bit has
+    /// flipped.
     flip: Mutex<Option<(f64, u8)>>,
 }
 
@@ -168,7 +215,8 @@ impl File for NewFile {
 
     fn drop_cache(&self) -> io::Result<()> {
         if let Some((share, mask)) = self.flip.lock().take() {
-            self.disk.flip(&self.path, (self.file.len()? as f64 * share) as u64, mask);
+            self.disk
+                .flip(&self.path, (self.file.len()? as f64 * share) as u64, mask);
         }
         self.file.drop_cache()
     }

@@ -20,7 +20,12 @@ const fn ms(ms: u64) -> Duration {
 pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     cluster.load();
     // A dead leader uses up no rate limit, so each of these failovers is fast.
-    for (end, limit) in [(End::Kill, 250), (End::Power, 800), (End::Power, 800), (End::Kill, 250)] {
+    for (end, limit) in [
+        (End::Kill, 250),
+        (End::Power, 800),
+        (End::Power, 800),
+        (End::Kill, 250),
+    ] {
         sleep(ms(rng.random_range(1000..1200))).await;
         let [leader, ..] = roles(cluster)?;
         let node = cluster.world.node(leader).clone();
@@ -28,7 +33,10 @@ pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow:
         node.set_enabled(matches!(end, End::Kill) && rng.random());
         node.end(end, "a fault");
         let gap = gap(cluster).await;
-        ensure!(gap <= ms(limit), "after {end:?}, clients waited for {gap:?}");
+        ensure!(
+            gap <= ms(limit),
+            "after {end:?}, clients waited for {gap:?}"
+        );
         node.power();
         heal(cluster).await?;
         sleep(ms(2000)).await;
@@ -42,7 +50,10 @@ pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow:
         sleep(ms(800)).await;
         let is_deposed = term(cluster)? > before;
         cluster.world.wire.thaw(leader);
-        ensure!(is_deposed == is_first, "a frozen leader was deposed: {is_deposed}; it was the first: {is_first}");
+        ensure!(
+            is_deposed == is_first,
+            "a frozen leader was deposed: {is_deposed}; it was the first: {is_first}"
+        );
     }
     heal(cluster).await
 }
@@ -52,7 +63,9 @@ async fn gap(cluster: &mut TestCluster) -> Duration {
     let began = Instant::now();
     let reader = cluster.journals[1].clone();
     let append = async { while !matches!(cluster.append().await, Outcome::Committed(_)) {} };
-    tokio::join!(append, async { while reader.check_tail().await.is_err() {} });
+    tokio::join!(append, async {
+        while reader.check_tail().await.is_err() {}
+    });
     began.elapsed()
 }
 
@@ -65,13 +78,23 @@ pub async fn deaf_follower(cluster: &mut TestCluster) -> anyhow::Result<()> {
         cut(cluster, leader, deaf, true);
         sleep(ms(3000)).await;
         cut(cluster, leader, deaf, false);
-        ensure!(term(cluster)? == before, "one follower has deposed a leader that the other follower hears");
+        ensure!(
+            term(cluster)? == before,
+            "one follower has deposed a leader that the other follower hears"
+        );
     }
     heal(cluster).await
 }
 
 /// The newest term of the journal on any node.
 fn term(cluster: &TestCluster) -> anyhow::Result<u64> {
-    let groups = cluster.operator.used().into_iter().filter_map(|host| group(cluster, host));
-    groups.map(|group| group.status().term).max().context("no node runs the journal")
+    let groups = cluster
+        .operator
+        .used()
+        .into_iter()
+        .filter_map(|host| group(cluster, host));
+    groups
+        .map(|group| group.status().term)
+        .max()
+        .context("no node runs the journal")
 }

@@ -1,5 +1,5 @@
-//! Injects faults into the cluster. The seed chooses them. They begin one after the other, but may overlap. Every fault
-//! can be undone, and all are undone at the end.
+//! Injects faults into the cluster. The seed chooses them. They begin one after the other, but may
+//! overlap. Every fault can be undone, and all are undone at the end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,19 +33,39 @@ pub struct Faults {
 }
 
 impl Faults {
-    pub fn new(world: Arc<World>, rng: StdRng, journal: Arc<RemoteJournal>, operator: Operator) -> Faults {
-        Faults { world, rng, journal, operator, outages: JoinSet::new(), healing: CancellationToken::new() }
+    pub fn new(
+        world: Arc<World>,
+        rng: StdRng,
+        journal: Arc<RemoteJournal>,
+        operator: Operator,
+    ) -> Faults {
+        Faults {
+            world,
+            rng,
+            journal,
+            operator,
+            outages: JoinSet::new(),
+            healing: CancellationToken::new(),
+        }
     }
 
     /// Injects the number of faults that the profile specifies.
     pub async fn run(&mut self) {
         let profile = self.world.profile.clone();
-        // In two of three worlds the followers also suspect their leader without a reason: every second, or every four.
-        suspect_at_random(*[0, 4, 16].choose(&mut self.rng).expect("the list is not empty"));
+        // In two of three worlds the followers also suspect their leader without a reason: every
+        // second, or every four.
+        suspect_at_random(
+            *[0, 4, 16]
+                .choose(&mut self.rng)
+                .expect("the list is not empty"),
+        );
         for _ in 0..profile.faults {
             let pause = profile.pause.mul_f64(self.rng.random_range(0.2..2.0));
             sleep(pause).await;
-            let kind = *profile.kinds.choose(&mut self.rng).expect("there is at least one kind");
+            let kind = *profile
+                .kinds
+                .choose(&mut self.rng)
+                .expect("there is at least one kind");
             self.act(kind).await;
         }
         sleep(profile.outage.mul_f64(self.rng.random::<f64>())).await;
@@ -69,7 +89,10 @@ impl Faults {
     }
 
     fn outage(&mut self) -> Duration {
-        self.world.profile.outage.mul_f64(self.rng.random_range(0.05..1.0))
+        self.world
+            .profile
+            .outage
+            .mul_f64(self.rng.random_range(0.05..1.0))
     }
 
     /// Runs `undo` after the duration `outage`, or earlier if all faults end.
@@ -98,8 +121,14 @@ impl Faults {
         let a = self.any();
         let used = self.operator.used();
         let others: Vec<Host> = used.into_iter().filter(|host| *host != a).collect();
-        let b = *others.choose(&mut self.rng).expect("a cluster has more than one");
-        if self.rng.random_bool(0.5) { (a, b) } else { (b, a) }
+        let b = *others
+            .choose(&mut self.rng)
+            .expect("a cluster has more than one");
+        if self.rng.random_bool(0.5) {
+            (a, b)
+        } else {
+            (b, a)
+        }
     }
 
     fn leader(&self) -> Option<Host> {
@@ -115,7 +144,11 @@ impl Faults {
         match kind {
             Kind::Kill | Kind::Power => {
                 let host = self.any();
-                let end = if kind == Kind::Kill { End::Kill } else { self.power_end() };
+                let end = if kind == Kind::Kill {
+                    End::Kill
+                } else {
+                    self.power_end()
+                };
                 self.end(host, end, outage);
             }
             Kind::StopWithin => {
@@ -146,7 +179,9 @@ impl Faults {
                 let healing = self.healing.clone();
                 let steps = self.rng.random_range(0..20);
                 let end = self.power_end();
-                self.log(format_args!("{host} gets SIGTERM, and its power fails after {steps} disk operations"));
+                self.log(format_args!(
+                    "{host} gets SIGTERM, and its power fails after {steps} disk operations"
+                ));
                 self.outages.spawn(async move {
                     let node = world.node(host);
                     node.set_enabled(false);
@@ -168,8 +203,16 @@ impl Faults {
             Kind::Isolate => {
                 let host = self.any();
                 let both = self.rng.random_bool(0.5);
-                let others = self.operator.used().into_iter().filter(|other| *other != host);
-                let links = others.flat_map(|other| [(host, other)].into_iter().chain(both.then_some((other, host))));
+                let others = self
+                    .operator
+                    .used()
+                    .into_iter()
+                    .filter(|other| *other != host);
+                let links = others.flat_map(|other| {
+                    [(host, other)]
+                        .into_iter()
+                        .chain(both.then_some((other, host)))
+                });
                 let links = links.collect();
                 self.cut(links, outage);
             }
@@ -188,9 +231,15 @@ impl Faults {
             Kind::SlowDisk => self.slow_disk(outage),
             Kind::SyncFails | Kind::WriteFails => {
                 let host = self.any();
-                let op = if kind == Kind::SyncFails { Op::Sync } else { Op::Write };
+                let op = if kind == Kind::SyncFails {
+                    Op::Sync
+                } else {
+                    Op::Write
+                };
                 let skip = self.rng.random_range(0..6);
-                self.log(format_args!("{host}: a {op:?} fails after {skip} successful ones"));
+                self.log(format_args!(
+                    "{host}: a {op:?} fails after {skip} successful ones"
+                ));
                 self.world.node(host).disk().fail(Fault::eio(op, skip));
             }
             Kind::FullDisk => {
@@ -199,7 +248,9 @@ impl Faults {
                 self.log(format_args!("{host}'s disk has {left} bytes left"));
                 let disk = self.world.node(host).disk();
                 disk.set_capacity(disk.used_bytes() + left);
-                self.after(outage, move |world| world.node(host).restore_disk_capacity());
+                self.after(outage, move |world| {
+                    world.node(host).restore_disk_capacity()
+                });
             }
             Kind::Transfer => self.transfer(),
             Kind::Trim => self.trim(),
@@ -214,7 +265,11 @@ impl Faults {
     }
 
     fn power_end(&mut self) -> End {
-        if self.rng.random_bool(0.3) { End::PowerAll } else { End::Power }
+        if self.rng.random_bool(0.3) {
+            End::PowerAll
+        } else {
+            End::Power
+        }
     }
 
     fn end(&mut self, host: Host, end: End, outage: Duration) {
@@ -225,14 +280,21 @@ impl Faults {
         self.after(outage, move |world| world.node(host).set_enabled(true));
     }
 
-    /// Ends the processes of all nodes. About half of them end at once, and each of those restarts after its own random
-    /// delay. The others end in the middle of one of their next disk operations.
+    /// Ends the processes of all nodes. About half of them end at once, and each of those restarts
+    /// after its own random delay. The others end in the middle of one of their next disk
+    /// operations.
     fn end_all(&mut self, kind: Kind, outage: Duration) {
         self.log(format_args!("{kind:?}"));
         for host in self.operator.used() {
-            let end = if kind == Kind::KillOfAll { End::Kill } else { self.power_end() };
+            let end = if kind == Kind::KillOfAll {
+                End::Kill
+            } else {
+                self.power_end()
+            };
             if self.rng.random_bool(0.5) {
-                self.world.node(host).stop_within(self.rng.random_range(0..6), end);
+                self.world
+                    .node(host)
+                    .stop_within(self.rng.random_range(0..6), end);
             } else {
                 let outage = outage.mul_f64(self.rng.random::<f64>());
                 self.end(host, end, outage);
@@ -244,17 +306,27 @@ impl Faults {
         let names: Vec<String> = links.iter().map(|(a, b)| format!("{a}>{b}")).collect();
         self.log(format_args!("{} cut for {outage:?}", names.join(" ")));
         links.iter().for_each(|(a, b)| self.world.wire.cut(*a, *b));
-        self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.restore_link(*a, *b)));
+        self.after(outage, move |world| {
+            links
+                .iter()
+                .for_each(|(a, b)| world.wire.restore_link(*a, *b))
+        });
     }
 
-    /// Simulates a paused machine by delaying its disk operations and holding back its traffic in both directions. The
-    /// machine's timers keep running, unlike in a real pause, because paused timers would all fire at once afterwards.
+    /// Simulates a paused machine by delaying its disk operations and holding back its traffic in
+    /// both directions. The machine's timers keep running, unlike in a real pause, because paused
+    /// timers would all fire at once afterwards.
     fn freeze(&mut self, outage: Duration) {
         let host = self.any();
         self.log(format_args!("{host} is paused for {outage:?}"));
         self.world.wire.freeze(host);
         let least = outage / 2;
-        self.world.node(host).set_speed(DiskSpeed { least, spread: least, spike_in: 0, spike: Duration::ZERO });
+        self.world.node(host).set_speed(DiskSpeed {
+            least,
+            spread: least,
+            spike_in: 0,
+            spike: Duration::ZERO,
+        });
         self.after(outage, move |world| {
             world.node(host).set_speed(world.profile.disk);
             world.wire.thaw(host);
@@ -265,7 +337,9 @@ impl Faults {
     fn flip(&mut self, outage: Duration) {
         let drawn = Host(1 + self.rng.random_range(0..self.world.profile.nodes) as u8);
         let host = *self.world.bad_disk.lock().get_or_insert(drawn);
-        self.log(format_args!("{host} ends for {outage:?}, and a bit of its disk flips"));
+        self.log(format_args!(
+            "{host} ends for {outage:?}, and a bit of its disk flips"
+        ));
         let node = self.world.node(host);
         node.set_enabled(false);
         node.end(End::Kill, "a fault");
@@ -280,25 +354,49 @@ impl Faults {
 
     fn slow_disk(&mut self, outage: Duration) {
         let host = self.any();
-        let least = Duration::from_millis(*[30, 150, 700].choose(&mut self.rng).expect("not empty"));
+        let least =
+            Duration::from_millis(*[30, 150, 700].choose(&mut self.rng).expect("not empty"));
         self.log(format_args!("{host}'s disk takes at least {least:?}"));
-        self.world.node(host).set_speed(DiskSpeed { least, spread: least, spike_in: 0, spike: Duration::ZERO });
-        self.after(outage, move |world| world.node(host).set_speed(world.profile.disk));
+        self.world.node(host).set_speed(DiskSpeed {
+            least,
+            spread: least,
+            spike_in: 0,
+            spike: Duration::ZERO,
+        });
+        self.after(outage, move |world| {
+            world.node(host).set_speed(world.profile.disk)
+        });
     }
 
     fn transfer(&mut self) {
         let to = self.any();
-        let target = self.world.members().list.iter().find(|(_, host, _)| *host == to).map(|(id, _, _)| *id);
+        let target = self
+            .world
+            .members()
+            .list
+            .iter()
+            .find(|(_, host, _)| *host == to)
+            .map(|(id, _, _)| *id);
         let target = target.filter(|_| self.rng.random_bool(0.5));
-        let id = if self.rng.random_bool(0.3) { JournalId::SYSTEM } else { self.journal.id() };
-        let Some(leader) = self.world.leader(id.0) else { return };
-        self.log(format_args!("journal {id}: leadership transfer from {leader}"));
+        let id = if self.rng.random_bool(0.3) {
+            JournalId::SYSTEM
+        } else {
+            self.journal.id()
+        };
+        let Some(leader) = self.world.leader(id.0) else {
+            return;
+        };
+        self.log(format_args!(
+            "journal {id}: leadership transfer from {leader}"
+        ));
         let admin = self.operator.admin();
         let trace = self.world.trace.clone();
         self.outages.spawn(async move {
             let moved = timeout(Duration::from_secs(5), async {
                 match id {
-                    JournalId::SYSTEM => admin.transfer_all_leaders(&leader.address(), target).await,
+                    JournalId::SYSTEM => {
+                        admin.transfer_all_leaders(&leader.address(), target).await
+                    }
                     id => admin.transfer_leader(id, target).await,
                 }
             });
@@ -316,7 +414,9 @@ impl Faults {
         let trace = self.world.trace.clone();
         self.log("the journal is trimmed");
         self.outages.spawn(async move {
-            let Ok(now) = journal.check_tail().await else { return };
+            let Ok(now) = journal.check_tail().await else {
+                return;
+            };
             let before = now.start.0 + ((now.tail.0 - now.start.0) as f64 * share) as u64;
             match timeout(Duration::from_secs(5), journal.trim(Position(before))).await {
                 Ok(Ok(start)) => trace.event(format_args!("trimmed up to {start}")),

@@ -1,10 +1,10 @@
 //! Bit flips on a bad disk.
 //!
-//! After a kill, the disk may hold no proof that the last write batch was synced. Damage in that batch then looks like
-//! a torn write, and recovery cuts the batch from the log. The node has then lost entries that it acknowledged, and
-//! must get them from the other nodes. But the simulation's other faults could destroy those nodes' copies, and the
-//! entries would be lost for good. So [`anywhere`] never damages such a batch. A scenario tests that case separately,
-//! with [`last`].
+//! After a kill, the disk may hold no proof that the last write batch was synced. Damage in that
+//! batch then looks like a torn write, and recovery cuts the batch from the log. The node has then
+//! lost entries that it acknowledged, and must get them from the other nodes. But the simulation's
+//! other faults could destroy those nodes' copies, and the entries would be lost for good. So
+//! [`anywhere`] never damages such a batch. A scenario tests that case separately, with [`last`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,17 +17,18 @@ use journal_server::identity::NodeFile;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// The number of random places at which [`within`] tries to do damage. It skips each place where recovery would take
-/// the damage for a torn write, so it may end up doing none.
+/// The number of random places at which [`within`] tries to do damage. It skips each place where
+/// recovery would take the damage for a torn write, so it may end up doing none.
 const DRAWS: usize = 16;
 
-/// Flips one bit, either in the node file or in a group's log, and returns the file and the offset. In a log, the bit
-/// is always in data that recovery can prove to have been synced.
+/// Flips one bit, either in the node file or in a group's log, and returns the file and the offset.
+/// In a log, the bit is always in data that recovery can prove to have been synced.
 pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(PathBuf, u64)> {
     let groups = disk.files(&data_dir.join("groups"));
     let mut files: Vec<PathBuf> = groups.iter().flat_map(|group| disk.files(group)).collect();
-    // The node file, which stores the node's identity, holds two copies of its content. The node repairs one damaged
-    // copy when it starts, but cannot survive the loss of both. So damage the file only while both copies are intact.
+    // The node file, which stores the node's identity, holds two copies of its content. The node
+    // repairs one damaged copy when it starts, but cannot survive the loss of both. So damage the
+    // file only while both copies are intact.
     let node = data_dir.join("node");
     let is_whole = |file: NodeFile| disk.durable_bytes(&node) == Some(file.encode());
     if NodeFile::load(&*disk.fork().mount(), &node).is_ok_and(is_whole) {
@@ -44,8 +45,8 @@ pub enum Damage {
     UnreadablePage,
 }
 
-/// Damages one of `files`, and returns the file and the offset. In a log, the damage is always in data that recovery
-/// can prove to have been synced.
+/// Damages one of `files`, and returns the file and the offset. In a log, the damage is always in
+/// data that recovery can prove to have been synced.
 pub fn within(
     disk: &FaultDisk,
     data_dir: &Path,
@@ -82,12 +83,21 @@ pub fn within(
     None
 }
 
-/// Flips one bit in the last frame of a group's log. Returns whether recovery can prove that the frame had been synced.
-pub fn last(disk: &FaultDisk, data_dir: &Path, group: u64, rng: &mut StdRng) -> anyhow::Result<bool> {
+/// Flips one bit in the last frame of a group's log. Returns whether recovery can prove that the
+/// frame had been synced.
+pub fn last(
+    disk: &FaultDisk,
+    data_dir: &Path,
+    group: u64,
+    rng: &mut StdRng,
+) -> anyhow::Result<bool> {
     let dir = data_dir.join("groups").join(group.to_string());
     let torn_before = torn(disk, data_dir, std::slice::from_ref(&dir))?;
-    let file =
-        disk.files(&dir).into_iter().rfind(|path| written(disk, path) > 0).context("the group's files are empty")?;
+    let file = disk
+        .files(&dir)
+        .into_iter()
+        .rfind(|path| written(disk, path) > 0)
+        .context("the group's files are empty")?;
     disk.flip(&file, written(disk, &file) - 1, 1 << rng.random_range(0..8));
     Ok(torn(disk, data_dir, &[dir])? == torn_before)
 }
@@ -96,39 +106,65 @@ pub fn last(disk: &FaultDisk, data_dir: &Path, group: u64, rng: &mut StdRng) -> 
 pub fn entry(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
     let holds = |path: &PathBuf| {
         let bytes = disk.durable_bytes(path)?;
-        bytes.windows(payload.len()).position(|window| window == payload)
+        bytes
+            .windows(payload.len())
+            .position(|window| window == payload)
     };
     let files = disk.files(&data_dir.join("groups").join(group.to_string()));
-    let (path, at) =
-        files.iter().find_map(|path| Some((path, holds(path)?))).context("the entry is not on the disk")?;
+    let (path, at) = files
+        .iter()
+        .find_map(|path| Some((path, holds(path)?)))
+        .context("the entry is not on the disk")?;
     disk.flip(path, at as u64, 1);
     Ok(())
 }
 
-/// Flips one bit in an entry and then cuts the log before that entry, as `journal repair --accept-loss` does.
-pub fn damage_and_cut(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
+/// Flips one bit in an entry and then cuts the log before that entry, as
+/// `journal repair --accept-loss` does.
+pub fn damage_and_cut(
+    disk: &FaultDisk,
+    data_dir: &Path,
+    group: u64,
+    payload: &[u8],
+) -> anyhow::Result<()> {
     entry(disk, data_dir, group, payload)?;
     let dir = data_dir.join("groups").join(group.to_string());
-    let options = Options { create: false, read_all: true, segment_bytes: 1 << 20, ..Options::default() };
-    let ids = Ids { group, ..ids(disk, data_dir)? };
+    let options = Options {
+        create: false,
+        read_all: true,
+        segment_bytes: 1 << 20,
+        ..Options::default()
+    };
+    let ids = Ids {
+        group,
+        ..ids(disk, data_dir)?
+    };
     match journal_log::open(disk.mount(), &dir, ids, options)? {
         Opened::Damaged(mut damaged) => damaged.accept_loss()?.map(drop).context("nothing was cut"),
         Opened::Ready { .. } => anyhow::bail!("nothing proves that the entry had been synced"),
     }
 }
 
-/// The length of a file up to the end of its last frame. The zeros after that frame are left out, because they are
-/// never read.
+/// The length of a file up to the end of its last frame. The zeros after that frame are left out,
+/// because they are never read.
 fn written(disk: &FaultDisk, path: &Path) -> u64 {
     let bytes = disk.durable_bytes(path).unwrap_or_default();
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
+    bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last as u64 + 1)
 }
 
-/// Reads the cluster id and the node id from the disk. The group id is 0, and the caller must set it.
+/// Reads the cluster id and the node id from the disk. The group id is 0, and the caller must set
+/// it.
 fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<Ids> {
     let node = NodeFile::load(&*disk.fork().mount(), &data_dir.join("node"))?;
     let cluster = node.cluster.context("the node belongs to no cluster")?.id.0;
-    Ok(Ids { cluster, node: node.node_id.0, group: 0 })
+    Ok(Ids {
+        cluster,
+        node: node.node_id.0,
+        group: 0,
+    })
 }
 
 /// The torn writes that recovery would cut.
@@ -137,11 +173,18 @@ fn torn(disk: &FaultDisk, data_dir: &Path, groups: &[PathBuf]) -> anyhow::Result
     let ids = ids(disk, data_dir)?;
     let mut torn = Vec::new();
     for dir in groups {
-        let group =
-            dir.file_name().and_then(|name| name.to_str()?.parse().ok()).context("not the directory of a group")?;
+        let group = dir
+            .file_name()
+            .and_then(|name| name.to_str()?.parse().ok())
+            .context("not the directory of a group")?;
         let ids = Ids { group, ..ids };
         let report = verify::verify(&*fs, dir, ids, Arc::new(|_| {}))?;
-        torn.extend(report.findings.into_iter().filter(|finding| matches!(finding, Finding::Torn { .. })));
+        torn.extend(
+            report
+                .findings
+                .into_iter()
+                .filter(|finding| matches!(finding, Finding::Torn { .. })),
+        );
     }
     Ok(torn)
 }

@@ -1,9 +1,10 @@
 //! Invariants that are checked while the cluster runs.
 //!
-//! The answers that clients got are checked at the end, by [`local_cluster::check`]. This module checks four invariants
-//! immediately: all readers receive the same entry at a given position; all nodes agree on the term of a committed
-//! position; a term has at most one leader; and a durable vote survives a restart.
-//! [`super::world::World::check_tail`] checks a fifth: a tail check returns every node's tail, and nothing uncommitted.
+//! The answers that clients got are checked at the end, by [`local_cluster::check`]. This module
+//! checks four invariants immediately: all readers receive the same entry at a given position; all
+//! nodes agree on the term of a committed position; a term has at most one leader; and a durable
+//! vote survives a restart. [`super::world::World::check_tail`] checks a fifth: a tail check
+//! returns every node's tail, and nothing uncommitted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ struct Inner {
 
 #[derive(Default)]
 struct State {
-    /// What readers received, by position. `None` means that a reader found the position to hold no entry.
+    /// What readers received, by position. `None` means that a reader found the position to hold no
+    /// entry.
     received: BTreeMap<u64, Option<TailEntry>>,
     /// The term of each position that some node reported as committed, by group and position.
     committed: BTreeMap<(u64, u64), u64>,
@@ -40,15 +42,19 @@ struct State {
     violations: Vec<String>,
 }
 
-/// Whether a node's vote may change from `old` to `new`. A node votes once per term. Within that term, the vote may
-/// change only by becoming `committed`, which records that a candidate won the election.
+/// Whether a node's vote may change from `old` to `new`. A node votes once per term. Within that
+/// term, the vote may change only by becoming `committed`, which records that a candidate won the
+/// election.
 fn may_follow(old: &Vote, new: &Vote) -> bool {
     new.term > old.term || new == old || (new.term == old.term && new.committed && !old.committed)
 }
 
 impl Invariants {
     pub fn new(trace: Trace) -> Invariants {
-        Invariants(Arc::new(Inner { trace, state: Mutex::default() }))
+        Invariants(Arc::new(Inner {
+            trace,
+            state: Mutex::default(),
+        }))
     }
 
     /// Records a violated invariant.
@@ -67,11 +73,19 @@ impl Invariants {
         let mut violation = None;
         {
             let mut state = self.0.state.lock();
-            let entries: BTreeMap<u64, &TailEntry> =
-                run.entries.iter().map(|entry| (entry.position.0, entry)).collect();
-            if let Some(outside) = entries.keys().find(|at| **at < run.from.0 || **at >= run.to.0) {
-                violation =
-                    Some(format!("{reader} received position {outside} in a run of [{}, {})", run.from, run.to));
+            let entries: BTreeMap<u64, &TailEntry> = run
+                .entries
+                .iter()
+                .map(|entry| (entry.position.0, entry))
+                .collect();
+            if let Some(outside) = entries
+                .keys()
+                .find(|at| **at < run.from.0 || **at >= run.to.0)
+            {
+                violation = Some(format!(
+                    "{reader} received position {outside} in a run of [{}, {})",
+                    run.from, run.to
+                ));
             }
             for position in run.from.0..run.to.0 {
                 let now = entries.get(&position).map(|entry| (*entry).clone());
@@ -81,8 +95,13 @@ impl Invariants {
                     Some(before) => {
                         let name = |received: &Option<TailEntry>| match received {
                             None => "nothing".to_owned(),
-                            Some(TailEntry { payload, time_ms, .. }) => {
-                                format!("{:?} of {time_ms}", local_cluster::check::history::EntryId::of(payload))
+                            Some(TailEntry {
+                                payload, time_ms, ..
+                            }) => {
+                                format!(
+                                    "{:?} of {time_ms}",
+                                    local_cluster::check::history::EntryId::of(payload)
+                                )
                             }
                         };
                         violation = Some(format!(
@@ -101,7 +120,15 @@ impl Invariants {
 
     /// The position after the last one that any reader received.
     pub fn received_to(&self) -> Position {
-        Position(self.0.state.lock().received.keys().next_back().map_or(0, |last| last + 1))
+        Position(
+            self.0
+                .state
+                .lock()
+                .received
+                .keys()
+                .next_back()
+                .map_or(0, |last| last + 1),
+        )
     }
 
     /// All entries that readers received, by position.
@@ -122,7 +149,8 @@ impl Invariants {
         if progress.tail_term > 0 {
             let at = progress.tail - 1;
             let held = group.replica().log().log_id_at(at);
-            // `held` is `None` if the entry was trimmed after it was committed. That is no violation.
+            // `held` is `None` if the entry was trimmed after it was committed. That is no
+            // violation.
             if held.is_some_and(|held| held != LogId::new(progress.tail_term, at)) {
                 self.violated(format!(
                     "{name}: group {id} reports {at} of term {} as committed, but has {held:?}",
@@ -133,17 +161,31 @@ impl Invariants {
         }
         if status.role == Role::Leader {
             let node = group.replica().node();
-            let leader = *self.0.state.lock().leaders.entry((id, status.term)).or_insert(node);
+            let leader = *self
+                .0
+                .state
+                .lock()
+                .leaders
+                .entry((id, status.term))
+                .or_insert(node);
             if leader != node {
                 let term = status.term;
-                self.violated(format!("group {id} has two leaders of term {term}: {leader:x} and {node:x} ({name})"));
+                self.violated(format!(
+                    "group {id} has two leaders of term {term}: {leader:x} and {node:x} ({name})"
+                ));
             }
         }
     }
 
     /// Checks a position that a node reports as committed.
     pub fn committed(&self, name: &str, group: u64, at: u64, term: u64) {
-        let before = *self.0.state.lock().committed.entry((group, at)).or_insert(term);
+        let before = *self
+            .0
+            .state
+            .lock()
+            .committed
+            .entry((group, at))
+            .or_insert(term);
         if before != term {
             self.violated(format!(
                 "{name}: position {at} of group {group} has term {term}, but term {before} was committed there"
@@ -166,7 +208,9 @@ impl Invariants {
         if let Some(known) = known
             && !vote.is_some_and(|vote| may_follow(&known, &vote))
         {
-            self.violated(format!("{name}: group {group} has the vote {vote:?}, but {known:?} was durable there"));
+            self.violated(format!(
+                "{name}: group {group} has the vote {vote:?}, but {known:?} was durable there"
+            ));
         }
     }
 }

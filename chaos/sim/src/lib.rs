@@ -1,11 +1,13 @@
-//! Whole clusters in one thread: the real server and the real client on a simulated network, disk and clock, all driven
-//! by one random seed. This crate owns the simulated worlds, their faults and their checks. It may not know a real
-//! socket, disk or clock, because a seed must repeat its run exactly.
+//! Whole clusters in one thread: the real server and the real client on a simulated network, disk
+//! and clock, all driven by one random seed. This crate owns the simulated worlds, their faults and
+//! their checks. It may not know a real socket, disk or clock, because a seed must repeat its run
+//! exactly.
 //!
-//! The production code runs unchanged, and only its injected interfaces are replaced. The module `wire` replaces
-//! sockets, and tasks replace threads. Files live on the same fault-injecting disk that `journal-server`'s crash tests
-//! use. One process runs only one seed (`chaos sim --seed N`), because the module `clock`, which supplies time and
-//! randomness to third-party libraries, has one state for the whole process. `docs/TESTING.md` lists what is checked.
+//! The production code runs unchanged, and only its injected interfaces are replaced. The module
+//! `wire` replaces sockets, and tasks replace threads. Files live on the same fault-injecting disk
+//! that `journal-server`'s crash tests use. One process runs only one seed (`chaos sim --seed N`),
+//! because the module `clock`, which supplies time and randomness to third-party libraries, has one
+//! state for the whole process. `docs/TESTING.md` lists what is checked.
 
 mod adapter_profile;
 pub mod clock;

@@ -1,9 +1,10 @@
-//! One node of the simulated cluster: a machine with a disk, and the server processes that run on it one after the
-//! other.
+//! One node of the simulated cluster: a machine with a disk, and the server processes that run on
+//! it one after the other.
 //!
-//! The server is the production code. A process stops cleanly, exits with a fatal error, or is killed. A killed process
-//! loses its disk handle and its network at the same moment, so that its remaining tasks can have no effect. Those
-//! tasks are then shut down, and `SimNode::supervise` starts the next process.
+//! The server is the production code. A process stops cleanly, exits with a fatal error, or is
+//! killed. A killed process loses its disk handle and its network at the same moment, so that its
+//! remaining tasks can have no effect. Those tasks are then shut down, and `SimNode::supervise`
+//! starts the next process.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ use super::profile::{DISK_BYTES, DiskSpeed, Sizes};
 use super::trace::Trace;
 use super::wire::{EndOf, Host, Wire};
 
-/// How long all members must support a feature level before it rises. It stands for the day of production.
+/// How long all members must support a feature level before it rises. It stands for the day of
+/// production.
 pub const LEVEL_WAIT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// How a process is ended from outside.
@@ -61,7 +63,8 @@ struct State {
     rng: StdRng,
     starts: u32,
     running: Option<Arc<Server>>,
-    /// How to end the process when the simulated disk stops in the middle of an operation. Set by `stop_within`.
+    /// How to end the process when the simulated disk stops in the middle of an operation. Set by
+    /// `stop_within`.
     stopping: Option<End>,
     /// Whether `supervise` starts a server process whenever none is running.
     enabled: bool,
@@ -88,15 +91,29 @@ pub struct Machine {
     pub host: Host,
     pub sizes: Sizes,
     pub speed: DiskSpeed,
-    /// Whether the wall clock is right. Otherwise it gets a random offset of up to an hour at each start.
+    /// Whether the wall clock is right. Otherwise it gets a random offset of up to an hour at each
+    /// start.
     pub has_right_clock: bool,
     pub bug: Option<PlantedBug>,
 }
 
 impl SimNode {
-    /// `members` lists the cluster's initial members, by name and host. A node that is not among them joins later.
-    pub fn new(seed: u64, machine: Machine, members: &[(String, Host)], wire: &Wire, trace: &Trace) -> Arc<SimNode> {
-        let Machine { host, sizes, speed, has_right_clock, bug } = machine;
+    /// `members` lists the cluster's initial members, by name and host. A node that is not among
+    /// them joins later.
+    pub fn new(
+        seed: u64,
+        machine: Machine,
+        members: &[(String, Host)],
+        wire: &Wire,
+        trace: &Trace,
+    ) -> Arc<SimNode> {
+        let Machine {
+            host,
+            sizes,
+            speed,
+            has_right_clock,
+            bug,
+        } = machine;
         let name = format!("n{}", host.0);
         let seed = seed ^ (u64::from(host.0) << 56);
         let mut rng = StdRng::seed_from_u64(seed);
@@ -136,7 +153,8 @@ impl SimNode {
         self.state.lock().running.clone()
     }
 
-    /// Whether a clean stop is in progress. The server then still works, but [`SimNode::server`] does not return it.
+    /// Whether a clean stop is in progress. The server then still works, but [`SimNode::server`]
+    /// does not return it.
     pub fn is_stopping(&self) -> bool {
         self.state.lock().ending
     }
@@ -194,8 +212,8 @@ impl SimNode {
         self.state.lock().enabled = enabled;
     }
 
-    /// Runs for ever: starts the server process while the node is enabled, and cleans up when the process ends.
-    /// Looks at the process at intervals of `every`.
+    /// Runs for ever: starts the server process while the node is enabled, and cleans up when the
+    /// process ends. Looks at the process at intervals of `every`.
     pub async fn supervise(self: Arc<Self>, every: Duration) {
         let mut had_met_fork = false;
         loop {
@@ -209,12 +227,15 @@ impl SimNode {
                 (state.running.clone(), state.enabled, wipe)
             };
             if wipe {
-                self.trace.event(format_args!("{} has a new disk", self.name));
+                self.trace
+                    .event(format_args!("{} has a new disk", self.name));
                 self.disk().wipe();
             }
             match running {
                 Some(server) => {
-                    let has_met_fork = server.groups().is_some_and(|it| !it.shared().peers.forks().met().is_empty());
+                    let has_met_fork = server
+                        .groups()
+                        .is_some_and(|it| !it.shared().peers.forks().met().is_empty());
                     if !std::mem::replace(&mut had_met_fork, has_met_fork) && has_met_fork {
                         self.trace.counted("fork", &self.name);
                     }
@@ -224,7 +245,8 @@ impl SimNode {
                         sleep(self.boot_time(end)).await;
                     } else if let Some(failure) = server.fatal_error().failure() {
                         // The process exits by itself.
-                        self.trace.event(format_args!("{} exits: {}", self.name, failure.why));
+                        self.trace
+                            .event(format_args!("{} exits: {}", self.name, failure.why));
                         self.state.lock().last_exit = Some(failure.exit);
                         if failure.exit == ExitReason::Retired {
                             self.trace.counted("retirement", &self.name);
@@ -243,7 +265,8 @@ impl SimNode {
         }
     }
 
-    /// The random delay before the next start. It tends to be longer after a power failure than after a kill.
+    /// The random delay before the next start. It tends to be longer after a power failure than
+    /// after a kill.
     fn boot_time(&self, end: End) -> Duration {
         let up_to = if matches!(end, End::Kill) { 20 } else { 400 };
         Duration::from_millis(self.state.lock().rng.random_range(0..up_to))
@@ -267,7 +290,11 @@ impl SimNode {
             wall_clock: WallClock::new({
                 let wrong = 1_800_000_000_000 + seed % 3_600_000;
                 let started = Instant::now();
-                let at = if self.has_right_clock { self.trace.wall_clock_ms() } else { wrong };
+                let at = if self.has_right_clock {
+                    self.trace.wall_clock_ms()
+                } else {
+                    wrong
+                };
                 let error_ms = self.clock_error_ms.clone();
                 let trace = self.trace.clone();
                 move || match *error_ms.lock() {
@@ -282,12 +309,17 @@ impl SimNode {
         let started = Server::start(self.config(), env, Arc::new(net), fatal_error.clone()).await;
         match started {
             Ok(server) => {
-                self.trace.event(format_args!("{} starts as {} (start {starts})", self.name, server.node_id));
+                self.trace.event(format_args!(
+                    "{} starts as {} (start {starts})",
+                    self.name, server.node_id
+                ));
                 self.state.lock().running = Some(Arc::new(server));
             }
             Err(failure) => {
-                self.trace.event(format_args!("{} cannot start: {}", self.name, failure.why));
-                // The remaining tasks of this failed start must not write to the disk during the next start.
+                self.trace
+                    .event(format_args!("{} cannot start: {}", self.name, failure.why));
+                // The remaining tasks of this failed start must not write to the disk during the
+                // next start.
                 self.wire.end(self.host, EndOf::Process);
                 fatal_error.fail(ExitReason::Start, failure.why);
                 let stopping = self.state.lock().stopping.take();
@@ -305,10 +337,20 @@ impl SimNode {
             state.running.take()
         };
         let Some(server) = server else { return };
-        self.trace.event(format_args!("{} {end:?}: {why}", self.name));
-        self.wire.end(self.host, if matches!(end, End::Kill) { EndOf::Process } else { EndOf::Power });
+        self.trace
+            .event(format_args!("{} {end:?}: {why}", self.name));
+        self.wire.end(
+            self.host,
+            if matches!(end, End::Kill) {
+                EndOf::Process
+            } else {
+                EndOf::Power
+            },
+        );
         self.end_disk(end);
-        server.fatal_error().fail(ExitReason::FailedDisk, "ended from outside");
+        server
+            .fatal_error()
+            .fail(ExitReason::FailedDisk, "ended from outside");
         tokio::spawn(take_down(server));
     }
 
@@ -331,8 +373,8 @@ impl SimNode {
         self.disk().heal();
     }
 
-    /// Lets `steps` more disk operations finish, and stops the machine during the next one. The process then ends in
-    /// the way that `end` specifies.
+    /// Lets `steps` more disk operations finish, and stops the machine during the next one. The
+    /// process then ends in the way that `end` specifies.
     pub fn stop_within(&self, steps: u64, end: End) {
         self.state.lock().stopping = Some(end);
         self.disk().stop_after(steps);
@@ -342,7 +384,9 @@ impl SimNode {
     pub async fn stop(&self) {
         let server = {
             let mut state = self.state.lock();
-            let Some(server) = state.running.take() else { return };
+            let Some(server) = state.running.take() else {
+                return;
+            };
             state.ending = true;
             server
         };
@@ -357,17 +401,22 @@ impl SimNode {
         self.state.lock().ending = false;
     }
 
-    /// Begins a clean stop and cuts the power after `steps` disk operations. If the stop needs fewer operations, the
-    /// power is cut as soon as the stop has finished.
+    /// Begins a clean stop and cuts the power after `steps` disk operations. If the stop needs
+    /// fewer operations, the power is cut as soon as the stop has finished.
     pub async fn stop_and_power_off(&self, steps: u64, end: End) {
         let server = {
             let mut state = self.state.lock();
-            let Some(server) = state.running.take() else { return };
+            let Some(server) = state.running.take() else {
+                return;
+            };
             state.stopping = None;
             state.ending = true;
             server
         };
-        self.trace.event(format_args!("{} gets SIGTERM, then its power fails", self.name));
+        self.trace.event(format_args!(
+            "{} gets SIGTERM, then its power fails",
+            self.name
+        ));
         self.disk().stop_after(steps);
         let fatal_error = server.fatal_error().clone();
         let stopped = tokio::spawn(async move {
@@ -376,40 +425,52 @@ impl SimNode {
                 Err(server) => take_down(server).await,
             }
         });
-        // Wait until the clean stop has finished or the disk has reached its last operation, whichever comes first. The
-        // power fails at that moment.
+        // Wait until the clean stop has finished or the disk has reached its last operation,
+        // whichever comes first. The power fails at that moment.
         while !stopped.is_finished() && !self.disk().is_stopped() {
             sleep(Duration::from_millis(1)).await;
         }
-        self.trace.event(format_args!("{} {end:?}: during a clean stop", self.name));
+        self.trace
+            .event(format_args!("{} {end:?}: during a clean stop", self.name));
         self.wire.end(self.host, EndOf::Power);
         self.end_disk(end);
         fatal_error.fail(ExitReason::FailedDisk, "ended from outside");
         self.state.lock().ending = false;
     }
 
-    /// Flips a random bit in the node file or in a group's log. Call only while no process uses the disk.
+    /// Flips a random bit in the node file or in a group's log. Call only while no process uses the
+    /// disk.
     pub fn flip(&self) {
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         if let Some((path, at)) = flip::anywhere(&self.disk(), Path::new(DATA_DIR), &mut rng) {
-            self.trace.event(format_args!("{}: a bit flips at {at} of {}", self.name, path.display()));
+            self.trace.event(format_args!(
+                "{}: a bit flips at {at} of {}",
+                self.name,
+                path.display()
+            ));
         }
     }
 
-    /// Flips one bit in a group's last write, and returns whether anything on the disk proves that the write was
-    /// synced. Call only while no process uses the disk.
+    /// Flips one bit in a group's last write, and returns whether anything on the disk proves that
+    /// the write was synced. Call only while no process uses the disk.
     pub fn flip_last(&self, group: u64) -> anyhow::Result<bool> {
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         let proven = flip::last(&self.disk(), Path::new(DATA_DIR), group, &mut rng)?;
-        self.trace.event(format_args!("{}: a bit at the end of group {group} flips, proven: {proven}", self.name));
+        self.trace.event(format_args!(
+            "{}: a bit at the end of group {group} flips, proven: {proven}",
+            self.name
+        ));
         Ok(proven)
     }
 
-    /// Damages an entry and then, as an operator would by hand, cuts the log before that entry. Call only while no
-    /// process uses the disk.
+    /// Damages an entry and then, as an operator would by hand, cuts the log before that entry.
+    /// Call only while no process uses the disk.
     pub fn damage_and_cut(&self, group: u64, payload: &[u8]) -> anyhow::Result<()> {
         flip::damage_and_cut(&self.disk(), Path::new(DATA_DIR), group, payload)?;
-        self.trace.event(format_args!("{}: the end of group {group} is cut by hand", self.name));
+        self.trace.event(format_args!(
+            "{}: the end of group {group} is cut by hand",
+            self.name
+        ));
         Ok(())
     }
 
@@ -447,22 +508,40 @@ async fn take_down(server: Arc<Server>) {
 
 fn config(name: &str, host: Host, members: &[(String, Host)], sizes: Sizes) -> Config {
     let address = host.address();
-    let flags = ["journal-server", "--name", name, "--data-dir", DATA_DIR, "--listen", &address];
+    let flags = [
+        "journal-server",
+        "--name",
+        name,
+        "--data-dir",
+        DATA_DIR,
+        "--listen",
+        &address,
+    ];
     let mut flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    flags.extend(["--allow-plaintext=true".to_owned(), format!("--entry-max={}", sizes.entry_bytes_max)]);
+    flags.extend([
+        "--allow-plaintext=true".to_owned(),
+        format!("--entry-max={}", sizes.entry_bytes_max),
+    ]);
     flags.push(format!("--segment-size={}", sizes.segment_bytes));
     flags.push(format!("--ring-size={}", sizes.ring_bytes));
     flags.push("--join=true".to_owned());
     if sizes.disk_bytes < DISK_BYTES {
-        // The default thresholds of the space levels exceed the size of a small simulated disk, so give them as
-        // percentages of the disk.
+        // The default thresholds of the space levels exceed the size of a small simulated disk, so
+        // give them as percentages of the disk.
         flags.push("--space-low=24%".to_owned());
     }
     let config = Config::load(flags, Default::default());
-    let mut config = config.unwrap_or_else(|error| panic!("the simulation's configuration is wrong: {error}"));
+    let mut config =
+        config.unwrap_or_else(|error| panic!("the simulation's configuration is wrong: {error}"));
     if members.iter().any(|(member, _)| member == name) {
-        let members = members.iter().map(|(name, host)| (name.clone(), host.address())).collect();
-        config.start = Start::Form(InitialCluster { members, token: "simulation".to_owned() });
+        let members = members
+            .iter()
+            .map(|(name, host)| (name.clone(), host.address()))
+            .collect();
+        config.start = Start::Form(InitialCluster {
+            members,
+            token: "simulation".to_owned(),
+        });
     }
     config
 }

@@ -1,6 +1,6 @@
-//! The simulated operator: adds, promotes, removes and replaces nodes, one change after the other, and puts new disks
-//! into machines whose disk was lost. The operator retries each change until the change is done. After wiping a disk,
-//! it replaces that disk's node before it wipes another.
+//! The simulated operator: adds, promotes, removes and replaces nodes, one change after the other,
+//! and puts new disks into machines whose disk was lost. The operator retries each change until the
+//! change is done. After wiping a disk, it replaces that disk's node before it wipes another.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ enum Task {
     /// Adds a machine as a voter.
     Grow(Host),
     Remove(Host),
-    /// Replaces the node with this id, which is on the first `Host`, with a new node on the second `Host`. The two
-    /// hosts are the same if only the disk was lost.
+    /// Replaces the node with this id, which is on the first `Host`, with a new node on the second
+    /// `Host`. The two hosts are the same if only the disk was lost.
     Replace(NodeId, Host, Host),
 }
 
@@ -47,9 +47,17 @@ struct State {
 impl Operator {
     pub fn new(world: Arc<World>) -> Operator {
         let (tasks, to_do) = mpsc::channel(1);
-        let used = world.nodes[..world.profile.nodes].iter().map(|node| node.host).collect();
+        let used = world.nodes[..world.profile.nodes]
+            .iter()
+            .map(|node| node.host)
+            .collect();
         let state = Arc::new(Mutex::new(State { used, busy: false }));
-        let operator = Operator { admin: world.operator(), world, tasks, state };
+        let operator = Operator {
+            admin: world.operator(),
+            world,
+            tasks,
+            state,
+        };
         tokio::spawn(operator.clone().work(to_do));
         operator
     }
@@ -77,8 +85,13 @@ impl Operator {
         if self.is_busy() || members.changing || voters.len() < 3 {
             return;
         }
-        let free: Vec<Host> =
-            self.world.nodes.iter().map(|node| node.host).filter(|host| !self.is_used(*host)).collect();
+        let free: Vec<Host> = self
+            .world
+            .nodes
+            .iter()
+            .map(|node| node.host)
+            .filter(|host| !self.is_used(*host))
+            .collect();
         let free = free.choose(rng).copied();
         let voter = *voters.choose(rng).expect("checked above");
         let task = match (rng.random_range(0..3), free) {
@@ -94,16 +107,22 @@ impl Operator {
         self.begin(task);
     }
 
-    /// Wipes the machine's disk and replaces its node with a new node on the same machine. Returns false and does
-    /// nothing if that is unsafe now, for example during another member change.
+    /// Wipes the machine's disk and replaces its node with a new node on the same machine. Returns
+    /// false and does nothing if that is unsafe now, for example during another member change.
     pub fn wipe(&self, host: Host) -> bool {
         let members = self.world.members();
-        // Wipe only a voter of a stable cluster with at least three voters, because afterwards the other voters hold
-        // the only copies of the data.
-        if self.is_busy() || members.changing || members.voters().len() < 3 || !members.voters().contains(&host) {
+        // Wipe only a voter of a stable cluster with at least three voters, because afterwards the
+        // other voters hold the only copies of the data.
+        if self.is_busy()
+            || members.changing
+            || members.voters().len() < 3
+            || !members.voters().contains(&host)
+        {
             return false;
         }
-        let Some(id) = self.id_of(host) else { return false };
+        let Some(id) = self.id_of(host) else {
+            return false;
+        };
         let node = self.world.node(host);
         node.set_enabled(false);
         node.end(End::PowerAll, "its disk is lost");
@@ -113,10 +132,18 @@ impl Operator {
         true
     }
 
-    /// Begins to replace this node with a node on a spare machine. Does nothing while another change is in progress.
+    /// Begins to replace this node with a node on a spare machine. Does nothing while another
+    /// change is in progress.
     pub fn replace_by_spare(&self, host: Host) -> bool {
-        let spare = self.world.nodes.iter().map(|node| node.host).find(|host| !self.is_used(*host));
-        let (Some(id), Some(spare), false) = (self.id_of(host), spare, self.is_busy()) else { return false };
+        let spare = self
+            .world
+            .nodes
+            .iter()
+            .map(|node| node.host)
+            .find(|host| !self.is_used(*host));
+        let (Some(id), Some(spare), false) = (self.id_of(host), spare, self.is_busy()) else {
+            return false;
+        };
         self.begin(Task::Replace(id, host, spare));
         true
     }
@@ -131,7 +158,9 @@ impl Operator {
                 self.world.node(new).set_enabled(true);
             }
         }
-        self.tasks.try_send(task).expect("only one task runs at a time");
+        self.tasks
+            .try_send(task)
+            .expect("only one task runs at a time");
     }
 
     async fn work(self, mut tasks: mpsc::Receiver<Task>) {
@@ -141,7 +170,9 @@ impl Operator {
                 Task::Remove(host) => self.remove(host).await,
                 Task::Replace(gone, old, new) => self.replace(gone, old, new).await,
             }
-            self.world.trace.event(format_args!("operator: done with {task:?}"));
+            self.world
+                .trace
+                .event(format_args!("operator: done with {task:?}"));
             self.state.lock().busy = false;
         }
     }
@@ -149,12 +180,20 @@ impl Operator {
     async fn grow(&self, host: Host) {
         self.repeat(
             || async { self.world.members().has(host) },
-            || async { Some(Change::AddLearner { address: host.address() }) },
+            || async {
+                Some(Change::AddLearner {
+                    address: host.address(),
+                })
+            },
         )
         .await;
         self.repeat(
             || async { self.world.members().voters().contains(&host) },
-            || async { Some(Change::Promote { node: self.id_of(host)? }) },
+            || async {
+                Some(Change::Promote {
+                    node: self.id_of(host)?,
+                })
+            },
         )
         .await;
     }
@@ -162,17 +201,32 @@ impl Operator {
     async fn remove(&self, host: Host) {
         self.repeat(
             || async { !self.world.members().has(host) },
-            || async { Some(Change::Remove { node: self.id_of(host)? }) },
+            || async {
+                Some(Change::Remove {
+                    node: self.id_of(host)?,
+                })
+            },
         )
         .await;
         self.retire(host);
     }
 
     async fn replace(&self, gone: NodeId, old: Host, new: Host) {
-        let is_member = |id: NodeId| self.world.members().list.iter().any(|(member, _, _)| *member == id);
+        let is_member = |id: NodeId| {
+            self.world
+                .members()
+                .list
+                .iter()
+                .any(|(member, _, _)| *member == id)
+        };
         self.repeat(
             || async { !is_member(gone) && self.world.members().voters().contains(&new) },
-            || async { Some(Change::Replace { old: gone, new_address: new.address() }) },
+            || async {
+                Some(Change::Replace {
+                    old: gone,
+                    new_address: new.address(),
+                })
+            },
         )
         .await;
         if old != new {
@@ -190,7 +244,12 @@ impl Operator {
     }
 
     fn id_of(&self, host: Host) -> Option<NodeId> {
-        self.world.members().list.iter().find(|(_, member, _)| *member == host).map(|(id, _, _)| *id)
+        self.world
+            .members()
+            .list
+            .iter()
+            .find(|(_, member, _)| *member == host)
+            .map(|(id, _, _)| *id)
     }
 
     /// Requests the change repeatedly until `done` returns true.
@@ -203,24 +262,33 @@ impl Operator {
         loop {
             sleep(Duration::from_millis(100)).await;
             let members = self.world.members();
-            // While all nodes are down, the member list is empty. Do not call `done` then, because it would take the
-            // empty list for a finished removal.
+            // While all nodes are down, the member list is empty. Do not call `done` then, because
+            // it would take the empty list for a finished removal.
             if members.list.is_empty() || members.changing {
                 continue;
             }
             if done().await {
                 return;
             }
-            // Wait a second before repeating a request, because the nodes may not have applied the last one yet.
+            // Wait a second before repeating a request, because the nodes may not have applied the
+            // last one yet.
             if requested_at.is_some_and(|at| at.elapsed() < Duration::from_secs(1)) {
                 continue;
             }
-            let Some(change) = change().await else { continue };
+            let Some(change) = change().await else {
+                continue;
+            };
             requested_at = Some(Instant::now());
             let answer = timeout(Duration::from_secs(10), self.admin.change_members(change)).await;
             match answer {
-                Ok(Ok(change)) => self.world.trace.event(format_args!("operator gets: {}", change.message)),
-                Ok(Err(error)) => self.world.trace.event(format_args!("operator gets: {error}")),
+                Ok(Ok(change)) => self
+                    .world
+                    .trace
+                    .event(format_args!("operator gets: {}", change.message)),
+                Ok(Err(error)) => self
+                    .world
+                    .trace
+                    .event(format_args!("operator gets: {error}")),
                 Err(_) => self.world.trace.event("operator gets no answer"),
             }
         }

@@ -20,7 +20,12 @@ pub struct End {
 
 impl End {
     pub(super) fn new(wire: Wire, reads: u64, writes: u64) -> End {
-        End { wire, reads, writes, arrival: Box::pin(sleep_until(Instant::now())) }
+        End {
+            wire,
+            reads,
+            writes,
+            arrival: Box::pin(sleep_until(Instant::now())),
+        }
     }
 }
 
@@ -29,11 +34,17 @@ fn reset() -> io::Error {
 }
 
 impl AsyncRead for End {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
             let mut switch = this.wire.lock();
-            let Some(pipe) = switch.pipes.get(&this.reads) else { return Poll::Ready(Err(reset())) };
+            let Some(pipe) = switch.pipes.get(&this.reads) else {
+                return Poll::Ready(Err(reset()));
+            };
             if pipe.reset || !switch.runs(pipe.to) {
                 return Poll::Ready(Err(reset()));
             }
@@ -81,15 +92,24 @@ impl AsyncRead for End {
 }
 
 impl AsyncWrite for End {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let mut switch = self.wire.lock();
-        let Some(pipe) = switch.pipes.get(&self.writes) else { return Poll::Ready(Err(reset())) };
+        let Some(pipe) = switch.pipes.get(&self.writes) else {
+            return Poll::Ready(Err(reset()));
+        };
         if pipe.reset || !switch.runs(pipe.from) {
             return Poll::Ready(Err(reset()));
         }
         let reachable = !switch.is_cut(pipe.to.0, pipe.from.0);
         if pipe.reader_closed && reachable {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::BrokenPipe, "closed by peer")));
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::BrokenPipe,
+                "closed by peer",
+            )));
         }
         let free_bytes = PIPE_BYTES.saturating_sub(pipe.bytes);
         if free_bytes == 0 {
@@ -119,9 +139,12 @@ impl AsyncWrite for End {
 impl Drop for End {
     fn drop(&mut self) {
         let mut switch = self.wire.lock();
-        let alive = switch.pipes.get(&self.writes).is_some_and(|pipe| switch.runs(pipe.from));
-        // Send a FIN only if the process is alive. The machine of a dead process either has reset the connection
-        // already, or has no power and sends nothing.
+        let alive = switch
+            .pipes
+            .get(&self.writes)
+            .is_some_and(|pipe| switch.runs(pipe.from));
+        // Send a FIN only if the process is alive. The machine of a dead process either has reset
+        // the connection already, or has no power and sends nothing.
         if alive && let Some(pipe) = switch.pipes.get_mut(&self.writes) {
             pipe.fin = true;
             wake(&mut pipe.reader);

@@ -1,5 +1,5 @@
-//! Deliberate bugs, planted to prove that the simulation can find bugs. Most make a disk skip a sync and still report
-//! success, as real disks and storage software have done.
+//! Deliberate bugs, planted to prove that the simulation can find bugs. Most make a disk skip a
+//! sync and still report success, as real disks and storage software have done.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use journal_server::raft::Flaw;
 pub enum PlantedBug {
     /// A file sync reports success and does nothing.
     NothingSynced,
-    /// Like `NothingSynced`, but only for segments. The node file is still synced, so the node keeps its identity.
+    /// Like `NothingSynced`, but only for segments. The node file is still synced, so the node
+    /// keeps its identity.
     SegmentsNotSynced,
     /// Data found in the page cache at startup is treated as synced.
     CacheTrusted,
@@ -22,9 +23,11 @@ pub enum PlantedBug {
     NamesNotSynced,
     /// A failed sync or write is reported as done.
     FailuresHidden,
-    /// An adapter treats the entries that it has received as the whole journal, and never checks the tail.
+    /// An adapter treats the entries that it has received as the whole journal, and never checks
+    /// the tail.
     UnaskedTail,
-    /// An adapter gives an entry a new sequence number when it resends the entry, which defeats deduplication.
+    /// An adapter gives an entry a new sequence number when it resends the entry, which defeats
+    /// deduplication.
     Renumbered,
     /// An adapter skips one entry that it reads from the journal.
     LostEntry,
@@ -46,8 +49,8 @@ pub enum PlantedBug {
     SurvivorWins,
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,
-    /// A follower delivers too early, a tail check ignores that followers deliver early, a node overlooks a fork, a
-    /// minority begins an election, or a conditional append overlooks an entry.
+    /// A follower delivers too early, a tail check ignores that followers deliver early, a node
+    /// overlooks a fork, a minority begins an election, or a conditional append overlooks an entry.
     Raft(Flaw),
 }
 
@@ -70,14 +73,26 @@ impl PlantedBug {
         ("silence-as-evidence", PlantedBug::SilenceAsEvidence),
         ("survivor-wins", PlantedBug::SurvivorWins),
         ("quorum-read", PlantedBug::QuorumRead),
-        ("announced-ignored", PlantedBug::Raft(Flaw::AnnouncedIgnored)),
-        ("announced-answered", PlantedBug::Raft(Flaw::AnnouncedAnswered)),
+        (
+            "announced-ignored",
+            PlantedBug::Raft(Flaw::AnnouncedIgnored),
+        ),
+        (
+            "announced-answered",
+            PlantedBug::Raft(Flaw::AnnouncedAnswered),
+        ),
         ("unsynced-announced", PlantedBug::Raft(Flaw::Unsynced)),
         ("earlier-term", PlantedBug::Raft(Flaw::EarlierTerm)),
-        ("readers-uncompared", PlantedBug::Raft(Flaw::ReadersUncompared)),
+        (
+            "readers-uncompared",
+            PlantedBug::Raft(Flaw::ReadersUncompared),
+        ),
         ("minority-elects", PlantedBug::Raft(Flaw::MinorityElects)),
         ("queue-ignored", PlantedBug::Raft(Flaw::QueueIgnored)),
-        ("uncommitted-ignored", PlantedBug::Raft(Flaw::UncommittedIgnored)),
+        (
+            "uncommitted-ignored",
+            PlantedBug::Raft(Flaw::UncommittedIgnored),
+        ),
     ];
 }
 
@@ -99,7 +114,8 @@ struct FaultyFs {
 struct FaultyFile {
     bug: PlantedBug,
     segment: bool,
-    /// For `CacheTrusted`: the number of syncs still to skip. 0 for a file that this process created.
+    /// For `CacheTrusted`: the number of syncs still to skip. 0 for a file that this process
+    /// created.
     skipped_syncs: AtomicU8,
     file: Arc<dyn File>,
 }
@@ -108,7 +124,12 @@ impl FaultyFs {
     fn file(&self, path: &Path, existed: bool, file: Arc<dyn File>) -> Arc<dyn File> {
         let segment = path.components().any(|part| part.as_os_str() == "groups");
         let skipped_syncs = AtomicU8::new(if existed { RECOVERY_SYNCS } else { 0 });
-        Arc::new(FaultyFile { bug: self.bug, segment, skipped_syncs, file })
+        Arc::new(FaultyFile {
+            bug: self.bug,
+            segment,
+            skipped_syncs,
+            file,
+        })
     }
 }
 
@@ -122,7 +143,9 @@ impl Fs for FaultyFs {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        self.fs.create(path).map(|file| self.file(path, false, file))
+        self.fs
+            .create(path)
+            .map(|file| self.file(path, false, file))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -153,18 +176,27 @@ impl Fs for FaultyFs {
     }
 }
 
-/// The number of syncs that `CacheTrusted` skips on a file that existed before this process. It covers all syncs that
-/// recovery makes on a segment, plus a margin.
+/// The number of syncs that `CacheTrusted` skips on a file that existed before this process. It
+/// covers all syncs that recovery makes on a segment, plus a margin.
 const RECOVERY_SYNCS: u8 = 6;
 
 impl FaultyFile {
     fn skips_sync(&self) -> bool {
-        self.skipped_syncs.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.skipped_syncs
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                left.checked_sub(1)
+            })
+            .is_ok()
     }
 
     fn hide(&self, result: io::Result<()>) -> io::Result<()> {
         match result {
-            Err(error) if self.bug == PlantedBug::FailuresHidden && error.raw_os_error() == Some(libc::EIO) => Ok(()),
+            Err(error)
+                if self.bug == PlantedBug::FailuresHidden
+                    && error.raw_os_error() == Some(libc::EIO) =>
+            {
+                Ok(())
+            }
             result => result,
         }
     }

@@ -1,6 +1,6 @@
-//! The kind of cluster that a seed simulates, chosen at random when the run starts. Each seed enables only some kinds
-//! of faults, and has its own latencies and load. Many small, different clusters find more bugs than a single cluster
-//! that has every fault at once.
+//! The kind of cluster that a seed simulates, chosen at random when the run starts. Each seed
+//! enables only some kinds of faults, and has its own latencies and load. Many small, different
+//! clusters find more bugs than a single cluster that has every fault at once.
 
 use std::time::Duration;
 
@@ -19,14 +19,16 @@ pub enum Kind {
     Kill,
     /// A machine loses power, and with it some or all of its unsynced writes.
     Power,
-    /// A kill or power failure in the middle of a disk operation: between a write and its sync, or during either.
+    /// A kill or power failure in the middle of a disk operation: between a write and its sync, or
+    /// during either.
     StopWithin,
     PowerOfAll,
     KillOfAll,
     CleanRestart,
     /// The power fails during a clean stop.
     PowerInStop,
-    /// A process is paused. Its traffic is held back in both directions, and delivered all at once afterwards.
+    /// A process is paused. Its traffic is held back in both directions, and delivered all at once
+    /// afterwards.
     Freeze,
     /// A process is killed, and one bit on its disk is flipped before it starts again.
     Flip,
@@ -88,8 +90,8 @@ pub struct DiskSpeed {
     pub spike: Duration,
 }
 
-/// Size limits of a node. They are small, so that a segment and a journal's ring (its recent entries, kept in memory)
-/// fill up within seconds.
+/// Size limits of a node. They are small, so that a segment and a journal's ring (its recent
+/// entries, kept in memory) fill up within seconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     pub segment_bytes: u64,
@@ -150,17 +152,23 @@ impl Profile {
         self.sizes.segment_bytes = self.sizes.segment_bytes.max(1 << 20);
         self.sizes.ring_bytes = self.sizes.ring_bytes.max(1 << 20);
         self.adapters = Some(adapters);
-        // Let the journal begin at position 1. If it began later, an adapter would need a checkpoint for the state
-        // before the first entry, and a new journal has none.
+        // Let the journal begin at position 1. If it began later, an adapter would need a
+        // checkpoint for the state before the first entry, and a new journal has none.
         self.first = 1;
     }
 
-    /// Adjusts the profile so that the planted bug can be detected. Only `FailuresHidden` needs this. That bug shows
-    /// only after many disk failures, because the peers repair the damage of a single one. Few random profiles have
-    /// that many, so enable only disk failures and power failures.
+    /// Adjusts the profile so that the planted bug can be detected. Only `FailuresHidden` needs
+    /// this. That bug shows only after many disk failures, because the peers repair the damage of a
+    /// single one. Few random profiles have that many, so enable only disk failures and power
+    /// failures.
     pub fn expose(&mut self, bug: PlantedBug) {
         if bug == PlantedBug::FailuresHidden {
-            self.kinds = vec![Kind::WriteFails, Kind::SyncFails, Kind::Power, Kind::PowerOfAll];
+            self.kinds = vec![
+                Kind::WriteFails,
+                Kind::SyncFails,
+                Kind::Power,
+                Kind::PowerOfAll,
+            ];
         }
     }
 
@@ -174,12 +182,15 @@ impl Profile {
     pub fn draw(rng: &mut StdRng, nodes: Option<usize>) -> Profile {
         let drawn = if rng.random_bool(0.3) { 5 } else { 3 };
         let share = *[0.2, 0.4, 0.7].choose(rng).expect("not empty");
-        let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.random_bool(share)).collect();
+        let mut kinds: Vec<Kind> = KINDS
+            .into_iter()
+            .filter(|_| rng.random_bool(share))
+            .collect();
         if kinds.is_empty() {
             kinds.push(KINDS[rng.random_range(0..KINDS.len())]);
         }
-        // A bit flip destroys synced data on one node, which then depends on the copies of the other nodes. So disable
-        // the faults that would remove another copy.
+        // A bit flip destroys synced data on one node, which then depends on the copies of the
+        // other nodes. So disable the faults that would remove another copy.
         if kinds.contains(&Kind::Flip) {
             kinds.retain(|kind| !matches!(kind, Kind::Wipe | Kind::Members));
         }
@@ -208,7 +219,9 @@ impl Profile {
             latency,
             disk,
             sizes: Sizes {
-                segment_bytes: *[128 << 10, 256 << 10, 1 << 20].choose(rng).expect("not empty"),
+                segment_bytes: *[128 << 10, 256 << 10, 1 << 20]
+                    .choose(rng)
+                    .expect("not empty"),
                 ring_bytes: *[64 << 10, 256 << 10].choose(rng).expect("not empty"),
                 entry_bytes_max: 64 << 10,
                 disk_bytes: DISK_BYTES,

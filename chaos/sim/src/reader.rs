@@ -1,5 +1,6 @@
-//! Tail readers. Each follows the journal, at the leader or at a fixed node, and passes every entry to the invariant
-//! checks. After an error it resumes at its last position, or at the journal's start if that position was trimmed.
+//! Tail readers. Each follows the journal, at the leader or at a fixed node, and passes every entry
+//! to the invariant checks. After an error it resumes at its last position, or at the journal's
+//! start if that position was trimmed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,10 @@ impl Reader {
     pub async fn follow(self, stop: CancellationToken) -> Position {
         let mut at = Position(1);
         while !stop.is_cancelled() {
-            let Some(Ok(stream)) = stop.run_until_cancelled(self.journal.tail_at(at, self.from.clone())).await else {
+            let Some(Ok(stream)) = stop
+                .run_until_cancelled(self.journal.tail_at(at, self.from.clone()))
+                .await
+            else {
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
@@ -44,7 +48,10 @@ impl Reader {
         while let Some(Some(run)) = stop.run_until_cancelled(stream.next()).await {
             match run {
                 Ok(run) if run.from != at => {
-                    self.invariants.violated(format!("{} expected {at}, but received {}", self.name, run.from));
+                    self.invariants.violated(format!(
+                        "{} expected {at}, but received {}",
+                        self.name, run.from
+                    ));
                     return run.to;
                 }
                 Ok(run) => {
@@ -59,11 +66,15 @@ impl Reader {
                             self.name
                         ));
                     }
-                    self.trace.event(format_args!("{} continues at {start}: earlier entries were trimmed", self.name));
+                    self.trace.event(format_args!(
+                        "{} continues at {start}: earlier entries were trimmed",
+                        self.name
+                    ));
                     return start;
                 }
                 Err(TailError::Broken { at, why }) => {
-                    self.invariants.violated(format!("{}: the tail is broken at {at}: {why}", self.name));
+                    self.invariants
+                        .violated(format!("{}: the tail is broken at {at}: {why}", self.name));
                     return at;
                 }
                 Err(TailError::Failed(_)) => break,

@@ -17,18 +17,24 @@ use super::node::{DATA_DIR, End};
 use super::stage::{group, heal};
 use super::wire::Host;
 
-/// An entry is damaged on one node, leader or follower. The node finds the damage at its start or while it runs. Its
-/// repairs then meet faults, and so may the peers that it asks. The checks at the end of the run compare all logs.
+/// An entry is damaged on one node, leader or follower. The node finds the damage at its start or
+/// while it runs. Its repairs then meet faults, and so may the peers that it asks. The checks at
+/// the end of the run compare all logs.
 pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     cluster.load();
     sleep(Duration::from_millis(rng.random_range(0..500))).await;
-    let Outcome::Committed(position) = cluster.append().await else { bail!("a healthy cluster refused an entry") };
+    let Outcome::Committed(position) = cluster.append().await else {
+        bail!("a healthy cluster refused an entry")
+    };
     let entry = cluster.last_own();
     let journal = cluster.journals[0].id().0;
     let mut hosts = cluster.operator.used();
-    let has_entry = |host: &Host| group(cluster, *host).is_some_and(|group| group.progress().applied > position.0);
+    let has_entry = |host: &Host| {
+        group(cluster, *host).is_some_and(|group| group.progress().applied > position.0)
+    };
     eventually("all nodes have the entry", || hosts.iter().all(has_entry)).await?;
-    // Later writes prove that the entry was synced, so that recovery does not take the damage for a torn write.
+    // Later writes prove that the entry was synced, so that recovery does not take the damage for a
+    // torn write.
     sleep(Duration::from_millis(rng.random_range(200..800))).await;
 
     hosts.shuffle(rng);
@@ -36,17 +42,29 @@ pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> an
     *cluster.world.bad_disk.lock() = Some(node.host);
     let repairs = rng.random_range(1..5);
     node.decay.disturb(repairs);
-    cluster.world.trace.event(format_args!("FAULT {}: a bit flips in the entry at {position}", node.name));
+    cluster.world.trace.event(format_args!(
+        "FAULT {}: a bit flips in the entry at {position}",
+        node.name
+    ));
     flip::entry(&node.disk(), Path::new(DATA_DIR), journal, &entry)?;
     if rng.random_bool(0.3) {
-        cluster.world.trace.event(format_args!("FAULT {}: a bit flips in the same entry", peer.name));
+        cluster.world.trace.event(format_args!(
+            "FAULT {}: a bit flips in the same entry",
+            peer.name
+        ));
         flip::entry(&peer.disk(), Path::new(DATA_DIR), journal, &entry)?;
     }
     if rng.random_bool(0.5) {
         let skip = rng.random_range(0..3);
         let times = rng.random_range(1..5);
-        cluster.world.trace.event(format_args!("FAULT {}: {times} reads fail after {skip}", other.name));
-        other.disk().fail(Fault { times, ..Fault::eio(Op::Read, skip) });
+        cluster.world.trace.event(format_args!(
+            "FAULT {}: {times} reads fail after {skip}",
+            other.name
+        ));
+        other.disk().fail(Fault {
+            times,
+            ..Fault::eio(Op::Read, skip)
+        });
     }
     if rng.random_bool(0.5) {
         node.end(End::Kill, "a fault");
@@ -54,7 +72,12 @@ pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> an
     eventually("a repair meets a fault", || {
         // Read the entry, because a running node finds damage only when it reads it.
         if let Some(group) = group(cluster, node.host) {
-            drop(group.replica().log().read_blocking(position.0, position.0 + 1, 1));
+            drop(
+                group
+                    .replica()
+                    .log()
+                    .read_blocking(position.0, position.0 + 1, 1),
+            );
         }
         node.decay.disturbed() > 0
     })

@@ -48,29 +48,41 @@ pub struct Options {
 const ADAPTERS_SEED_MASK: u64 = 0x6164_6170_7465_7273;
 const ZONES_SEED_MASK: u64 = 0x7a_6f6e_6573;
 
-/// Runs the simulation of a seed. If the program overrides the system calls for time and randomness (see
-/// [`super::clock`]), the process keeps the simulated clock even after this function returns.
+/// Runs the simulation of a seed. If the program overrides the system calls for time and randomness
+/// (see [`super::clock`]), the process keeps the simulated clock even after this function returns.
 pub fn run(seed: u64, options: Options) -> Outcome {
     clock::begin(seed);
-    // Run each seed on a new thread, because some random state is initialized only once per thread. On a reused thread,
-    // that state would not come from this seed.
-    let world = std::thread::Builder::new().name(format!("seed {seed}")).stack_size(64 << 20);
-    let world = world.spawn(move || run_here(seed, options)).expect("cannot start a thread");
-    world.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    // Run each seed on a new thread, because some random state is initialized only once per thread.
+    // On a reused thread, that state would not come from this seed.
+    let world = std::thread::Builder::new()
+        .name(format!("seed {seed}"))
+        .stack_size(64 << 20);
+    let world = world
+        .spawn(move || run_here(seed, options))
+        .expect("cannot start a thread");
+    world
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn run_here(seed: u64, options: Options) -> Outcome {
     journal_server::raft::seed_thread(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
     let runtime = runtime.expect("cannot build a runtime");
     runtime.block_on(async {
         let trace = Trace::new(options.detail);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut profile = Profile::draw(&mut rng, options.nodes);
         profile.draw_zones(&mut StdRng::seed_from_u64(seed ^ ZONES_SEED_MASK));
-        let adapters = options.adapters.or(options.scenario.and_then(Scenario::adapters));
+        let adapters = options
+            .adapters
+            .or(options.scenario.and_then(Scenario::adapters));
         if let Some(adapters) = adapters {
-            // Use a separate generator, so that adding adapters does not change the random choices for the nodes.
+            // Use a separate generator, so that adding adapters does not change the random choices
+            // for the nodes.
             let mut rng = StdRng::seed_from_u64(seed ^ ADAPTERS_SEED_MASK);
             profile.with_adapters(adapter_profile::AdapterProfile::draw(&mut rng, adapters));
         }
@@ -86,8 +98,11 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         trace.event(format_args!("seed {seed}: {profile:?}"));
         let world = World::new(&mut rng, profile, options.bug, trace.clone());
         let ended = simulate(&world, &mut rng, options.scenario).await;
-        if trace.happened().contains_key("fork") && !trace.happened().contains_key("two-histories") {
-            world.invariants.violated("a fork was reported, although no majority has gone back in time".into());
+        if trace.happened().contains_key("fork") && !trace.happened().contains_key("two-histories")
+        {
+            world
+                .invariants
+                .violated("a fork was reported, although no majority has gone back in time".into());
         }
         let verdict = match ended {
             Ok(verdict) => match world.invariants.violations() {
@@ -111,7 +126,11 @@ fn run_here(seed: u64, options: Options) -> Outcome {
     })
 }
 
-async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
+async fn simulate(
+    world: &Arc<World>,
+    rng: &mut StdRng,
+    scenario: Option<Scenario>,
+) -> anyhow::Result<Verdict> {
     if let Some(Scenario::Recovery(story)) = scenario {
         return etcd::recovery::simulate(world, fork(rng), story).await;
     }
@@ -123,8 +142,12 @@ async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenari
         Some(scenario) => scenario.run(&mut cluster, rng).await?,
         None => {
             cluster.load();
-            let mut faults =
-                Faults::new(world.clone(), fork(rng), cluster.journals[0].clone(), cluster.operator.clone());
+            let mut faults = Faults::new(
+                world.clone(),
+                fork(rng),
+                cluster.journals[0].clone(),
+                cluster.operator.clone(),
+            );
             faults.run().await;
             faults.heal().await;
             cluster.recovers().await?;

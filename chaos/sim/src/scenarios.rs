@@ -1,5 +1,5 @@
-//! Scripted scenarios that each force a dangerous interleaving. The seed decides the rest: how long operations take,
-//! and at which disk operation a machine stops.
+//! Scripted scenarios that each force a dangerous interleaving. The seed decides the rest: how long
+//! operations take, and at which disk operation a machine stops.
 
 use std::time::Duration;
 
@@ -36,57 +36,68 @@ use super::zones;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// A deposed leader loses power while the new leader overwrites its uncommitted entries. With some seeds, the power
-    /// fails during the sync of the new entries and their commit hint (the last committed position, as recorded in a
-    /// frame's header). After its restart, the deposed leader must not take one of its old entries for committed.
+    /// A deposed leader loses power while the new leader overwrites its uncommitted entries. With
+    /// some seeds, the power fails during the sync of the new entries and their commit hint (the
+    /// last committed position, as recorded in a frame's header). After its restart, the deposed
+    /// leader must not take one of its old entries for committed.
     CommitHint,
-    /// Only the leader and one other voter hold an acknowledged entry. That voter loses its disk and restarts with its
-    /// old flags, while the leader is cut off.
+    /// Only the leader and one other voter hold an acknowledged entry. That voter loses its disk
+    /// and restarts with its old flags, while the leader is cut off.
     WipedVoter,
-    /// A process is killed between writing an entry and syncing it. The next process finds the entry in the page cache,
-    /// and then the power fails.
+    /// A process is killed between writing an entry and syncing it. The next process finds the
+    /// entry in the page cache, and then the power fails.
     PageCache,
     /// All nodes lose power under load, repeatedly, and have to recover by themselves.
     PowerCutOfAll,
-    /// The leader's sync of an entry fails. Its followers have stored the entry, but their acknowledgements do not
-    /// reach the leader.
+    /// The leader's sync of an entry fails. Its followers have stored the entry, but their
+    /// acknowledgements do not reach the leader.
     LeaderSyncFails,
-    /// The operator replaces the leader's node while one of the two possible successors has a slow disk.
+    /// The operator replaces the leader's node while one of the two possible successors has a slow
+    /// disk.
     ReplacedLeader,
     /// The leadership is transferred to a node that has just been cut off.
     SilentSuccessor,
     /// Under load, one leader after the other is killed, loses power, or is frozen for a moment.
     LeaderGone,
-    /// One follower after the other hears nothing from the leader, which the other follower still hears.
+    /// One follower after the other hears nothing from the leader, which the other follower still
+    /// hears.
     DeafFollower,
-    /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works again.
+    /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works
+    /// again.
     ReadsFail,
-    /// A follower restarts with fewer entries than it acknowledged, because an old backup was restored or an operator
-    /// cut a damaged log by hand.
+    /// A follower restarts with fewer entries than it acknowledged, because an old backup was
+    /// restored or an operator cut a damaged log by hand.
     OldBackup,
-    /// Like `OldBackup`, and then the leader loses power. Neither remaining node may be elected, because one was cut
-    /// off and missed entries, and the other lost entries that it had acknowledged.
+    /// Like `OldBackup`, and then the leader loses power. Neither remaining node may be elected,
+    /// because one was cut off and missed entries, and the other lost entries that it had
+    /// acknowledged.
     LostVoter,
     /// The current leader is quarantined, as if it had lost acknowledged entries.
     LostLeader,
     /// The leader loses power while every disk needs longer than an election timeout for a sync.
     SlowDisks,
-    /// A follower is unreachable while the journal is trimmed past the end of the follower's log. When the follower
-    /// returns, it gets a snapshot. Meanwhile its disk is slow, and its connections keep breaking.
+    /// A follower is unreachable while the journal is trimmed past the end of the follower's log.
+    /// When the follower returns, it gets a snapshot. Meanwhile its disk is slow, and its
+    /// connections keep breaking.
     BehindATrim,
-    /// A process is killed right after it acknowledged an entry, and one bit is flipped at the end of its log.
+    /// A process is killed right after it acknowledged an entry, and one bit is flipped at the end
+    /// of its log.
     LastFlip,
     /// A node repairs a damaged entry, and meets read errors and more bit flips during the repair.
     FaultsInRepair,
     /// A journal's state machine stops at an entry whose feature level is too high for every node.
     AboveLevel,
-    /// The nodes are upgraded one after the other, twice. The feature level rises after a wait, and then by command.
+    /// The nodes are upgraded one after the other, twice. The feature level rises after a wait, and
+    /// then by command.
     Upgrade,
-    /// A journal has a limit by age. One clock after the other is wrong, while nodes fail and the leader changes.
+    /// A journal has a limit by age. One clock after the other is wrong, while nodes fail and the
+    /// leader changes.
     WrongClock,
-    /// Eight writers race with conditional appends. Unlike the other scenarios, it has the random faults of its seed.
+    /// Eight writers race with conditional appends. Unlike the other scenarios, it has the random
+    /// faults of its seed.
     Counter,
-    /// Disks, machines and zones are lost. An operator, the cluster itself, or both must recover from that.
+    /// Disks, machines and zones are lost. An operator, the cluster itself, or both must recover
+    /// from that.
     Recovery(Story),
     Adapters(etcd::Scenario),
     Zones(zones::Story),
@@ -131,26 +142,65 @@ impl Scenario {
         ("always-empty", Scenario::Recovery(Story::AlwaysEmpty)),
         ("missing-volumes", Scenario::Recovery(Story::MissingVolumes)),
         ("two-disks-lost", Scenario::Recovery(Story::TwoDisksLost)),
-        ("deposed-survivor", Scenario::Recovery(Story::DeposedSurvivor)),
+        (
+            "deposed-survivor",
+            Scenario::Recovery(Story::DeposedSurvivor),
+        ),
         ("only-adapters", Scenario::Recovery(Story::OnlyAdapters)),
         ("only-archive", Scenario::Recovery(Story::OnlyArchive)),
         ("twins-fenced", Scenario::Recovery(Story::TwinsFenced)),
         ("twins-denied", Scenario::Recovery(Story::TwinsDenied)),
-        ("recoverers-killed", Scenario::Recovery(Story::RecoverersKilled)),
-        ("ride-on-resent", Scenario::Adapters(etcd::Scenario::RideOnResent)),
-        ("late-stream", Scenario::Adapters(etcd::Scenario::LateStream)),
-        ("compaction-under-page", Scenario::Adapters(etcd::Scenario::CompactionUnderPage)),
-        ("renewal-in-outage", Scenario::Adapters(etcd::Scenario::RenewalInOutage)),
+        (
+            "recoverers-killed",
+            Scenario::Recovery(Story::RecoverersKilled),
+        ),
+        (
+            "ride-on-resent",
+            Scenario::Adapters(etcd::Scenario::RideOnResent),
+        ),
+        (
+            "late-stream",
+            Scenario::Adapters(etcd::Scenario::LateStream),
+        ),
+        (
+            "compaction-under-page",
+            Scenario::Adapters(etcd::Scenario::CompactionUnderPage),
+        ),
+        (
+            "renewal-in-outage",
+            Scenario::Adapters(etcd::Scenario::RenewalInOutage),
+        ),
         ("same-name", Scenario::Adapters(etcd::Scenario::SameName)),
-        ("dead-uploader", Scenario::Adapters(etcd::Scenario::DeadUploader)),
-        ("two-uploaders", Scenario::Adapters(etcd::Scenario::TwoUploaders)),
-        ("diverged-uploader", Scenario::Adapters(etcd::Scenario::DivergedUploader)),
+        (
+            "dead-uploader",
+            Scenario::Adapters(etcd::Scenario::DeadUploader),
+        ),
+        (
+            "two-uploaders",
+            Scenario::Adapters(etcd::Scenario::TwoUploaders),
+        ),
+        (
+            "diverged-uploader",
+            Scenario::Adapters(etcd::Scenario::DivergedUploader),
+        ),
         ("full-disks", Scenario::Adapters(etcd::Scenario::FullDisks)),
-        ("lost-majority", Scenario::Adapters(etcd::Scenario::LostMajority)),
-        ("full-partition", Scenario::Adapters(etcd::Scenario::FullPartition)),
-        ("cold-starts", Scenario::Adapters(etcd::Scenario::ColdStarts)),
+        (
+            "lost-majority",
+            Scenario::Adapters(etcd::Scenario::LostMajority),
+        ),
+        (
+            "full-partition",
+            Scenario::Adapters(etcd::Scenario::FullPartition),
+        ),
+        (
+            "cold-starts",
+            Scenario::Adapters(etcd::Scenario::ColdStarts),
+        ),
         ("late-reply", Scenario::Zones(zones::Story::LateReply)),
-        ("only-announced", Scenario::Zones(zones::Story::OnlyAnnounced)),
+        (
+            "only-announced",
+            Scenario::Zones(zones::Story::OnlyAnnounced),
+        ),
         ("unsynced", Scenario::Zones(zones::Story::Unsynced)),
         ("lost-batch", Scenario::Zones(zones::Story::LostBatch)),
         ("earlier-term", Scenario::Zones(zones::Story::EarlierTerm)),
@@ -158,9 +208,15 @@ impl Scenario {
         ("five-voters", Scenario::Zones(zones::Story::FiveVoters)),
         ("leader-leaves", Scenario::Zones(zones::Story::LeaderLeaves)),
         ("full-follower", Scenario::Zones(zones::Story::FullFollower)),
-        ("snapshot-over-delivered", Scenario::Zones(zones::Story::Snapshot)),
+        (
+            "snapshot-over-delivered",
+            Scenario::Zones(zones::Story::Snapshot),
+        ),
         ("round-trips", Scenario::Zones(zones::Story::RoundTrips)),
-        ("leader-out-of-reach", Scenario::Zones(zones::Story::LeaderOutOfReach)),
+        (
+            "leader-out-of-reach",
+            Scenario::Zones(zones::Story::LeaderOutOfReach),
+        ),
     ];
 
     /// The number of adapters that the scenario needs.
@@ -176,8 +232,8 @@ impl Scenario {
         }
     }
 
-    /// Adjusts the profile for this scenario. Removes the random latency spikes of links and disks, so that only the
-    /// scenario's own faults happen.
+    /// Adjusts the profile for this scenario. Removes the random latency spikes of links and disks,
+    /// so that only the scenario's own faults happen.
     pub fn set(self, profile: &mut Profile, rng: &mut StdRng) {
         if self == Scenario::Counter {
             return counter::set(profile);
@@ -187,9 +243,24 @@ impl Scenario {
             adapters.set_for_scenario();
         }
         let is_random = matches!(self, Scenario::Recovery(story) if story.is_random());
-        let zones = if is_random { profile.latency.zones } else { Default::default() };
-        profile.latency = Latency { least: ms(0), spread: ms(2), spike_in: 0, spike: ms(0), zones };
-        profile.disk = DiskSpeed { least: ms(0), spread: ms(3), spike_in: 0, spike: ms(0) };
+        let zones = if is_random {
+            profile.latency.zones
+        } else {
+            Default::default()
+        };
+        profile.latency = Latency {
+            least: ms(0),
+            spread: ms(2),
+            spike_in: 0,
+            spike: ms(0),
+            zones,
+        };
+        profile.disk = DiskSpeed {
+            least: ms(0),
+            spread: ms(3),
+            spike_in: 0,
+            spike: ms(0),
+        };
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
         }
@@ -200,8 +271,13 @@ impl Scenario {
             story.set(profile);
         }
         if self == Scenario::FaultsInRepair {
-            // Large entries push the damaged entry out of the node's memory quickly, so that a read finds the damage.
-            (profile.entry_bytes, profile.think_time, profile.sizes.ring_bytes) = (3000, ms(20), 64 << 10);
+            // Large entries push the damaged entry out of the node's memory quickly, so that a read
+            // finds the damage.
+            (
+                profile.entry_bytes,
+                profile.think_time,
+                profile.sizes.ring_bytes,
+            ) = (3000, ms(20), 64 << 10);
             (profile.appenders, profile.streamers) = (1, 0);
         }
     }
@@ -209,7 +285,10 @@ impl Scenario {
     pub async fn run(self, cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
         // The random latencies of the counter's worlds can cost a leader its term before any fault.
         for _ in 0..if self == Scenario::Counter { 0 } else { 3 } {
-            ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster refused an entry");
+            ensure!(
+                matches!(cluster.append().await, Outcome::Committed(_)),
+                "a healthy cluster refused an entry"
+            );
         }
         match self {
             Scenario::Counter => counter::run(cluster, rng).await,
@@ -251,16 +330,22 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
             break;
         }
     }
-    eventually("the other nodes elect a leader", || [a, b].iter().any(|host| leads(cluster, *host))).await?;
+    eventually("the other nodes elect a leader", || {
+        [a, b].iter().any(|host| leads(cluster, *host))
+    })
+    .await?;
     let mut committed = 0;
     while committed < 5 {
         if let Outcome::Committed(_) = cluster.append().await {
             committed += 1;
         }
     }
-    // Reconnect the old leader. It loses power within its next ten disk operations. Some of these operations overwrite
-    // its uncommitted entries.
-    cluster.world.node(leader).stop_within(rng.random_range(0..10), End::Power);
+    // Reconnect the old leader. It loses power within its next ten disk operations. Some of these
+    // operations overwrite its uncommitted entries.
+    cluster
+        .world
+        .node(leader)
+        .stop_within(rng.random_range(0..10), End::Power);
     cut_off(cluster, leader, false);
     let node = cluster.world.node(leader).clone();
     let starts = node.starts();
@@ -271,10 +356,13 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
         }
         sleep(ms(1)).await;
     }
-    // Restart the old leader in isolation, so that no other node corrects its log. If it then reports one of its old,
-    // uncommitted entries as committed, the invariant checks fail the run.
+    // Restart the old leader in isolation, so that no other node corrects its log. If it then
+    // reports one of its old, uncommitted entries as committed, the invariant checks fail the run.
     cut_off(cluster, leader, true);
-    eventually("the old leader restarts", || node.starts() > starts && node.server().is_some()).await?;
+    eventually("the old leader restarts", || {
+        node.starts() > starts && node.server().is_some()
+    })
+    .await?;
     sleep(ms(1000)).await;
     heal(cluster).await
 }
@@ -283,10 +371,14 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, a, b] = roles(cluster)?;
     cut_off(cluster, b, true);
     let outcome = cluster.append().await;
-    ensure!(matches!(outcome, Outcome::Committed(_)), "two of three nodes refused an entry: {outcome:?}");
+    ensure!(
+        matches!(outcome, Outcome::Committed(_)),
+        "two of three nodes refused an entry: {outcome:?}"
+    );
     let before = server_id(cluster, a).context("node `a` is not running")?;
-    // After the wipe of `a`, only the leader has the entry. Cut the leader off, and connect `a` to `b`, which never had
-    // the entry. These two must not elect a leader, because the acknowledged entry would then be lost.
+    // After the wipe of `a`, only the leader has the entry. Cut the leader off, and connect `a` to
+    // `b`, which never had the entry. These two must not elect a leader, because the acknowledged
+    // entry would then be lost.
     ensure!(cluster.operator.wipe(a), "the disk cannot be wiped now");
     cut_off(cluster, leader, true);
     cut(cluster, a, b, false);
@@ -294,7 +386,10 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     while Instant::now() < until {
         sleep(ms(20)).await;
         for host in [a, b] {
-            ensure!(!leads(cluster, host), "{host} was elected with the vote of a node that lost its entries");
+            ensure!(
+                !leads(cluster, host),
+                "{host} was elected with the vote of a node that lost its entries"
+            );
         }
     }
     let now = server_id(cluster, a).context("the wiped node does not run")?;
@@ -307,21 +402,26 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let [leader, a, b] = roles(cluster)?;
     cut_off(cluster, b, true);
     sleep(ms(300)).await;
-    // Kill node `a` during one of its next disk operations. These are the write and the sync of the entry that is
-    // appended below.
+    // Kill node `a` during one of its next disk operations. These are the write and the sync of the
+    // entry that is appended below.
     let node = cluster.world.node(a).clone();
     let starts = node.starts();
     node.stop_within(rng.random_range(0..3), End::Kill);
-    // The restarted process may find the entry in the page cache, and a buggy one would acknowledge the entry without
-    // syncing it. A later sync would save the entry and hide that bug. Slow down the disk after the restart, so that no
-    // such sync finishes before the power fails below.
+    // The restarted process may find the entry in the page cache, and a buggy one would acknowledge
+    // the entry without syncing it. A later sync would save the entry and hide that bug. Slow down
+    // the disk after the restart, so that no such sync finishes before the power fails below.
     let slowed = tokio::spawn({
         let node = node.clone();
         async move {
             while node.starts() == starts {
                 sleep(ms(1)).await;
             }
-            node.set_speed(DiskSpeed { least: ms(600), spread: ms(0), spike_in: 0, spike: ms(0) });
+            node.set_speed(DiskSpeed {
+                least: ms(600),
+                spread: ms(0),
+                spike_in: 0,
+                spike: ms(0),
+            });
         }
     });
     let outcome = cluster.append().await;
@@ -329,20 +429,27 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     node.set_speed(cluster.world.profile.disk);
     let position = match outcome {
         Outcome::Committed(position) => position.0,
-        // The entry was not acknowledged, because another node was elected meanwhile. Skip the power failure; the
-        // checks at the end of the run still apply.
+        // The entry was not acknowledged, because another node was elected meanwhile. Skip the
+        // power failure; the checks at the end of the run still apply.
         _ => return heal(cluster).await,
     };
-    cluster.world.trace.event(format_args!("the entry is acknowledged, {} restarts later", node.starts() - starts));
+    cluster.world.trace.event(format_args!(
+        "the entry is acknowledged, {} restarts later",
+        node.starts() - starts
+    ));
     // If node `a` acknowledged the entry, the entry must survive this power failure.
     node.end(End::PowerAll, "power failure");
     cluster.world.node(leader).set_enabled(false);
-    cluster.world.node(leader).end(End::PowerAll, "power failure");
+    cluster
+        .world
+        .node(leader)
+        .end(End::PowerAll, "power failure");
     cut(cluster, a, b, false);
     eventually("the entry is served without the old leader", || {
-        [a, b]
-            .iter()
-            .any(|host| leads(cluster, *host) && group(cluster, *host).is_some_and(|g| g.progress().tail > position))
+        [a, b].iter().any(|host| {
+            leads(cluster, *host)
+                && group(cluster, *host).is_some_and(|g| g.progress().tail > position)
+        })
     })
     .await?;
     heal(cluster).await
@@ -353,7 +460,11 @@ async fn power_cut_of_all(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow
     for _ in 0..rng.random_range(2..6) {
         sleep(ms(rng.random_range(100..1500))).await;
         for node in &cluster.world.nodes[..cluster.world.profile.nodes] {
-            let end = if rng.random_bool(0.3) { End::PowerAll } else { End::Power };
+            let end = if rng.random_bool(0.3) {
+                End::PowerAll
+            } else {
+                End::Power
+            };
             if rng.random_bool(0.7) {
                 node.stop_within(rng.random_range(0..10), end);
             } else {
@@ -363,7 +474,10 @@ async fn power_cut_of_all(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow
         let stopped = Instant::now();
         // No fault is undone here: the machines restart by themselves.
         cluster.recovers().await?;
-        cluster.world.trace.event(format_args!("back after {:?}", stopped.elapsed()));
+        cluster
+            .world
+            .trace
+            .event(format_args!("back after {:?}", stopped.elapsed()));
     }
     Ok(())
 }
@@ -372,15 +486,26 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
     let [leader, a, b] = roles(cluster)?;
     let node = cluster.world.node(leader).clone();
     let slow = ms(rng.random_range(20..120));
-    node.set_speed(DiskSpeed { least: slow, spread: ms(0), spike_in: 0, spike: ms(0) });
+    node.set_speed(DiskSpeed {
+        least: slow,
+        spread: ms(0),
+        spike_in: 0,
+        spike: ms(0),
+    });
     sleep(ms(200)).await;
     node.disk().fail(Fault::eio(Op::Sync, 0));
     // The followers get the entry, but their acknowledgements do not arrive.
     cluster.world.wire.cut(a, leader);
     cluster.world.wire.cut(b, leader);
     let outcome = cluster.append().await;
-    ensure!(matches!(outcome, Outcome::Unknown(_)), "the leader could not know the outcome, but answered {outcome:?}");
-    eventually("the leader exits because its disk failed", || node.last_exit() == Some(ExitReason::FailedDisk)).await?;
+    ensure!(
+        matches!(outcome, Outcome::Unknown(_)),
+        "the leader could not know the outcome, but answered {outcome:?}"
+    );
+    eventually("the leader exits because its disk failed", || {
+        node.last_exit() == Some(ExitReason::FailedDisk)
+    })
+    .await?;
     let entry = cluster.last_own();
     ensure!(
         [a, b].iter().any(|host| has_entry(cluster, *host, &entry)),
@@ -390,28 +515,57 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
     cluster.world.wire.restore_all_links();
     cluster.recovers().await?;
     // The entry must have been committed, because every possible new leader had it.
-    eventually("all nodes have the entry", || [leader, a, b].iter().all(|host| has_entry(cluster, *host, &entry))).await
+    eventually("all nodes have the entry", || {
+        [leader, a, b]
+            .iter()
+            .all(|host| has_entry(cluster, *host, &entry))
+    })
+    .await
 }
 
 async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, slow, _] = roles(cluster)?;
-    // Make one follower's disk count as slow. The simulated disk applies the delay `least` twice per sync, so a sync
-    // takes more than a second. After such a sync, the node reports its disk to the leader as slow for ten seconds.
-    cluster.world.node(slow).set_speed(DiskSpeed { least: ms(600), spread: ms(0), spike_in: 0, spike: ms(0) });
-    ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the two other nodes refused an entry");
+    // Make one follower's disk count as slow. The simulated disk applies the delay `least` twice
+    // per sync, so a sync takes more than a second. After such a sync, the node reports its disk to
+    // the leader as slow for ten seconds.
+    cluster.world.node(slow).set_speed(DiskSpeed {
+        least: ms(600),
+        spread: ms(0),
+        spike_in: 0,
+        spike: ms(0),
+    });
+    ensure!(
+        matches!(cluster.append().await, Outcome::Committed(_)),
+        "the two other nodes refused an entry"
+    );
     sleep(ms(2500)).await;
-    cluster.world.node(slow).set_speed(cluster.world.profile.disk);
+    cluster
+        .world
+        .node(slow)
+        .set_speed(cluster.world.profile.disk);
 
-    ensure!(cluster.operator.replace_by_spare(leader), "the leader cannot be replaced now");
-    let serves =
-        |host: Host| group(cluster, host).is_some_and(|group| matches!(group.leadership(), Leadership::Leading { .. }));
+    ensure!(
+        cluster.operator.replace_by_spare(leader),
+        "the leader cannot be replaced now"
+    );
+    let serves = |host: Host| {
+        group(cluster, host)
+            .is_some_and(|group| matches!(group.leadership(), Leadership::Leading { .. }))
+    };
     eventually("the leader hands over", || !serves(leader)).await?;
     let stopped = Instant::now();
-    eventually("another node leads", || cluster.operator.used().into_iter().any(serves)).await?;
-    // If the journal was without a leader only briefly, the old leader chose the follower with the healthy disk. The
-    // follower with the slow disk would have refused the leadership, and the journal would have stalled until an
-    // election.
-    ensure!(stopped.elapsed() < ms(300), "the journal had no leader for {:?}", stopped.elapsed());
+    eventually("another node leads", || {
+        cluster.operator.used().into_iter().any(serves)
+    })
+    .await?;
+    // If the journal was without a leader only briefly, the old leader chose the follower with the
+    // healthy disk. The follower with the slow disk would have refused the leadership, and the
+    // journal would have stalled until an election.
+    ensure!(
+        stopped.elapsed() < ms(300),
+        "the journal had no leader for {:?}",
+        stopped.elapsed()
+    );
     cluster.recovers().await
 }
 
@@ -419,12 +573,22 @@ async fn silent_successor(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, silent, other] = roles(cluster)?;
     let leaders_group = group(cluster, leader).context("the leader has no journal")?;
     let [silent_id, other_id] = [silent, other].map(|host| server_id(cluster, host).map(|id| id.0));
-    eventually("both followers have acknowledged entries", || leaders_group.status().matched.len() == 3).await?;
+    eventually("both followers have acknowledged entries", || {
+        leaders_group.status().matched.len() == 3
+    })
+    .await?;
     cut_off(cluster, silent, true);
     let began = Instant::now();
     let successor = leaders_group.transfer(silent_id, |_| true).await.ok();
-    ensure!(successor == other_id, "{successor:?} leads instead of {other_id:?}");
-    ensure!(began.elapsed() < ms(400), "the journal had no leader for {:?}", began.elapsed());
+    ensure!(
+        successor == other_id,
+        "{successor:?} leads instead of {other_id:?}"
+    );
+    ensure!(
+        began.elapsed() < ms(400),
+        "the journal had no leader for {:?}",
+        began.elapsed()
+    );
     drop(leaders_group);
     heal(cluster).await
 }
@@ -433,23 +597,43 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let [_, _, behind] = roles(cluster)?;
     cut_off(cluster, behind, true);
     for _ in 0..rng.random_range(5..20) {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster refused an entry");
+        ensure!(
+            matches!(cluster.append().await, Outcome::Committed(_)),
+            "a healthy cluster refused an entry"
+        );
     }
-    // Restart the two up-to-date nodes to empty their caches. The leader must then read from its disk to bring the
-    // third node up to date.
-    let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != behind).collect();
-    others.iter().for_each(|host| cluster.world.node(*host).end(End::Kill, "a fault"));
+    // Restart the two up-to-date nodes to empty their caches. The leader must then read from its
+    // disk to bring the third node up to date.
+    let others: Vec<Host> = cluster
+        .operator
+        .used()
+        .into_iter()
+        .filter(|host| *host != behind)
+        .collect();
+    others
+        .iter()
+        .for_each(|host| cluster.world.node(*host).end(End::Kill, "a fault"));
     let leader = || others.iter().copied().find(|host| leads(cluster, *host));
     eventually("one of the restarted nodes leads", || leader().is_some()).await?;
-    let node = cluster.world.node(leader().context("the leader is gone")?).clone();
+    let node = cluster
+        .world
+        .node(leader().context("the leader is gone")?)
+        .clone();
     let starts = node.starts();
-    node.disk().fail(Fault { times: u64::MAX, ..Fault::eio(Op::Read, 0) });
+    node.disk().fail(Fault {
+        times: u64::MAX,
+        ..Fault::eio(Op::Read, 0)
+    });
     cut_off(cluster, behind, false);
-    let runs = || group(cluster, node.host).is_some_and(|group| group.status().role != Role::Stopped);
+    let runs =
+        || group(cluster, node.host).is_some_and(|group| group.status().role != Role::Stopped);
     eventually("the leader's replica stops", || !runs()).await?;
     node.disk().heal();
     eventually("the replica runs again", runs).await?;
-    ensure!(node.starts() == starts, "the replica recovered only through a restart of the process");
+    ensure!(
+        node.starts() == starts,
+        "the replica recovered only through a restart of the process"
+    );
     cluster.recovers().await
 }
 
@@ -457,10 +641,16 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let [_, a, _] = roles(cluster)?;
     let node = cluster.world.node(a).clone();
     let backup = node.disk().durable();
-    ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster refused an entry");
+    ensure!(
+        matches!(cluster.append().await, Outcome::Committed(_)),
+        "a healthy cluster refused an entry"
+    );
     let first = cluster.last_own();
     for _ in 0..rng.random_range(1..20) {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster refused an entry");
+        ensure!(
+            matches!(cluster.append().await, Outcome::Committed(_)),
+            "a healthy cluster refused an entry"
+        );
     }
     sleep(ms(300)).await;
     if rng.random_bool(0.5) {
@@ -471,12 +661,18 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         node.damage_and_cut(cluster.journals[0].id().0, &first)?;
         node.set_enabled(true);
     }
-    eventually("the leader quarantines the node", || !cluster.world.members().quarantined.is_empty()).await?;
-    // The other nodes must keep committing, but send nothing to the quarantined node, because refilling its log would
-    // hide that it lost data.
+    eventually("the leader quarantines the node", || {
+        !cluster.world.members().quarantined.is_empty()
+    })
+    .await?;
+    // The other nodes must keep committing, but send nothing to the quarantined node, because
+    // refilling its log would hide that it lost data.
     let last = group(cluster, a).and_then(|group| group.replica().log().last());
     for _ in 0..10 {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
+        ensure!(
+            matches!(cluster.append().await, Outcome::Committed(_)),
+            "the other nodes refused an entry"
+        );
     }
     ensure!(
         group(cluster, a).and_then(|group| group.replica().log().last()) == last,
@@ -492,16 +688,33 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let backup = node.disk().durable();
     cut_off(cluster, b, true);
     for _ in 0..rng.random_range(1..20) {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "two of three nodes refused an entry");
+        ensure!(
+            matches!(cluster.append().await, Outcome::Committed(_)),
+            "two of three nodes refused an entry"
+        );
     }
     node.put_disk(backup);
     let knows_it_is_quarantined = || {
-        let groups = cluster.world.node(a).server().and_then(|server| server.groups());
-        groups.is_some_and(|groups| groups.shared().peers.quarantined().contains(groups.shared().node()))
+        let groups = cluster
+            .world
+            .node(a)
+            .server()
+            .and_then(|server| server.groups());
+        groups.is_some_and(|groups| {
+            groups
+                .shared()
+                .peers
+                .quarantined()
+                .contains(groups.shared().node())
+        })
     };
-    eventually("the node learns that it is quarantined", knows_it_is_quarantined).await?;
-    // Node `a` lost the new entries and `b` never got them, so only the leader has them. Once the leader is down, `a`
-    // and `b` must not elect a new one.
+    eventually(
+        "the node learns that it is quarantined",
+        knows_it_is_quarantined,
+    )
+    .await?;
+    // Node `a` lost the new entries and `b` never got them, so only the leader has them. Once the
+    // leader is down, `a` and `b` must not elect a new one.
     let holder = cluster.world.node(leader).clone();
     holder.set_enabled(false);
     holder.end(End::Power, "power failure");
@@ -510,7 +723,10 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     while Instant::now() < until {
         sleep(ms(20)).await;
         for host in [a, b] {
-            ensure!(!leads(cluster, host), "{host} was elected with the vote of a node that lost acknowledged entries");
+            ensure!(
+                !leads(cluster, host),
+                "{host} was elected with the vote of a node that lost acknowledged entries"
+            );
         }
     }
     ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");
@@ -520,27 +736,46 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
 async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, ..] = roles(cluster)?;
     let lost = server_id(cluster, leader).context("the leader does not run")?;
-    let catalogue = cluster.world.leader(JournalId::SYSTEM.0).context("the catalogue has no leader")?;
+    let catalogue = cluster
+        .world
+        .leader(JournalId::SYSTEM.0)
+        .context("the catalogue has no leader")?;
     let catalogue = cluster
         .world
         .node(catalogue)
         .server()
         .and_then(|server| server.groups())
         .context("the catalogue's leader does not run")?;
-    catalogue.system().command(&Command::Quarantine { node: lost.0 }).await?;
-    // The quarantined node must give up its leaderships, because a group cannot commit the exchange of that node while
-    // the node leads it.
+    catalogue
+        .system()
+        .command(&Command::Quarantine { node: lost.0 })
+        .await?;
+    // The quarantined node must give up its leaderships, because a group cannot commit the exchange
+    // of that node while the node leads it.
     let groups = [cluster.journals[0].id(), JournalId::SYSTEM];
-    let led_elsewhere = |group: &JournalId| cluster.world.leader(group.0).is_some_and(|host| host != leader);
+    let led_elsewhere = |group: &JournalId| {
+        cluster
+            .world
+            .leader(group.0)
+            .is_some_and(|host| host != leader)
+    };
     eventually("other nodes lead", || groups.iter().all(led_elsewhere)).await?;
-    ensure!(cluster.operator.wipe(leader), "the node cannot be replaced now");
+    ensure!(
+        cluster.operator.wipe(leader),
+        "the node cannot be replaced now"
+    );
     cluster.recovers().await
 }
 
 async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, a, b] = roles(cluster)?;
     // The simulated disk applies the delay `least` twice per sync, so a sync takes 0.8 s.
-    let slow = DiskSpeed { least: ms(400), spread: ms(0), spike_in: 0, spike: ms(0) };
+    let slow = DiskSpeed {
+        least: ms(400),
+        spread: ms(0),
+        spike_in: 0,
+        spike: ms(0),
+    };
     for host in [leader, a, b] {
         cluster.world.node(host).set_speed(slow);
     }
@@ -548,10 +783,20 @@ async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
     node.set_enabled(false);
     node.end(End::Power, "power failure");
     let gone = Instant::now();
-    eventually("another node is elected", || [a, b].iter().any(|host| leads(cluster, *host))).await?;
-    ensure!(gone.elapsed() < Duration::from_secs(20), "the election took {:?}", gone.elapsed());
+    eventually("another node is elected", || {
+        [a, b].iter().any(|host| leads(cluster, *host))
+    })
+    .await?;
+    ensure!(
+        gone.elapsed() < Duration::from_secs(20),
+        "the election took {:?}",
+        gone.elapsed()
+    );
     for host in [leader, a, b] {
-        cluster.world.node(host).set_speed(cluster.world.profile.disk);
+        cluster
+            .world
+            .node(host)
+            .set_speed(cluster.world.profile.disk);
     }
     heal(cluster).await
 }
@@ -569,10 +814,17 @@ async fn behind_a_trim(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::R
         node.end(End::Power, "power failure");
     }
     sleep(ms(rng.random_range(500..3000))).await;
-    let tail = timeout(RECOVERY, cluster.journals[0].check_tail()).await??.tail;
+    let tail = timeout(RECOVERY, cluster.journals[0].check_tail())
+        .await??
+        .tail;
     timeout(RECOVERY, cluster.journals[0].trim(Position(tail.0 - 2))).await??;
     let slow = ms(rng.random_range(1..150));
-    node.set_speed(DiskSpeed { least: slow, spread: ms(5), spike_in: 0, spike: ms(0) });
+    node.set_speed(DiskSpeed {
+        least: slow,
+        spread: ms(5),
+        spike_in: 0,
+        spike: ms(0),
+    });
     cut_off(cluster, a, false);
     node.set_enabled(true);
     for _ in 0..10 {
@@ -581,25 +833,35 @@ async fn behind_a_trim(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::R
     }
     node.set_speed(cluster.world.profile.disk);
     cluster.recovers().await?;
-    ensure!(leads(cluster, leader) && term(cluster, leader) == term_before, "the returning node deposed the leader");
+    ensure!(
+        leads(cluster, leader) && term(cluster, leader) == term_before,
+        "the returning node deposed the leader"
+    );
     Ok(())
 }
 
 async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     let [leader, a, _] = roles(cluster)?;
     for _ in 0..rng.random_range(1..5) {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster refused an entry");
+        ensure!(
+            matches!(cluster.append().await, Outcome::Committed(_)),
+            "a healthy cluster refused an entry"
+        );
     }
     let entry = cluster.last_own();
-    eventually("the follower has the entry", || has_entry(cluster, a, &entry)).await?;
+    eventually("the follower has the entry", || {
+        has_entry(cluster, a, &entry)
+    })
+    .await?;
     sleep(ms(rng.random_range(0..30))).await;
     let node = cluster.world.node(a).clone();
     node.set_enabled(false);
     node.end(End::Kill, "a fault");
     eventually("the process has ended", || node.server().is_none()).await?;
     let proven = node.flip_last(cluster.journals[0].id().0)?;
-    // In half of the runs, force a new election. The new leader does not know what node `a` acknowledged earlier. So if
-    // `a` has lost an entry, that leader sends the entry again instead of quarantining `a`.
+    // In half of the runs, force a new election. The new leader does not know what node `a`
+    // acknowledged earlier. So if `a` has lost an entry, that leader sends the entry again instead
+    // of quarantining `a`.
     let new_leader = rng.random_bool(0.5);
     if new_leader {
         cluster.world.node(leader).end(End::Kill, "a fault");
@@ -609,51 +871,96 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     }
     node.set_enabled(true);
     for _ in 0..rng.random_range(0..5) {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
+        ensure!(
+            matches!(cluster.append().await, Outcome::Committed(_)),
+            "the other nodes refused an entry"
+        );
     }
-    // If recovery can prove that the damaged frame was synced, the node repairs the frame from its peers. Otherwise
-    // recovery cuts the frame as a torn write. The leader then either sends the entry again or, if it remembers the
-    // node's acknowledgement, quarantines the node.
+    // If recovery can prove that the damaged frame was synced, the node repairs the frame from its
+    // peers. Otherwise recovery cuts the frame as a torn write. The leader then either sends the
+    // entry again or, if it remembers the node's acknowledgement, quarantines the node.
     let quarantined = || !cluster.world.members().quarantined.is_empty();
-    eventually("the node gets the missing entry or is quarantined", || has_entry(cluster, a, &entry) || quarantined())
-        .await?;
+    eventually("the node gets the missing entry or is quarantined", || {
+        has_entry(cluster, a, &entry) || quarantined()
+    })
+    .await?;
     if quarantined() {
-        ensure!(!proven && !new_leader, "the node was quarantined although it could have been repaired");
+        ensure!(
+            !proven && !new_leader,
+            "the node was quarantined although it could have been repaired"
+        );
         ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");
     }
     cluster.recovers().await
 }
 
 async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    // Append an entry whose feature level is too high for every node. Use a separate journal for it, because the entry
-    // makes its journal unusable on these nodes.
+    // Append an entry whose feature level is too high for every node. Use a separate journal for
+    // it, because the entry makes its journal unusable on these nodes.
     let name: JournalName = "later".parse()?;
     let admin = cluster.operator.admin();
     let (later, _) = admin.create(&name, TrimPolicy::Free, 0).await?;
-    let on = |host: Host| cluster.world.node(host).server()?.groups()?.get(later.id.0).ok();
+    let on = |host: Host| {
+        cluster
+            .world
+            .node(host)
+            .server()?
+            .groups()?
+            .get(later.id.0)
+            .ok()
+    };
     let leader = || cluster.world.leader(later.id.0);
     let group = leader().and_then(on).context("the journal has no leader")?;
-    let at = group.replica().log().last().map_or(0, |last| last.position + 1);
-    let body = Bytes::from(Control { level: LEVEL + 1, command: None }.encode_to_vec());
-    let entry = (0, Kind::Control, crc32fast::hash(&body), Stamp::default(), body);
-    group.replica().propose(group.status().term, vec![entry], &Arc::default()).await;
+    let at = group
+        .replica()
+        .log()
+        .last()
+        .map_or(0, |last| last.position + 1);
+    let body = Bytes::from(
+        Control {
+            level: LEVEL + 1,
+            command: None,
+        }
+        .encode_to_vec(),
+    );
+    let entry = (
+        0,
+        Kind::Control,
+        crc32fast::hash(&body),
+        Stamp::default(),
+        body,
+    );
+    group
+        .replica()
+        .propose(group.status().term, vec![entry], &Arc::default())
+        .await;
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
-    eventually("all state machines are frozen", || cluster.operator.used().into_iter().all(frozen)).await?;
+    eventually("all state machines are frozen", || {
+        cluster.operator.used().into_iter().all(frozen)
+    })
+    .await?;
 
-    // A state machine that has stopped at such an entry is called frozen. A leader whose state machine is frozen
-    // transfers its leadership. All state machines are frozen here, so the leadership moves from node to node. The
-    // transfers work because Raft keeps running, and each new leader still commits its first entry.
+    // A state machine that has stopped at such an entry is called frozen. A leader whose state
+    // machine is frozen transfers its leadership. All state machines are frozen here, so the
+    // leadership moves from node to node. The transfers work because Raft keeps running, and each
+    // new leader still commits its first entry.
     for host in cluster.operator.used() {
         eventually("every node leads once", || leader() == Some(host)).await?;
     }
-    // After a restart, the node must freeze at the same entry again instead of skipping it, so that a newer release
-    // could still apply that entry and all later ones.
+    // After a restart, the node must freeze at the same entry again instead of skipping it, so that
+    // a newer release could still apply that entry and all later ones.
     let node = cluster.world.node(cluster.operator.used()[0]).clone();
     let starts = node.starts();
     node.end(End::Kill, "a fault");
-    eventually("the node reaches the entry again", || node.starts() > starts && frozen(node.host)).await?;
+    eventually("the node reaches the entry again", || {
+        node.starts() > starts && frozen(node.host)
+    })
+    .await?;
     let applied = on(node.host).and_then(|group| group.replica().log().recovered_applied());
-    ensure!(applied.is_none_or(|applied| applied.position < at), "the node would skip the entry at {at}: {applied:?}");
+    ensure!(
+        applied.is_none_or(|applied| applied.position < at),
+        "the node would skip the entry at {at}: {applied:?}"
+    );
     admin.delete(&name).await?;
     cluster.recovers().await
 }
@@ -662,33 +969,70 @@ async fn upgrade(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let nodes = cluster.operator.used();
     let admin = cluster.operator.admin();
     let wait = super::node::LEVEL_WAIT;
-    let level = |host: Host| Some(cluster.world.node(host).server()?.groups()?.with_catalogue(|it| it.level));
+    let level = |host: Host| {
+        Some(
+            cluster
+                .world
+                .node(host)
+                .server()?
+                .groups()?
+                .with_catalogue(|it| it.level),
+        )
+    };
     for (next, by_command) in [(LEVEL + 1, false), (LEVEL + 2, true)] {
         for host in &nodes {
-            ensure!(admin.raise_level(next).await.is_err(), "the command raised the level before {host} was upgraded");
+            ensure!(
+                admin.raise_level(next).await.is_err(),
+                "the command raised the level before {host} was upgraded"
+            );
             let node = cluster.world.node(*host);
             let starts = node.starts();
             node.upgrade();
             node.end(End::Kill, "an upgrade");
-            eventually("the node starts again", || node.starts() > starts && level(*host).is_some()).await?;
+            eventually("the node starts again", || {
+                node.starts() > starts && level(*host).is_some()
+            })
+            .await?;
             // Give the level time to rise too early.
-            sleep(if Some(host) == nodes.last() || by_command { wait / 2 } else { wait * 3 / 2 }).await;
-            ensure!(nodes.iter().all(|host| level(*host) < Some(next)), "the level rose after the upgrade of {host}");
+            sleep(if Some(host) == nodes.last() || by_command {
+                wait / 2
+            } else {
+                wait * 3 / 2
+            })
+            .await;
+            ensure!(
+                nodes.iter().all(|host| level(*host) < Some(next)),
+                "the level rose after the upgrade of {host}"
+            );
         }
         if by_command {
-            ensure!(admin.raise_level(next).await? == next && nodes.iter().any(|host| level(*host) == Some(next)));
+            ensure!(
+                admin.raise_level(next).await? == next
+                    && nodes.iter().any(|host| level(*host) == Some(next))
+            );
         }
-        eventually("the level rises", || nodes.iter().all(|host| level(*host) == Some(next))).await?;
+        eventually("the level rises", || {
+            nodes.iter().all(|host| level(*host) == Some(next))
+        })
+        .await?;
     }
     cluster.recovers().await
 }
 
 /// Whether the node's log has the entry.
 fn has_entry(cluster: &TestCluster, host: Host, payload: &[u8]) -> bool {
-    let Some(group) = group(cluster, host) else { return false };
+    let Some(group) = group(cluster, host) else {
+        return false;
+    };
     let log = group.replica().log();
     let from = log.first_position();
-    let entries = log.read_blocking(from, log.last().map_or(0, |last| last.position + 1), 1 << 20).unwrap_or_default();
+    let entries = log
+        .read_blocking(
+            from,
+            log.last().map_or(0, |last| last.position + 1),
+            1 << 20,
+        )
+        .unwrap_or_default();
     entries.iter().any(|entry| entry.body == payload)
 }
 

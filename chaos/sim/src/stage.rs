@@ -11,8 +11,16 @@ use super::wire::Host;
 
 /// Returns the journal's leader first, then its two followers.
 pub fn roles(cluster: &TestCluster) -> anyhow::Result<[Host; 3]> {
-    let leader = cluster.world.leader(cluster.journals[0].id().0).context("the journal has no leader")?;
-    let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != leader).collect();
+    let leader = cluster
+        .world
+        .leader(cluster.journals[0].id().0)
+        .context("the journal has no leader")?;
+    let others: Vec<Host> = cluster
+        .operator
+        .used()
+        .into_iter()
+        .filter(|host| *host != leader)
+        .collect();
     Ok([leader, others[0], others[1]])
 }
 
@@ -26,9 +34,15 @@ pub fn cut(cluster: &TestCluster, a: Host, b: Host, cut: bool) {
     }
 }
 
-/// Cuts the links between a node and all other nodes, or restores them. Clients still reach the node.
+/// Cuts the links between a node and all other nodes, or restores them. Clients still reach the
+/// node.
 pub fn cut_off(cluster: &TestCluster, host: Host, off: bool) {
-    for other in cluster.operator.used().into_iter().filter(|other| *other != host) {
+    for other in cluster
+        .operator
+        .used()
+        .into_iter()
+        .filter(|other| *other != host)
+    {
         cut(cluster, host, other, off);
     }
 }
@@ -43,7 +57,13 @@ pub async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
 }
 
 pub fn group(cluster: &TestCluster, host: Host) -> Option<Arc<Group>> {
-    cluster.world.node(host).server()?.groups()?.get(cluster.journals[0].id().0).ok()
+    cluster
+        .world
+        .node(host)
+        .server()?
+        .groups()?
+        .get(cluster.journals[0].id().0)
+        .ok()
 }
 
 pub fn leads(cluster: &TestCluster, host: Host) -> bool {

@@ -1,7 +1,8 @@
 //! The trace of a simulation: all events in order, folded into one hash and optionally printed.
 //!
-//! Two runs of the same seed must produce the same hash. The hash covers everything that could reveal nondeterminism,
-//! including every delivered byte. It leaves out only what is allowed to differ between runs.
+//! Two runs of the same seed must produce the same hash. The hash covers everything that could
+//! reveal nondeterminism, including every delivered byte. It leaves out only what is allowed to
+//! differ between runs.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -49,8 +50,17 @@ const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 impl Trace {
     /// Simulated time starts now. Must be called within the simulation's runtime.
     pub fn new(detail: Detail) -> Trace {
-        let state = State { hash: FNV_OFFSET, count: 0, recent: Default::default(), happened: BTreeMap::new() };
-        Trace(Arc::new(Inner { begun: Instant::now(), detail, state: Mutex::new(state) }))
+        let state = State {
+            hash: FNV_OFFSET,
+            count: 0,
+            recent: Default::default(),
+            happened: BTreeMap::new(),
+        };
+        Trace(Arc::new(Inner {
+            begun: Instant::now(),
+            detail,
+            state: Mutex::new(state),
+        }))
     }
 
     /// Milliseconds of simulated time.
@@ -82,7 +92,8 @@ impl Trace {
         }
     }
 
-    /// Records an event, and counts it under `kind`. The counts show whether a world has tested anything.
+    /// Records an event, and counts it under `kind`. The counts show whether a world has tested
+    /// anything.
     pub fn counted(&self, kind: &'static str, what: impl Display) {
         self.event(format_args!("{kind}: {what}"));
         self.add(kind, 1);
@@ -113,12 +124,17 @@ impl Trace {
             state.count += 1;
         }
         if self.0.detail == Detail::Everything {
-            println!("{:>6}.{:03} pipe {pipe}: {} bytes, {crc:08x}", now / 1000, now % 1000, bytes.len());
+            println!(
+                "{:>6}.{:03} pipe {pipe}: {} bytes, {crc:08x}",
+                now / 1000,
+                now % 1000,
+                bytes.len()
+            );
         }
     }
 
-    /// Adds a number to the hash, so the number must be the same in every run of a seed. Prints it, labelled with
-    /// `what`, only at [`Detail::Everything`].
+    /// Adds a number to the hash, so the number must be the same in every run of a seed. Prints it,
+    /// labelled with `what`, only at [`Detail::Everything`].
     pub fn number(&self, what: &'static str, number: u64) {
         let now = self.now_ms();
         clock::advance_to(now);

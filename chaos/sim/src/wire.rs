@@ -1,9 +1,10 @@
 //! The simulated network: hosts, links between them, and faults of links.
 //!
-//! Connections behave like TCP where it matters. Bytes arrive in order, but may arrive late or never. A cut link holds
-//! bytes back and delivers them when the link is restored, unless one side has closed the connection meanwhile. If a
-//! process is killed, its machine resets its connections; a machine without power sends nothing at all. Every message
-//! gets its own random latency, so messages on different connections can be reordered.
+//! Connections behave like TCP where it matters. Bytes arrive in order, but may arrive late or
+//! never. A cut link holds bytes back and delivers them when the link is restored, unless one side
+//! has closed the connection meanwhile. If a process is killed, its machine resets its connections;
+//! a machine without power sends nothing at all. Every message gets its own random latency, so
+//! messages on different connections can be reordered.
 //!
 //! [`Wire`] owns all of this state; [`super::pipe`] has the two ends of a connection.
 
@@ -95,10 +96,11 @@ pub(super) struct Switch {
     frozen: BTreeSet<Host>,
     /// Additional latency of all links of a host.
     slow: BTreeMap<Host, Duration>,
-    /// Addresses that a new machine has taken over: that machine, and the hosts that still reach the old one.
+    /// Addresses that a new machine has taken over: that machine, and the hosts that still reach
+    /// the old one.
     moved: BTreeMap<Host, (Host, Vec<Host>)>,
-    /// For each machine: the number of its newest process, whether that process runs, and whether the machine has
-    /// power.
+    /// For each machine: the number of its newest process, whether that process runs, and whether
+    /// the machine has power.
     hosts: BTreeMap<Host, HostState>,
     listeners: BTreeMap<Host, mpsc::Sender<(BoxedIo, SocketAddr)>>,
     pub pipes: BTreeMap<u64, Pipe>,
@@ -118,8 +120,8 @@ pub(super) struct Pipe {
     pub to: (Host, u32),
     pub chunks: VecDeque<(Instant, Bytes)>,
     pub bytes: usize,
-    /// The arrival time of the chunk that was sent last. The next chunk arrives no earlier, even if its random latency
-    /// is shorter, so that the chunks stay in order.
+    /// The arrival time of the chunk that was sent last. The next chunk arrives no earlier, even if
+    /// its random latency is shorter, so that the chunks stay in order.
     last_arrival: Instant,
     /// The writer closed the connection. The reader sees the close after it has read all chunks.
     pub fin: bool,
@@ -133,7 +135,8 @@ pub(super) struct Pipe {
     pub ends: u8,
 }
 
-/// Limit on the bytes in flight in one direction. At the limit the writer waits, as with a full socket buffer.
+/// Limit on the bytes in flight in one direction. At the limit the writer waits, as with a full
+/// socket buffer.
 pub(super) const PIPE_BYTES: usize = 1 << 20;
 
 impl Wire {
@@ -150,13 +153,17 @@ impl Wire {
             pipes: BTreeMap::new(),
             next_pipe: 1,
         };
-        Wire { state: Arc::new(Mutex::new(switch)), changed: Arc::new(Notify::new()), trace }
+        Wire {
+            state: Arc::new(Mutex::new(switch)),
+            changed: Arc::new(Notify::new()),
+            trace,
+        }
     }
 
     // ---- hosts -----------------------------------------------------------------------------
 
-    /// A process starts on the host, which has power from now on. Connections of earlier processes are reset.
-    /// The returned network works only for this process.
+    /// A process starts on the host, which has power from now on. Connections of earlier processes
+    /// are reset. The returned network works only for this process.
     pub fn boot(&self, host: Host) -> HostNet {
         let mut switch = self.state.lock();
         let state = switch.hosts.entry(host).or_default();
@@ -169,7 +176,11 @@ impl Wire {
         });
         drop(switch);
         self.changed.notify_waiters();
-        HostNet { wire: self.clone(), host, process: number }
+        HostNet {
+            wire: self.clone(),
+            host,
+            process: number,
+        }
     }
 
     /// The process on the host ends. Nothing that it sends from now on arrives.
@@ -181,8 +192,8 @@ impl Wire {
         let listener = switch.listeners.remove(&host);
         match end {
             EndOf::Process => switch.reset_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
-            // Wake the dead process's tasks that wait on a connection, so that they get an error. The peers' tasks are
-            // woken too, but they see no change and keep waiting.
+            // Wake the dead process's tasks that wait on a connection, so that they get an error.
+            // The peers' tasks are woken too, but they see no change and keep waiting.
             EndOf::Power => switch.wake_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
         }
         drop(switch);
@@ -190,7 +201,8 @@ impl Wire {
         self.changed.notify_waiters();
     }
 
-    /// Restores the machine's power, without starting a process. If the machine was off, it resets its old connections.
+    /// Restores the machine's power, without starting a process. If the machine was off, it resets
+    /// its old connections.
     pub fn power(&self, host: Host) {
         let mut switch = self.state.lock();
         let state = switch.hosts.entry(host).or_default();
@@ -202,8 +214,8 @@ impl Wire {
         self.changed.notify_waiters();
     }
 
-    /// New connections to the address of `old` reach `new`, as after a change in DNS. The hosts in `unaware` still
-    /// reach `old`.
+    /// New connections to the address of `old` reach `new`, as after a change in DNS. The hosts in
+    /// `unaware` still reach `old`.
     pub fn move_address(&self, old: Host, new: Host, unaware: &[Host]) {
         self.state.lock().moved.insert(old, (new, unaware.to_vec()));
     }
@@ -238,7 +250,9 @@ impl Wire {
                 .map(|pipe| (pipe.from.0, pipe.to.0))
                 .filter(|(from, to)| *from == host || *to == host)
                 .collect();
-            links.into_iter().for_each(|(from, to)| switch.redeliver(from, to));
+            links
+                .into_iter()
+                .for_each(|(from, to)| switch.redeliver(from, to));
         }
         drop(switch);
         self.changed.notify_waiters();
@@ -248,7 +262,8 @@ impl Wire {
         let frozen: Vec<_> = self.state.lock().frozen.iter().copied().collect();
         frozen.into_iter().for_each(|host| self.thaw(host));
         let cut: Vec<_> = self.state.lock().cut.iter().copied().collect();
-        cut.into_iter().for_each(|(from, to)| self.restore_link(from, to));
+        cut.into_iter()
+            .for_each(|(from, to)| self.restore_link(from, to));
         self.state.lock().slow.clear();
     }
 
@@ -263,7 +278,8 @@ impl Wire {
 
     /// Resets every connection between the two hosts.
     pub fn reset(&self, a: Host, b: Host) {
-        let between = |pipe: &Pipe| (pipe.from.0, pipe.to.0) == (a, b) || (pipe.from.0, pipe.to.0) == (b, a);
+        let between =
+            |pipe: &Pipe| (pipe.from.0, pipe.to.0) == (a, b) || (pipe.from.0, pipe.to.0) == (b, a);
         self.state.lock().reset_if(between);
     }
 
@@ -278,7 +294,13 @@ impl Wire {
 
 impl Switch {
     fn latency(&mut self, from: Host, to: Host) -> Duration {
-        let Latency { least, spread, spike_in, spike, zones } = self.latency;
+        let Latency {
+            least,
+            spread,
+            spike_in,
+            spike,
+            zones,
+        } = self.latency;
         let mut latency = least + spread.mul_f64(self.rng.random::<f64>());
         if spike_in > 0 && self.rng.random_range(0..spike_in) == 0 {
             latency += spike.mul_f64(self.rng.random::<f64>());
@@ -296,12 +318,16 @@ impl Switch {
 
     /// Whether the process at this end of a pipe still runs.
     pub fn runs(&self, end: (Host, u32)) -> bool {
-        self.hosts.get(&end.0).is_some_and(|state| state.up && state.number == end.1)
+        self.hosts
+            .get(&end.0)
+            .is_some_and(|state| state.up && state.number == end.1)
     }
 
     /// Sends a chunk through the pipe `number`. The chunk gets its own random latency.
     pub fn send(&mut self, number: u64, bytes: Bytes) {
-        let Some((from, to)) = self.pipes.get(&number).map(|pipe| (pipe.from.0, pipe.to.0)) else { return };
+        let Some((from, to)) = self.pipes.get(&number).map(|pipe| (pipe.from.0, pipe.to.0)) else {
+            return;
+        };
         let arrival = Instant::now() + self.latency(from, to);
         let pipe = self.pipes.get_mut(&number).expect("just seen");
         pipe.last_arrival = pipe.last_arrival.max(arrival);
@@ -325,19 +351,30 @@ impl Switch {
         }
     }
 
-    /// Call this when the link from `from` to `to` works again. The chunks that the link held back arrive after a newly
-    /// drawn latency.
+    /// Call this when the link from `from` to `to` works again. The chunks that the link held back
+    /// arrive after a newly drawn latency.
     fn redeliver(&mut self, from: Host, to: Host) {
         let latency = self.latency(from, to);
         let at = Instant::now() + latency;
-        for pipe in self.pipes.values_mut().filter(|pipe| pipe.from.0 == from && pipe.to.0 == to) {
-            pipe.chunks.iter_mut().for_each(|(arrival, _)| *arrival = (*arrival).max(at));
+        for pipe in self
+            .pipes
+            .values_mut()
+            .filter(|pipe| pipe.from.0 == from && pipe.to.0 == to)
+        {
+            pipe.chunks
+                .iter_mut()
+                .for_each(|(arrival, _)| *arrival = (*arrival).max(at));
             pipe.last_arrival = pipe.last_arrival.max(at);
             wake(&mut pipe.reader);
         }
-        // Also wake the writers on host `to`. If a reader on host `from` has closed its connection, the news of that
-        // close travels over the restored link, so the writer can now get its error.
-        for pipe in self.pipes.values_mut().filter(|pipe| pipe.from.0 == to && pipe.to.0 == from) {
+        // Also wake the writers on host `to`. If a reader on host `from` has closed its connection,
+        // the news of that close travels over the restored link, so the writer can now get its
+        // error.
+        for pipe in self
+            .pipes
+            .values_mut()
+            .filter(|pipe| pipe.from.0 == to && pipe.to.0 == from)
+        {
             wake(&mut pipe.writer);
         }
     }
@@ -388,12 +425,14 @@ fn refused(why: &str) -> io::Error {
 }
 
 impl HostNet {
-    /// Opens a connection, which takes one round trip. Waits while the other machine is unreachable, and fails if no
-    /// process listens there.
+    /// Opens a connection, which takes one round trip. Waits while the other machine is
+    /// unreachable, and fails if no process listens there.
     async fn open(&self, address: &str) -> io::Result<End> {
         let to = Host::of(address).ok_or_else(|| refused("no such address"))?;
         let moved = self.wire.lock().moved.get(&to).cloned();
-        let to = moved.filter(|(_, unaware)| !unaware.contains(&self.host)).map_or(to, |(new, _)| new);
+        let to = moved
+            .filter(|(_, unaware)| !unaware.contains(&self.host))
+            .map_or(to, |(new, _)| new);
         loop {
             let changed = self.wire.changed.notified();
             let round_trip = {
@@ -403,7 +442,8 @@ impl HostNet {
                 }
                 let open = !switch.is_cut(self.host, to) && !switch.is_cut(to, self.host);
                 let there = switch.hosts.get(&to).is_some_and(|state| state.power);
-                (open && there).then(|| switch.latency(self.host, to) + switch.latency(to, self.host))
+                (open && there)
+                    .then(|| switch.latency(self.host, to) + switch.latency(to, self.host))
             };
             match round_trip {
                 Some(round_trip) => {
@@ -426,7 +466,9 @@ impl HostNet {
         let far_end = End::new(self.wire.clone(), there, back);
         let peer = SocketAddr::from(([10, 0, 0, self.host.0], 1024));
         let near_end = End::new(self.wire.clone(), back, there);
-        listener.try_send((Box::new(far_end), peer)).map_err(|_| refused("the listener's queue is full"))?;
+        listener
+            .try_send((Box::new(far_end), peer))
+            .map_err(|_| refused("the listener's queue is full"))?;
         Ok(near_end)
     }
 }
@@ -438,7 +480,10 @@ impl Net for HostNet {
         let before = self.wire.lock().listeners.insert(self.host, sender);
         drop(before);
         self.wire.changed.notify_waiters();
-        Ok(Box::new(Accepting { host: self.host, connections }))
+        Ok(Box::new(Accepting {
+            host: self.host,
+            connections,
+        }))
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxedIo> {
@@ -462,8 +507,13 @@ struct Accepting {
 impl Listener for Accepting {
     async fn accept(&mut self) -> io::Result<Accepted> {
         match self.connections.recv().await {
-            Some((io, address)) => Ok(Accepted { io, address, has_tls: false }),
-            // The channel closes when the process ends. A dead process accepts nothing, so wait for ever.
+            Some((io, address)) => Ok(Accepted {
+                io,
+                address,
+                has_tls: false,
+            }),
+            // The channel closes when the process ends. A dead process accepts nothing, so wait for
+            // ever.
             None => std::future::pending().await,
         }
     }

@@ -1,5 +1,6 @@
-//! Stories about followers that deliver entries, and answer tail checks, before the leader has committed (ADR 37). Each
-//! forces a case in which a simpler rule would lose an entry, return a stale tail, or be slow.
+//! Stories about followers that deliver entries, and answer tail checks, before the leader has
+//! committed (ADR 37). Each forces a case in which a simpler rule would lose an entry, return a
+//! stale tail, or be slow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use super::wire::{Host, Latency};
 /// L leads, and F and G follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Story {
-    /// F delivers an entry, but its reply does not reach L. G confirms L's leadership for a tail check.
+    /// F delivers an entry, but its reply does not reach L. G confirms L's leadership for a tail
+    /// check.
     LateReply,
     /// L has announced an entry that no follower has synced, and is asked for the tail.
     OnlyAnnounced,
@@ -40,7 +42,8 @@ pub enum Story {
     NewNode,
     /// L reaches only one of four followers.
     FiveVoters,
-    /// L has removed itself from the voters, or from those of one of two configurations, and reaches only F.
+    /// L has removed itself from the voters, or from those of one of two configurations, and
+    /// reaches only F.
     LeaderLeaves,
     /// G is down, and F has no space for an entry that L has announced.
     FullFollower,
@@ -60,21 +63,39 @@ const ROUND_TRIP: Duration = ms(100);
 
 /// A disk on which a sync takes this long. The simulated disk applies `least` twice per sync.
 fn disk(sync: Duration) -> DiskSpeed {
-    DiskSpeed { least: sync / 2, spread: ms(0), spike_in: 0, spike: ms(0) }
+    DiskSpeed {
+        least: sync / 2,
+        spread: ms(0),
+        spike_in: 0,
+        spike: ms(0),
+    }
 }
 
 impl Story {
     pub fn set(self, profile: &mut Profile) {
         // Counting needs a round trip that is long beside a sync and the timers' steps.
-        let one_way = if self == Story::RoundTrips { ROUND_TRIP / 2 } else { ms(5) };
-        profile.latency = Latency { zones: [one_way; 3], ..profile.latency };
+        let one_way = if self == Story::RoundTrips {
+            ROUND_TRIP / 2
+        } else {
+            ms(5)
+        };
+        profile.latency = Latency {
+            zones: [one_way; 3],
+            ..profile.latency
+        };
         profile.nodes = if self == Story::FiveVoters { 5 } else { 3 };
     }
 
     pub async fn run(self, cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
         let hosts = cluster.operator.used();
-        eventually("all nodes run the journal", || hosts.iter().all(|host| group(cluster, *host).is_some())).await?;
-        let _readers: Vec<_> = hosts.iter().filter_map(|host| Some(group(cluster, *host)?.tail(1))).collect();
+        eventually("all nodes run the journal", || {
+            hosts.iter().all(|host| group(cluster, *host).is_some())
+        })
+        .await?;
+        let _readers: Vec<_> = hosts
+            .iter()
+            .filter_map(|host| Some(group(cluster, *host)?.tail(1)))
+            .collect();
         // The leader learns of the readers from the replies to this entry.
         commit(cluster).await?;
         sleep(ms(500)).await;
@@ -93,7 +114,10 @@ impl Story {
             Story::LeaderOutOfReach => leader_out_of_reach(cluster).await,
         }?;
         for host in hosts {
-            cluster.world.node(host).set_speed(cluster.world.profile.disk);
+            cluster
+                .world
+                .node(host)
+                .set_speed(cluster.world.profile.disk);
             cluster.world.node(host).restore_disk_capacity();
         }
         heal(cluster).await
@@ -106,19 +130,30 @@ async fn late_reply(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.world.node(g).set_speed(disk(ms(300)));
     let at = propose(cluster, l, 1, 16).await?;
     sleep(ms(50)).await;
-    ensure!(tail(cluster, f)? > at && tail(cluster, l)? <= at, "the follower is not ahead of the leader");
+    ensure!(
+        tail(cluster, f)? > at && tail(cluster, l)? <= at,
+        "the follower is not ahead of the leader"
+    );
     let answers = tokio::join!(check(cluster, l), check(cluster, g));
-    ensure!(answers.0.is_some() && answers.1.is_some(), "a tail check was refused: {answers:?}");
+    ensure!(
+        answers.0.is_some() && answers.1.is_some(),
+        "a tail check was refused: {answers:?}"
+    );
     Ok(())
 }
 
 async fn only_announced(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
-    [f, g].into_iter().for_each(|host| cluster.world.node(host).set_speed(disk(ms(300))));
+    [f, g]
+        .into_iter()
+        .for_each(|host| cluster.world.node(host).set_speed(disk(ms(300))));
     propose(cluster, l, 1, 16).await?;
     sleep(ms(50)).await;
     let answers = tokio::join!(check(cluster, l), check(cluster, f));
-    ensure!(answers.0.is_some() && answers.1.is_some(), "a tail check was refused: {answers:?}");
+    ensure!(
+        answers.0.is_some() && answers.1.is_some(),
+        "a tail check was refused: {answers:?}"
+    );
     Ok(())
 }
 
@@ -128,14 +163,23 @@ async fn unsynced(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.world.node(l).set_speed(disk(ms(600)));
     let at = propose(cluster, l, 1, 16).await?;
     sleep(ms(150)).await;
-    ensure!(holds(cluster, f, at), "the follower has not synced the entry");
+    ensure!(
+        holds(cluster, f, at),
+        "the follower has not synced the entry"
+    );
     cut_off(cluster, f, true);
     cluster.world.node(l).end(End::PowerAll, "power failure");
     cluster.world.node(l).set_speed(cluster.world.profile.disk);
     sleep(ms(1500)).await;
     cut(cluster, l, g, false);
-    eventually("the other two commit", || tail(cluster, g).is_ok_and(|tail| tail > at)).await?;
-    cluster.world.invariants.check_group("the new majority", &*running(cluster, g)?);
+    eventually("the other two commit", || {
+        tail(cluster, g).is_ok_and(|tail| tail > at)
+    })
+    .await?;
+    cluster
+        .world
+        .invariants
+        .check_group("the new majority", &*running(cluster, g)?);
     Ok(())
 }
 
@@ -146,16 +190,31 @@ async fn lost_batch(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cut_off(cluster, g, true);
     commit(cluster).await?;
     cluster.world.node(f).put_disk(before);
-    eventually("the follower restarts", || cluster.world.node(f).starts() > starts && group(cluster, f).is_some())
-        .await?;
+    eventually("the follower restarts", || {
+        cluster.world.node(f).starts() > starts && group(cluster, f).is_some()
+    })
+    .await?;
     if cluster.world.bug == Some(PlantedBug::QuorumRead) {
         let ends = [f, g].map(|host| group(cluster, host)?.replica().log().written());
-        let answer = ends.into_iter().flatten().map(|last| last.position + 1).max();
-        cluster.world.check_tail(cluster.journals[0].id().0, async { answer }).await;
+        let answer = ends
+            .into_iter()
+            .flatten()
+            .map(|last| last.position + 1)
+            .max();
+        cluster
+            .world
+            .check_tail(cluster.journals[0].id().0, async { answer })
+            .await;
     }
-    ensure!(check(cluster, f).await.is_none(), "a follower that has lost entries answered a tail check");
+    ensure!(
+        check(cluster, f).await.is_none(),
+        "a follower that has lost entries answered a tail check"
+    );
     cut(cluster, l, g, false);
-    eventually("the leader quarantines the follower", || !cluster.world.members().quarantined.is_empty()).await?;
+    eventually("the leader quarantines the follower", || {
+        !cluster.world.members().quarantined.is_empty()
+    })
+    .await?;
     ensure!(cluster.operator.wipe(f), "the node cannot be replaced now");
     Ok(())
 }
@@ -163,18 +222,28 @@ async fn lost_batch(cluster: &mut TestCluster) -> anyhow::Result<()> {
 async fn earlier_term(cluster: &TestCluster) -> anyhow::Result<()> {
     const ENTRIES: u64 = 200;
     let [l, a, b] = roles(cluster)?;
-    // These entries fill several requests, so that a follower can get some of them without the next term's first entry.
+    // These entries fill several requests, so that a follower can get some of them without the next
+    // term's first entry.
     cut_off(cluster, l, true);
     let at = propose(cluster, l, ENTRIES, 60_000).await?;
-    soon("another node is elected", || leads(cluster, a) || leads(cluster, b)).await?;
+    soon("another node is elected", || {
+        leads(cluster, a) || leads(cluster, b)
+    })
+    .await?;
     let (f, g) = if leads(cluster, a) { (b, a) } else { (a, b) };
     // G writes its first entry at `at`, but only locally.
     cut_off(cluster, g, true);
     cut(cluster, l, f, false);
-    soon("the follower has some of the old entries", || holds(cluster, f, at + ENTRIES * 2 / 3)).await?;
+    soon("the follower has some of the old entries", || {
+        holds(cluster, f, at + ENTRIES * 2 / 3)
+    })
+    .await?;
     cut_off(cluster, l, true);
     sleep(ms(100)).await;
-    ensure!(!holds(cluster, f, at + ENTRIES), "the follower has an entry of the new term");
+    ensure!(
+        !holds(cluster, f, at + ENTRIES),
+        "the follower has an entry of the new term"
+    );
     cluster.world.wire.reset(l, f);
     cut(cluster, f, g, false);
     let is_overwritten = || group(cluster, g).is_some_and(|g| g.progress().tail > at + 1);
@@ -184,25 +253,50 @@ async fn earlier_term(cluster: &TestCluster) -> anyhow::Result<()> {
 async fn new_node(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     let [l, f, _] = roles(cluster)?;
     let old = cluster.operator.used();
-    ensure!(cluster.operator.replace_by_spare(f), "the follower cannot be replaced now");
-    let new = cluster.operator.used().into_iter().find(|host| !old.contains(host)).context("no new node")?;
-    soon("the new node runs the journal", || group(cluster, new).is_some()).await?;
+    ensure!(
+        cluster.operator.replace_by_spare(f),
+        "the follower cannot be replaced now"
+    );
+    let new = cluster
+        .operator
+        .used()
+        .into_iter()
+        .find(|host| !old.contains(host))
+        .context("no new node")?;
+    soon("the new node runs the journal", || {
+        group(cluster, new).is_some()
+    })
+    .await?;
     let leader = running(cluster, l)?;
     let _reader = running(cluster, new)?.tail(1);
     if rng.random_bool(0.5) {
-        soon("the learner has the log", || holds(cluster, new, leader.progress().tail - 1)).await?;
+        soon("the learner has the log", || {
+            holds(cluster, new, leader.progress().tail - 1)
+        })
+        .await?;
     } else {
-        soon("the configuration is joint", || leader.status().configs.len() == 2).await?;
+        soon("the configuration is joint", || {
+            leader.status().configs.len() == 2
+        })
+        .await?;
     }
     alone_with(cluster, new).await
 }
 
-/// A leader takes this step itself only if no successor is healthy. The story takes it for the leader.
+/// A leader takes this step itself only if no successor is healthy. The story takes it for the
+/// leader.
 async fn leader_leaves(cluster: &TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
     let leader = running(cluster, l)?;
-    let voters = BTreeSet::from([running(cluster, f)?.replica().node(), running(cluster, g)?.replica().node()]);
-    let mut configs = if rng.random_bool(0.5) { leader.status().configs } else { Vec::new() };
+    let voters = BTreeSet::from([
+        running(cluster, f)?.replica().node(),
+        running(cluster, g)?.replica().node(),
+    ]);
+    let mut configs = if rng.random_bool(0.5) {
+        leader.status().configs
+    } else {
+        Vec::new()
+    };
     configs.push(voters.clone());
     tokio::select! {
         biased;
@@ -215,23 +309,48 @@ async fn leader_leaves(cluster: &TestCluster, rng: &mut StdRng) -> anyhow::Resul
 /// Leaves the leader only this follower, which is no majority with it.
 async fn alone_with(cluster: &TestCluster, follower: Host) -> anyhow::Result<()> {
     let l = roles(cluster)?[0];
-    let others = cluster.operator.used().into_iter().filter(|host| ![l, follower].contains(host));
+    let others = cluster
+        .operator
+        .used()
+        .into_iter()
+        .filter(|host| ![l, follower].contains(host));
     others.for_each(|host| cut(cluster, l, host, true));
     sleep(ms(50)).await;
-    let both = BTreeSet::from([running(cluster, l)?.replica().node(), running(cluster, follower)?.replica().node()]);
-    let is_minority = |voters: &BTreeSet<u64>| 2 * voters.intersection(&both).count() <= voters.len();
-    ensure!(running(cluster, l)?.status().configs.iter().any(is_minority), "the two nodes are a majority");
+    let both = BTreeSet::from([
+        running(cluster, l)?.replica().node(),
+        running(cluster, follower)?.replica().node(),
+    ]);
+    let is_minority =
+        |voters: &BTreeSet<u64>| 2 * voters.intersection(&both).count() <= voters.len();
+    ensure!(
+        running(cluster, l)?
+            .status()
+            .configs
+            .iter()
+            .any(is_minority),
+        "the two nodes are a majority"
+    );
     let at = propose(cluster, l, 1, 16).await?;
     sleep(ms(200)).await;
-    ensure!(holds(cluster, follower, at), "the follower has not synced the entry");
-    ensure!(tail(cluster, follower)? <= at, "the follower delivers an entry that no majority holds");
-    ensure!(check(cluster, follower).await.is_none(), "a minority has answered a tail check");
+    ensure!(
+        holds(cluster, follower, at),
+        "the follower has not synced the entry"
+    );
+    ensure!(
+        tail(cluster, follower)? <= at,
+        "the follower delivers an entry that no majority holds"
+    );
+    ensure!(
+        check(cluster, follower).await.is_none(),
+        "a minority has answered a tail check"
+    );
     Ok(())
 }
 
 async fn full_follower(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
-    // The leader must know that G is gone. Otherwise it announces the entry to G, too, and reads rightly wait for G.
+    // The leader must know that G is gone. Otherwise it announces the entry to G, too, and reads
+    // rightly wait for G.
     cluster.world.node(g).halt(End::Kill, "a fault").await;
     commit(cluster).await?;
     let full = cluster.world.node(f).disk();
@@ -241,7 +360,10 @@ async fn full_follower(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::R
     for _ in 0..40 {
         sleep(ms(rng.random_range(1..100))).await;
         let answer = timeout(ms(100), check(cluster, l)).await;
-        ensure!(answer == Ok(Some(at)), "beside a full follower, the tail {at} was checked with {answer:?}");
+        ensure!(
+            answer == Ok(Some(at)),
+            "beside a full follower, the tail {at} was checked with {answer:?}"
+        );
     }
     Ok(())
 }
@@ -253,7 +375,10 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.world.wire.cut(f, l);
     let at = propose(cluster, l, 1, 16).await?;
     sleep(ms(50)).await;
-    ensure!(tail(cluster, f)? > at, "the follower has not delivered the entry");
+    ensure!(
+        tail(cluster, f)? > at,
+        "the follower has not delivered the entry"
+    );
     // Only F keeps the entries after it.
     cluster.world.node(l).set_speed(disk(ms(600)));
     propose(cluster, l, 20, 16).await?;
@@ -263,13 +388,22 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.world.node(l).set_speed(cluster.world.profile.disk);
     cluster.world.wire.reset(l, f);
     cut(cluster, l, g, false);
-    eventually("the other two commit", || tail(cluster, g).is_ok_and(|tail| tail > at + 1)).await?;
+    eventually("the other two commit", || {
+        tail(cluster, g).is_ok_and(|tail| tail > at + 1)
+    })
+    .await?;
     timeout(RECOVERY, cluster.journals[0].trim(Position(at + 2))).await??;
     sleep(ms(500)).await;
-    // A leader keeps the entries that it is sending to F. Its follower has purged them, and must send a snapshot.
+    // A leader keeps the entries that it is sending to F. Its follower has purged them, and must
+    // send a snapshot.
     let (leader, purged) = if leads(cluster, l) { (l, g) } else { (g, l) };
-    let moved = running(cluster, leader)?.transfer(Some(running(cluster, purged)?.replica().node()), |_| true).await;
-    ensure!(running(cluster, purged)?.replica().log().purged().is_some(), "nothing is purged");
+    let moved = running(cluster, leader)?
+        .transfer(Some(running(cluster, purged)?.replica().node()), |_| true)
+        .await;
+    ensure!(
+        running(cluster, purged)?.replica().log().purged().is_some(),
+        "nothing is purged"
+    );
     ensure!(moved.is_ok(), "the leadership has not moved: {moved:?}");
     cluster.world.node(f).set_speed(disk(ms(50)));
     cut_off(cluster, f, false);
@@ -277,7 +411,10 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
     let deadline = Instant::now() + RECOVERY;
     while follower.progress().start <= at {
         let read = follower.tail(at).next().await;
-        ensure!(!matches!(read, Err(TailEnd::Failed(_))), "a reader of the delivered entry got {read:?}");
+        ensure!(
+            !matches!(read, Err(TailEnd::Failed(_))),
+            "a reader of the delivered entry got {read:?}"
+        );
         ensure!(Instant::now() < deadline, "the follower gets no snapshot");
         sleep(ms(1)).await;
     }
@@ -294,19 +431,33 @@ async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
     count_round_trips(cluster, f, 2.35).await
 }
 
-/// For a client in the zone of `host`: until it reads its own entry, and for a tail check after that. The fastest try
-/// counts, because a tail check may have to wait for the round of another client.
+/// For a client in the zone of `host`: until it reads its own entry, and for a tail check after
+/// that. The fastest try counts, because a tail check may have to wait for the round of another
+/// client.
 async fn count_round_trips(cluster: &TestCluster, host: Host, most: f64) -> anyhow::Result<()> {
     let (journal, mut runs) = client_beside(cluster, host).await?;
     let mut writes = Vec::new();
     let mut checks = Vec::new();
     for number in 0..9 {
-        // The pause varies, so that the tries do not fall into step with the world's own tail checks.
+        // The pause varies, so that the tries do not fall into step with the world's own tail
+        // checks.
         sleep(ms(35 * number)).await;
         let began = Instant::now();
-        let entry = Entry::new(EntryId { appender: PROBE, number }.payload(16));
+        let entry = Entry::new(
+            EntryId {
+                appender: PROBE,
+                number,
+            }
+            .payload(16),
+        );
         let read = async {
-            while runs.next().await.context("the tail has ended")??.entries.is_empty() {}
+            while runs
+                .next()
+                .await
+                .context("the tail has ended")??
+                .entries
+                .is_empty()
+            {}
             writes.push(began.elapsed());
             let began = Instant::now();
             journal.check_tail().await?;
@@ -316,9 +467,18 @@ async fn count_round_trips(cluster: &TestCluster, host: Host, most: f64) -> anyh
         tokio::try_join!(journal.append(entry).map(|appended| Ok(appended?)), read)?;
     }
     for (what, times) in [("an append", writes), ("a tail check", checks)] {
-        let round_trips = times.iter().min().context("nothing was measured")?.div_duration_f64(ROUND_TRIP);
-        cluster.world.trace.event(format_args!("beside {host}, {what} takes {round_trips:.2} round trips"));
-        ensure!(round_trips <= most, "beside {host}, {what} takes {round_trips:.2} round trips");
+        let round_trips = times
+            .iter()
+            .min()
+            .context("nothing was measured")?
+            .div_duration_f64(ROUND_TRIP);
+        cluster.world.trace.event(format_args!(
+            "beside {host}, {what} takes {round_trips:.2} round trips"
+        ));
+        ensure!(
+            round_trips <= most,
+            "beside {host}, {what} takes {round_trips:.2} round trips"
+        );
     }
     Ok(())
 }
@@ -328,10 +488,16 @@ async fn leader_out_of_reach(cluster: &TestCluster) -> anyhow::Result<()> {
     let (journal, _runs) = client_beside(cluster, f).await?;
     journal.check_tail().await?;
     cut(cluster, beside(f), l, true);
-    ensure!(journal.check_tail().await.is_ok(), "the near follower does not answer");
+    ensure!(
+        journal.check_tail().await.is_ok(),
+        "the near follower does not answer"
+    );
     let since = Instant::now();
     while journal.check_tail().await.is_ok() {
-        ensure!(since.elapsed() < ms(1100), "the near follower hides that the client cannot append");
+        ensure!(
+            since.elapsed() < ms(1100),
+            "the near follower hides that the client cannot append"
+        );
     }
     Ok(())
 }
@@ -346,34 +512,77 @@ async fn client_beside(
     cluster: &TestCluster,
     host: Host,
 ) -> anyhow::Result<(RemoteJournal, journal_client::TailStream)> {
-    let journal = cluster.world.client(beside(host)).journal_with_id(cluster.journals[0].id());
-    let mut runs = journal.tail_at(Position(journal.check_tail().await?.tail.0 - 1), TailFrom::Nearest).await?;
+    let journal = cluster
+        .world
+        .client(beside(host))
+        .journal_with_id(cluster.journals[0].id());
+    let mut runs = journal
+        .tail_at(
+            Position(journal.check_tail().await?.tail.0 - 1),
+            TailFrom::Nearest,
+        )
+        .await?;
     while timeout(ms(3000), runs.next()).await.is_ok() {}
     Ok((journal, runs))
 }
 
 async fn commit(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let outcome = cluster.append().await;
-    ensure!(matches!(outcome, Outcome::Committed(_)), "an entry was refused: {outcome:?}");
+    ensure!(
+        matches!(outcome, Outcome::Committed(_)),
+        "an entry was refused: {outcome:?}"
+    );
     Ok(())
 }
 
-/// Puts entries into the leader's log without waiting for their outcome, and returns the position of the first.
-async fn propose(cluster: &TestCluster, leader: Host, count: u64, bytes: usize) -> anyhow::Result<u64> {
+/// Puts entries into the leader's log without waiting for their outcome, and returns the position
+/// of the first.
+async fn propose(
+    cluster: &TestCluster,
+    leader: Host,
+    count: u64,
+    bytes: usize,
+) -> anyhow::Result<u64> {
     let leader = running(cluster, leader)?;
-    let at = leader.replica().log().last().map_or(0, |last| last.position + 1);
+    let at = leader
+        .replica()
+        .log()
+        .last()
+        .map_or(0, |last| last.position + 1);
     let entry = |number| {
-        let body = EntryId { appender: PROBE, number }.payload(bytes);
-        (number, Kind::Entry, crc32fast::hash(&body), Stamp::default(), body)
+        let body = EntryId {
+            appender: PROBE,
+            number,
+        }
+        .payload(bytes);
+        (
+            number,
+            Kind::Entry,
+            crc32fast::hash(&body),
+            Stamp::default(),
+            body,
+        )
     };
-    leader.replica().propose(leader.status().term, (0..count).map(entry).collect::<Vec<_>>(), &Arc::default()).await;
+    leader
+        .replica()
+        .propose(
+            leader.status().term,
+            (0..count).map(entry).collect::<Vec<_>>(),
+            &Arc::default(),
+        )
+        .await;
     Ok(at)
 }
 
 /// Asks a node for the tail, and checks the answer. `None` if the node refuses.
 async fn check(cluster: &TestCluster, host: Host) -> Option<u64> {
     let group = group(cluster, host)?;
-    cluster.world.check_tail(group.id(), async { Some(group.check_tail_anywhere().await.ok()?.tail) }).await
+    cluster
+        .world
+        .check_tail(group.id(), async {
+            Some(group.check_tail_anywhere().await.ok()?.tail)
+        })
+        .await
 }
 
 fn running(cluster: &TestCluster, host: Host) -> anyhow::Result<Arc<Group>> {
@@ -386,7 +595,9 @@ fn tail(cluster: &TestCluster, host: Host) -> anyhow::Result<u64> {
 
 /// Whether the node has synced an entry at this position.
 fn holds(cluster: &TestCluster, host: Host, at: u64) -> bool {
-    group(cluster, host).and_then(|group| group.replica().log().written()).is_some_and(|last| last.position >= at)
+    group(cluster, host)
+        .and_then(|group| group.replica().log().written())
+        .is_some_and(|last| last.position >= at)
 }
 
 /// Like `eventually`, for a state that lasts less than a round trip.

@@ -49,7 +49,11 @@ pub struct Args {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let document = args.repository.join("docs/performance/figures.md");
-    ensure!(args.dry || document.is_file(), "{} does not exist: set --repository", document.display());
+    ensure!(
+        args.dry || document.is_file(),
+        "{} does not exist: set --repository",
+        document.display()
+    );
     let plan = Plan {
         dir: args.dir,
         repository: args.repository.clone(),
@@ -64,22 +68,45 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         write_minutes: args.write_minutes,
         large_percent: args.large_percent,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let table = runtime.block_on(figures::measure(&plan));
     eprintln!("{}", table.runs());
     if !args.dry && !table.figures.is_empty() {
         let commit = git(&args.repository, &["rev-parse", "--short=12", "HEAD"]);
-        figures::write_into(&document, &table.markdown(&procfs::machine(), &commit, &plan.lengths()))?;
+        figures::write_into(
+            &document,
+            &table.markdown(&procfs::machine(), &commit, &plan.lengths()),
+        )?;
         eprintln!("==> {} updated", document.display());
     }
-    table.figures.iter().for_each(|figure| println!("{}", figure.line()));
-    ensure!(table.missing.is_empty(), "not measured: {}", table.missing.join("; "));
-    ensure!(!table.figures.is_empty(), "--only matches no figure: {} has their names", document.display());
+    table
+        .figures
+        .iter()
+        .for_each(|figure| println!("{}", figure.line()));
+    ensure!(
+        table.missing.is_empty(),
+        "not measured: {}",
+        table.missing.join("; ")
+    );
+    ensure!(
+        !table.figures.is_empty(),
+        "--only matches no figure: {} has their names",
+        document.display()
+    );
     Ok(())
 }
 
 fn git(repository: &std::path::Path, args: &[&str]) -> String {
-    let answer = Command::new("git").arg("-C").arg(repository).args(args).output();
+    let answer = Command::new("git")
+        .arg("-C")
+        .arg(repository)
+        .args(args)
+        .output();
     let answer = answer.map(|answer| String::from_utf8_lossy(&answer.stdout).trim().to_owned());
-    answer.ok().filter(|commit| !commit.is_empty()).unwrap_or_else(|| "unknown".into())
+    answer
+        .ok()
+        .filter(|commit| !commit.is_empty())
+        .unwrap_or_else(|| "unknown".into())
 }

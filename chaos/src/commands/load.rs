@@ -1,4 +1,5 @@
-//! `chaos load`: runs a load against an etcd endpoint, or against two in turn, and reports the results.
+//! `chaos load`: runs a load against an etcd endpoint, or against two in turn, and reports the
+//! results.
 
 use std::time::Duration;
 
@@ -7,20 +8,28 @@ use etcd_load::{LoadPlan, Outcome, Profile};
 #[derive(clap::Args)]
 pub struct Args {
     /// Endpoints, plaintext; connections are spread over them
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(
+        long,
+        value_name = "HOST:PORT,...",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379"
+    )]
     endpoints: Vec<String>,
-    /// Endpoints to compare with; runs alternate between --endpoints and these, and the ratios are reported
+    /// Endpoints to compare with; runs alternate between --endpoints and these, and the ratios are
+    /// reported
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     against: Vec<String>,
     #[arg(long, value_enum, default_value = "put")]
     profile: Profile,
-    /// Number of clients, each with one operation in flight; with --rate, the limit on operations in flight
+    /// Number of clients, each with one operation in flight; with --rate, the limit on operations
+    /// in flight
     #[arg(long, value_name = "N", default_value_t = 256)]
     clients: usize,
     /// Connections that the clients share
     #[arg(long, value_name = "N", default_value_t = 8)]
     connections: usize,
-    /// Operations per second, due at fixed times; without it, each client sends the next one after the answer
+    /// Operations per second, due at fixed times; without it, each client sends the next one after
+    /// the answer
     #[arg(long, value_name = "N")]
     rate: Option<u64>,
     /// Watchers of all keys, for the profile `watch`
@@ -87,13 +96,22 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             Ok(outcome)
         };
         let seed = args.seed + pair;
-        ours.push(side(&args.endpoints.join(","), plan(&args.endpoints, &args.server_pids, seed))?);
+        ours.push(side(
+            &args.endpoints.join(","),
+            plan(&args.endpoints, &args.server_pids, seed),
+        )?);
         if !args.against.is_empty() {
-            theirs.push(side(&args.against.join(","), plan(&args.against, &args.against_pids, seed))?);
+            theirs.push(side(
+                &args.against.join(","),
+                plan(&args.against, &args.against_pids, seed),
+            )?);
         }
     }
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&serde_json::json!({ "runs": ours, "against": theirs }))?);
+        println!(
+            "{}",
+            serde_json::to_string_pretty(&serde_json::json!({ "runs": ours, "against": theirs }))?
+        );
     } else if !theirs.is_empty() {
         compare(&ours, &theirs);
     }

@@ -1,5 +1,5 @@
-//! `chaos sim`: runs the simulation of a cluster, once for each seed. With `--seed`, the simulation runs in this
-//! process. With `--seeds`, each seed runs in a child process.
+//! `chaos sim`: runs the simulation of a cluster, once for each seed. With `--seed`, the simulation
+//! runs in this process. With `--seeds`, each seed runs in a child process.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -49,8 +49,8 @@ pub struct Args {
     timeout: u64,
 }
 
-/// The exit code when the simulation finds a violation. Any other non-zero code means that the simulation itself
-/// failed.
+/// The exit code when the simulation finds a violation. Any other non-zero code means that the
+/// simulation itself failed.
 const FOUND: i32 = 10;
 
 /// Precedes the counts in the output of a seed, which have the form `KIND=COUNT`.
@@ -59,9 +59,10 @@ const HAPPENED: &str = ": happened: ";
 pub fn run(args: Args) -> anyhow::Result<()> {
     match (args.seed, args.seeds.clone()) {
         (Some(seed), _) => one(seed, &args),
-        (None, Some(seeds)) => {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(many(seeds, &args))
-        }
+        (None, Some(seeds)) => tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(many(seeds, &args)),
         (None, None) => bail!("use --seed or --seeds"),
     }
 }
@@ -69,7 +70,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 fn one(seed: u64, args: &Args) -> anyhow::Result<()> {
     if let Some(filter) = &args.log {
         let filter = tracing_subscriber::EnvFilter::try_new(filter)?;
-        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .without_time()
+            .with_ansi(false)
+            .init();
     }
     let detail = match (args.trace, args.trace_all) {
         (_, true) => Detail::Everything,
@@ -90,20 +95,33 @@ fn one(seed: u64, args: &Args) -> anyhow::Result<()> {
     );
     let simulated = outcome.simulated.as_secs_f64();
     if !outcome.happened.is_empty() {
-        let counts: Vec<String> = outcome.happened.iter().map(|(kind, count)| format!("{kind}={count}")).collect();
+        let counts: Vec<String> = outcome
+            .happened
+            .iter()
+            .map(|(kind, count)| format!("{kind}={count}"))
+            .collect();
         println!("seed {seed}{HAPPENED}{}", counts.join(" "));
     }
     match outcome.verdict {
         Ok(verdict) => {
-            println!("seed {seed}: {simulated:.1} s simulated, {} events; {verdict}", outcome.events);
+            println!(
+                "seed {seed}: {simulated:.1} s simulated, {} events; {verdict}",
+                outcome.events
+            );
             println!("seed {seed}: trace {:016x}", outcome.hash);
             Ok(())
         }
         Err(why) => {
             if detail == Detail::Nothing {
-                outcome.recent.iter().for_each(|line| println!("    {line}"));
+                outcome
+                    .recent
+                    .iter()
+                    .for_each(|line| println!("    {line}"));
             }
-            println!("seed {seed}: FAILED after {simulated:.1} s simulated, {} events", outcome.events);
+            println!(
+                "seed {seed}: FAILED after {simulated:.1} s simulated, {} events",
+                outcome.events
+            );
             why.iter().for_each(|why| println!("seed {seed}: {why}"));
             println!("seed {seed}: trace {:016x}", outcome.hash);
             println!("replay: {}", replay(seed, args));
@@ -116,14 +134,25 @@ fn one(seed: u64, args: &Args) -> anyhow::Result<()> {
 /// The flags that determine the simulated world, in addition to the seed.
 fn world_flags(args: &Args) -> Vec<String> {
     let nodes = args.nodes.map(|nodes| format!("--nodes={nodes}"));
-    let adapters = args.adapters.map(|adapters| format!("--adapters={adapters}"));
-    let scenario = args.scenario.as_ref().map(|scenario| format!("--scenario={}", scenario.name));
+    let adapters = args
+        .adapters
+        .map(|adapters| format!("--adapters={adapters}"));
+    let scenario = args
+        .scenario
+        .as_ref()
+        .map(|scenario| format!("--scenario={}", scenario.name));
     let bug = args.bug.as_ref().map(|bug| format!("--bug={}", bug.name));
-    [nodes, adapters, scenario, bug].into_iter().flatten().collect()
+    [nodes, adapters, scenario, bug]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn replay(seed: u64, args: &Args) -> String {
-    let flags: String = world_flags(args).into_iter().map(|flag| format!(" {flag}")).collect();
+    let flags: String = world_flags(args)
+        .into_iter()
+        .map(|flag| format!(" {flag}"))
+        .collect();
     format!("chaos sim --seed {seed}{flags} --trace")
 }
 
@@ -138,7 +167,10 @@ fn named<T: Copy>(text: &str, all: &[(&str, T)]) -> Result<NamedValue<T>, String
     let found = all.iter().find(|(name, _)| *name == text);
     let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
     let (name, value) = found.ok_or_else(|| format!("expected one of {}", names.join(", ")))?;
-    Ok(NamedValue { name: name.to_string(), value: *value })
+    Ok(NamedValue {
+        name: name.to_string(),
+        value: *value,
+    })
 }
 
 fn scenario(text: &str) -> Result<NamedValue<Scenario>, String> {
@@ -176,10 +208,16 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
             let mut command = Command::new(&program);
             command.args(["sim", "--seed", &seed.to_string()]);
             command.args(world_flags(args));
-            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped())
+                .kill_on_drop(true);
             running.spawn(child(seed, command, Duration::from_secs(args.timeout)));
         }
-        let Some(one) = running.join_next().await else { break };
+        let Some(one) = running.join_next().await else {
+            break;
+        };
         let one = one.context("the task of a seed panicked")?;
         done += 1;
         slowest = slowest.max((one.took, one.seed));
@@ -193,7 +231,11 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
         }
         if reported_at.elapsed() > Duration::from_secs(10) {
             reported_at = Instant::now();
-            println!("    {done} of {total} seeds, {} failed, {:.0} s", failed.len(), begun.elapsed().as_secs_f64());
+            println!(
+                "    {done} of {total} seeds, {} failed, {:.0} s",
+                failed.len(),
+                begun.elapsed().as_secs_f64()
+            );
         }
     }
     for (kind, (times, worlds)) in happened {
@@ -216,8 +258,13 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
 }
 
 fn counts_in(output: &str) -> impl Iterator<Item = (&str, u64)> {
-    let counts = output.lines().filter_map(|line| line.split_once(HAPPENED)).flat_map(|(_, counts)| counts.split(' '));
-    counts.filter_map(|count| count.split_once('=')).filter_map(|(kind, count)| Some((kind, count.parse().ok()?)))
+    let counts = output
+        .lines()
+        .filter_map(|line| line.split_once(HAPPENED))
+        .flat_map(|(_, counts)| counts.split(' '));
+    counts
+        .filter_map(|count| count.split_once('='))
+        .filter_map(|(kind, count)| Some((kind, count.parse().ok()?)))
 }
 
 async fn child(seed: u64, mut command: Command, timeout: Duration) -> Done {
@@ -227,14 +274,25 @@ async fn child(seed: u64, mut command: Command, timeout: Duration) -> Done {
             let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
             if !output.status.success() && output.status.code() != Some(FOUND) {
                 text += &String::from_utf8_lossy(&output.stderr);
-                text += &format!("\nseed {seed}: the simulation itself ended with {}", output.status);
+                text += &format!(
+                    "\nseed {seed}: the simulation itself ended with {}",
+                    output.status
+                );
             }
             (output.status.success(), text)
         }
         Ok(Err(error)) => (false, format!("seed {seed}: cannot run: {error}")),
-        Err(_) => (false, format!("seed {seed}: hung: not finished within {timeout:?}")),
+        Err(_) => (
+            false,
+            format!("seed {seed}: hung: not finished within {timeout:?}"),
+        ),
     };
-    Done { seed, ok, output: text, took: begun.elapsed() }
+    Done {
+        seed,
+        ok,
+        output: text,
+        took: begun.elapsed(),
+    }
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {

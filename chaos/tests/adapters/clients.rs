@@ -1,5 +1,6 @@
-//! Tests adapters with etcd's own Go client and the packages built on it: mutexes, elections, transactional memory,
-//! ordering, namespaces, leasing, mirrors. Also tests them with clients in Java, Python and Node.js.
+//! Tests adapters with etcd's own Go client and the packages built on it: mutexes, elections,
+//! transactional memory, ordering, namespaces, leasing, mirrors. Also tests them with clients in
+//! Java, Python and Node.js.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -17,10 +18,15 @@ async fn etcds_client_packages_work_on_a_real_journal() {
 }
 
 async fn try_all(deployment: Deployment) {
-    let Some(program) = peer("clients") else { return };
+    let Some(program) = peer("clients") else {
+        return;
+    };
     let mut command = Command::new(program);
     command.args(["--endpoints", &deployment.endpoints().join(",")]);
-    let status = tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap();
+    let status = tokio::task::spawn_blocking(move || command.status())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(status.success(), "{status}");
     deployment.stop().await.unwrap();
 }
@@ -48,14 +54,18 @@ async fn node_clients_work_on_a_real_journal() {
     try_peer("node", Command::new).await;
 }
 
-/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. The program's build script prints the
-/// path of what it built, and `command` turns that path into a command line.
+/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. The program's
+/// build script prints the path of what it built, and `command` turns that path into a command
+/// line.
 async fn try_peer(name: &str, command: impl Fn(PathBuf) -> Command) {
     let Some(printed) = peer(name) else { return };
     let deployment = Deployment::separate(1).start().await.unwrap();
     let mut command = command(printed);
     command.arg(deployment[0].endpoint().to_string());
-    let status = tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap();
+    let status = tokio::task::spawn_blocking(move || command.status())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(status.success(), "{status}");
     deployment.stop().await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! PostgreSQL managed by Patroni, which does leader election and failover through an adapter's JSON gateway.
+//! PostgreSQL managed by Patroni, which does leader election and failover through an adapter's JSON
+//! gateway.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -41,31 +42,62 @@ impl Database {
         let file = dir.join(format!("{number}.yml"));
         std::fs::write(&file, config).unwrap();
         let log = std::fs::File::create(dir.join(format!("log{number}"))).unwrap();
-        let patroni =
-            as_user("patroni").arg(file).current_dir(dir).stdout(log.try_clone().unwrap()).stderr(log).spawn();
-        Database { patroni: patroni.unwrap(), data, rest, port: sql.port() }
+        let patroni = as_user("patroni")
+            .arg(file)
+            .current_dir(dir)
+            .stdout(log.try_clone().unwrap())
+            .stderr(log)
+            .spawn();
+        Database {
+            patroni: patroni.unwrap(),
+            data,
+            rest,
+            port: sql.port(),
+        }
     }
 
     async fn has_role(&self, role: &str) -> bool {
-        get(self.rest, role, PATIENCE).await.is_ok_and(|page| page.status == 200)
+        get(self.rest, role, PATIENCE)
+            .await
+            .is_ok_and(|page| page.status == 200)
     }
 
     fn sql(&self, programs: &str, statement: &str) -> Option<String> {
         let port = self.port.to_string();
         let mut psql = Command::new(format!("{programs}/psql"));
-        psql.args(["-h", "127.0.0.1", "-p", &port, "-U", USER, "-tA", "-c", statement]).stderr(Stdio::null());
+        psql.args([
+            "-h",
+            "127.0.0.1",
+            "-p",
+            &port,
+            "-U",
+            USER,
+            "-tA",
+            "-c",
+            statement,
+        ])
+        .stderr(Stdio::null());
         let answer = psql.output().unwrap();
-        answer.status.success().then(|| String::from_utf8(answer.stdout).unwrap().trim().to_owned())
+        answer
+            .status
+            .success()
+            .then(|| String::from_utf8(answer.stdout).unwrap().trim().to_owned())
     }
 
     /// Kills Patroni and PostgreSQL, as a crash of their machine would.
     fn kill(&mut self) {
         let pid = std::fs::read_to_string(self.data.join("postmaster.pid")).unwrap_or_default();
-        // If the test runs as root, `self.patroni` is a `runuser` process, and Patroni is its child. Kill the children
-        // directly, because `runuser` cannot forward SIGKILL.
-        let children = procfs::children(self.patroni.id()).into_iter().map(|pid| pid.to_string());
+        // If the test runs as root, `self.patroni` is a `runuser` process, and Patroni is its
+        // child. Kill the children directly, because `runuser` cannot forward SIGKILL.
+        let children = procfs::children(self.patroni.id())
+            .into_iter()
+            .map(|pid| pid.to_string());
         let pids = children.chain(pid.lines().next().map(str::to_owned));
-        let _ = Command::new("kill").arg("-9").args(pids).stderr(Stdio::null()).status();
+        let _ = Command::new("kill")
+            .arg("-9")
+            .args(pids)
+            .stderr(Stdio::null())
+            .status();
         let _ = self.patroni.kill();
         let _ = self.patroni.wait();
     }
@@ -93,38 +125,69 @@ fn as_user(program: &str) -> Command {
 
 #[tokio::test]
 async fn patroni_fails_over_postgresql_through_adapters() {
-    let found =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/peers/patroni")).stderr(Stdio::inherit()).output();
-    let programs = String::from_utf8(found.unwrap().stdout).unwrap().trim().to_owned();
+    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/peers/patroni"))
+        .stderr(Stdio::inherit())
+        .output();
+    let programs = String::from_utf8(found.unwrap().stdout)
+        .unwrap()
+        .trim()
+        .to_owned();
     if programs.is_empty() {
         return skipped("Patroni on adapters: there is no PostgreSQL");
     }
     let deployment = Deployment::separate(2).start().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     if is_root() {
-        assert!(Command::new("chown").arg(USER).arg(dir.path()).status().unwrap().success());
+        assert!(
+            Command::new("chown")
+                .arg(USER)
+                .arg(dir.path())
+                .status()
+                .unwrap()
+                .success()
+        );
     }
-    let mut databases = [1, 2].map(|number| Database::start(number, dir.path(), &programs, &deployment));
-    eventually("one database is the leader, and the other its replica", async || {
-        // Try both orders in turn. The wait ends with the leader in the first place.
-        databases.swap(0, 1);
-        databases[0].has_role("/leader").await && databases[1].has_role("/replica").await
-    })
+    let mut databases =
+        [1, 2].map(|number| Database::start(number, dir.path(), &programs, &deployment));
+    eventually(
+        "one database is the leader, and the other its replica",
+        async || {
+            // Try both orders in turn. The wait ends with the leader in the first place.
+            databases.swap(0, 1);
+            databases[0].has_role("/leader").await && databases[1].has_role("/replica").await
+        },
+    )
     .await
     .unwrap();
     let [leader, replica] = &mut databases;
-    leader.sql(&programs, "create table t(x int); insert into t values (7)").expect("the leader takes writes");
-    eventually("the write is replicated", async || replica.sql(&programs, "select x from t").as_deref() == Some("7"))
-        .await
-        .unwrap();
+    leader
+        .sql(&programs, "create table t(x int); insert into t values (7)")
+        .expect("the leader takes writes");
+    eventually("the write is replicated", async || {
+        replica.sql(&programs, "select x from t").as_deref() == Some("7")
+    })
+    .await
+    .unwrap();
 
-    // Kill one adapter as well as the leading database. The replica's Patroni must take over through the other adapter.
+    // Kill one adapter as well as the leading database. The replica's Patroni must take over
+    // through the other adapter.
     deployment[0].kill9();
     leader.kill();
-    eventually("the replica takes over", async || replica.has_role("/leader").await).await.unwrap();
+    eventually("the replica takes over", async || {
+        replica.has_role("/leader").await
+    })
+    .await
+    .unwrap();
     let insert = "insert into t values (8)";
-    eventually("the replica accepts writes", async || replica.sql(&programs, insert).is_some()).await.unwrap();
-    assert_eq!(replica.sql(&programs, "select sum(x) from t").as_deref(), Some("15"));
+    eventually("the replica accepts writes", async || {
+        replica.sql(&programs, insert).is_some()
+    })
+    .await
+    .unwrap();
+    assert_eq!(
+        replica.sql(&programs, "select sum(x) from t").as_deref(),
+        Some("15")
+    );
     drop(databases);
     deployment.stop().await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! `etcd-adapter recover`, and the archiver that does the same: disks are lost, and the cluster goes on.
+//! `etcd-adapter recover`, and the archiver that does the same: disks are lost, and the cluster
+//! goes on.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,8 +9,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use journal_client::{Change, Entry, Journal, ReadJournal};
 use local_cluster::{
-    Client, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload, eventually, let_pass,
-    run,
+    Client, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
+    eventually, let_pass, run,
 };
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
@@ -25,7 +26,8 @@ const SHORT_WAIT: &str = "--wait=500ms";
 /// A raised revision is above this.
 const RAISED: i64 = 1_000_000_000;
 
-/// The survivor lacks the last write. No flag names an adapter, so the command finds them in the survivor's log.
+/// The survivor lacks the last write. No flag names an adapter, so the command finds them in the
+/// survivor's log.
 #[tokio::test]
 async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     let deployment = start(2).await;
@@ -48,74 +50,154 @@ async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     tokio::join!(
         refused(&["--yes"], "recover --gone a2"),
         refused(&["--yes", "--fence=true"], "`true` answers only for nodes"),
-        refused(&["--yes", "--gone=a2", "--fence=false"], "the fence does not hold for n1"),
+        refused(
+            &["--yes", "--gone=a2", "--fence=false"],
+            "the fence does not hold for n1"
+        ),
     );
     let planned = bare(&["--gone=a2"]).output().unwrap();
     let printed = String::from_utf8_lossy(&planned.stdout);
     assert_eq!(planned.status.code(), Some(3), "{planned:?}");
-    for expected in ["- the node n3 (", "- the adapter a1 (", "continues from the adapter a1", "writes through a2 from"]
-    {
+    for expected in [
+        "- the node n3 (",
+        "- the adapter a1 (",
+        "continues from the adapter a1",
+        "writes through a2 from",
+    ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
     assert!(!nodes[2].dir().join("retired").exists());
     deployment[1].start().unwrap();
     let printed = run(&mut bare(&["--yes"])).unwrap();
-    assert!(printed.contains("from the adapter a1") && printed.contains(NOTHING_LOST), "{printed}");
+    assert!(
+        printed.contains("from the adapter a1") && printed.contains(NOTHING_LOST),
+        "{printed}"
+    );
     assert!(nodes[2].dir().join("retired").exists());
 
-    // The client does what Kubernetes' reflector does: it resumes its watch, is told to list anew, and watches again.
+    // The client does what Kubernetes' reflector does: it resumes its watch, is told to list anew,
+    // and watches again.
     let raised = put(&deployment[0], "after").await;
     assert!(raised > RAISED && adapter.child("child") == process);
-    assert!(!matches!(timeout(PATIENCE, watching.message()).await.unwrap(), Ok(Some(it)) if !it.canceled));
-    eventually("the same client reads", async || client.get("late").await.is_ok_and(|it| it.is_some())).await.unwrap();
-    assert!(next(&mut watch(&client, revision + 1).await).await.compact_revision > RAISED);
-    assert_eq!(next(&mut watch(&client, raised).await).await.events[0].kv.as_ref().unwrap().key, "after");
-    assert!(run(&mut bare(&[])).unwrap().contains("there is nothing to recover"));
+    assert!(
+        !matches!(timeout(PATIENCE, watching.message()).await.unwrap(), Ok(Some(it)) if !it.canceled)
+    );
+    eventually("the same client reads", async || {
+        client.get("late").await.is_ok_and(|it| it.is_some())
+    })
+    .await
+    .unwrap();
+    assert!(
+        next(&mut watch(&client, revision + 1).await)
+            .await
+            .compact_revision
+            > RAISED
+    );
+    assert_eq!(
+        next(&mut watch(&client, raised).await).await.events[0]
+            .kv
+            .as_ref()
+            .unwrap()
+            .key,
+        "after"
+    );
+    assert!(
+        run(&mut bare(&[]))
+            .unwrap()
+            .contains("there is nothing to recover")
+    );
 }
 
-/// The new nodes have other addresses. The old majority returns during the last call of the fence, and is then lost
-/// again.
+/// The new nodes have other addresses. The old majority returns during the last call of the fence,
+/// and is then lost again.
 #[tokio::test]
 async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
     let deployment = start(1).await;
-    let new = Deployment::separate(0).nodes(small()).prepare().await.unwrap();
+    let new = Deployment::separate(0)
+        .nodes(small())
+        .prepare()
+        .await
+        .unwrap();
     let adapter = &deployment[0];
     let nodes = deployment.cluster().nodes();
-    let both = [deployment.journal_endpoints(), new.journal_endpoints()].concat().join(",");
+    let both = [deployment.journal_endpoints(), new.journal_endpoints()]
+        .concat()
+        .join(",");
     adapter.set_flag("journal-endpoints", &both);
     adapter.restart().await.unwrap();
     put(adapter, "first").await;
     nodes.iter().for_each(Node::kill9);
-    new.cluster().nodes().iter().for_each(|node| node.start().unwrap());
-    eventually("the adapter has lost its journal", async || !adapter.is_ready().await).await.unwrap();
+    new.cluster()
+        .nodes()
+        .iter()
+        .for_each(|node| node.start().unwrap());
+    eventually("the adapter has lost its journal", async || {
+        !adapter.is_ready().await
+    })
+    .await
+    .unwrap();
 
     let [script, log, asked, go] = ["fence", "tool-log", "asked", "go"].map(|name| new.path(name));
-    let waits = format!("if grep -q ^writing {log}; then touch {asked}; until [ -e {go} ]; do sleep 0.1; done; fi");
+    let waits = format!(
+        "if grep -q ^writing {log}; then touch {asked}; until [ -e {go} ]; do sleep 0.1; done; fi"
+    );
     std::fs::write(&script, waits).unwrap();
-    let flags =
-        ["recover", "--yes", SHORT_WAIT, "--endpoints", &adapter.client_url(), "--fence", &format!("sh {script}")];
-    let mut slow = tool(&new, &flags).stdout(File::create(&log).unwrap()).spawn().unwrap();
+    let flags = [
+        "recover",
+        "--yes",
+        SHORT_WAIT,
+        "--endpoints",
+        &adapter.client_url(),
+        "--fence",
+        &format!("sh {script}"),
+    ];
+    let mut slow = tool(&new, &flags)
+        .stdout(File::create(&log).unwrap())
+        .spawn()
+        .unwrap();
     let printed = || std::fs::read_to_string(&log).unwrap();
-    eventually("the fence is asked for the last time", async || std::fs::exists(&asked).unwrap()).await.unwrap();
+    eventually("the fence is asked for the last time", async || {
+        std::fs::exists(&asked).unwrap()
+    })
+    .await
+    .unwrap();
     nodes.iter().for_each(|node| node.start().unwrap());
     put(adapter, "revived").await;
     std::fs::write(&go, "").unwrap();
-    eventually("the command notices", async || printed().rsplit("writing").next().unwrap().contains("blocked"))
-        .await
-        .unwrap();
+    eventually("the command notices", async || {
+        printed()
+            .rsplit("writing")
+            .next()
+            .unwrap()
+            .contains("blocked")
+    })
+    .await
+    .unwrap();
     slow.kill().and_then(|()| slow.wait()).unwrap();
     assert!(!printed().contains("is recovered"), "{}", printed());
 
     nodes[..2].iter().for_each(Node::kill9);
-    let command =
-        |flags: &[&str]| tool(&new, &[&["recover", "--yes", SHORT_WAIT, "--journal-endpoints", &both], flags].concat());
+    let command = |flags: &[&str]| {
+        tool(
+            &new,
+            &[
+                &["recover", "--yes", SHORT_WAIT, "--journal-endpoints", &both],
+                flags,
+            ]
+            .concat(),
+        )
+    };
     let printed = run(&mut command(&["--gone=n1,n2"])).unwrap();
-    assert!(printed.contains(NOTHING_LOST) && nodes[2].dir().join("retired").exists(), "{printed}");
+    assert!(
+        printed.contains(NOTHING_LOST) && nodes[2].dir().join("retired").exists(),
+        "{printed}"
+    );
     assert!(put(adapter, "after").await > RAISED);
     serves(adapter, &["first", "revived"], &[]).await;
 }
 
-/// The only copy is the directory of a deposed leader. Its last write has the revision of an acknowledged one.
+/// The only copy is the directory of a deposed leader. Its last write has the revision of an
+/// acknowledged one.
 #[tokio::test]
 async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     let deployment = start(1).await;
@@ -127,7 +209,13 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     let followers: Vec<&Node> = cluster.others(leader).map(|(_, node)| node).collect();
     followers.iter().for_each(|node| node.kill9());
     let mut client = adapter.client();
-    timeout(Duration::from_secs(1), client.put("lock", "never acknowledged")).await.map(Result::ok).ok();
+    timeout(
+        Duration::from_secs(1),
+        client.put("lock", "never acknowledged"),
+    )
+    .await
+    .map(Result::ok)
+    .ok();
     adapter.wipe().unwrap();
     cluster.node(leader).kill9();
     followers.iter().for_each(|node| node.start().unwrap());
@@ -139,23 +227,42 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     lose_disks(cluster.nodes());
     cluster.wait_ready().await.unwrap();
 
-    let refused = run(&mut deployment.tool("journal", &["restore", "kubernetes", "--from", &disk])).unwrap_err();
+    let refused = run(&mut deployment.tool("journal", &["restore", "kubernetes", "--from", &disk]))
+        .unwrap_err();
     assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
-    let printed = run(&mut tool(&deployment, &["recover", &disk, "--gone=a1", "--yes", SHORT_WAIT])).unwrap_err();
-    assert!(printed.contains("writes through a1 from") && printed.contains("start the adapters"), "{printed}");
+    let printed = run(&mut tool(
+        &deployment,
+        &["recover", &disk, "--gone=a1", "--yes", SHORT_WAIT],
+    ))
+    .unwrap_err();
+    assert!(
+        printed.contains("writes through a1 from") && printed.contains("start the adapters"),
+        "{printed}"
+    );
     adapter.restart().await.unwrap();
     let lock = adapter.client().get("lock").await.unwrap();
-    assert!(lock.as_ref().is_none_or(|(_, revision)| *revision > RAISED), "{lock:?}, acknowledged: {acknowledged}");
+    assert!(
+        lock.as_ref().is_none_or(|(_, revision)| *revision > RAISED),
+        "{lock:?}, acknowledged: {acknowledged}"
+    );
     serves(adapter, &["early"], &[]).await;
 }
 
-/// The exchange of n1 for n4 stops half-way, because the leader of `audit` cannot reach n4. Then n3 loses its disk,
-/// too.
+/// The exchange of n1 for n4 stops half-way, because the leader of `audit` cannot reach n4. Then n3
+/// loses its disk, too.
 #[tokio::test]
 async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() {
-    let mut options = Options { extra_nodes: 1, links: true, ..small() };
+    let mut options = Options {
+        extra_nodes: 1,
+        links: true,
+        ..small()
+    };
     options.flags.push("--replace-after=0s".into());
-    let deployment = Deployment::separate(1).nodes(options).start().await.unwrap();
+    let deployment = Deployment::separate(1)
+        .nodes(options)
+        .start()
+        .await
+        .unwrap();
     let cluster = deployment.cluster();
     let adapter = &deployment[0];
     let nodes = cluster.nodes();
@@ -164,7 +271,9 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
     let audit = cluster.journal("audit").await.unwrap().id();
     let old = cluster.status(0).await.unwrap().node_id;
     nodes[3].start().unwrap();
-    eventually("n4 answers", async || cluster.status(3).await.is_ok()).await.unwrap();
+    eventually("n4 answers", async || cluster.status(3).await.is_ok())
+        .await
+        .unwrap();
     for (led, leader) in [(JournalId::SYSTEM, 1), (journal, 1), (audit, 0)] {
         let to = Some(NodeId(cluster.status(leader).await.unwrap().node_id));
         let leads = async || {
@@ -175,19 +284,49 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
     }
     cluster.link(0, 3).cut();
     cluster.link(2, 3).cut();
-    let replace = Change::Replace { old: NodeId(old), new_address: nodes[3].endpoint().to_string() };
-    eventually("the exchange begins", async || admin.change_members(replace.clone()).await.is_ok()).await.unwrap();
-    let has_left = async || Some(!cluster.status(1).await.ok()?.group(journal)?.voters.contains(&old));
-    eventually("n1 has left the journal", async || has_left().await == Some(true)).await.unwrap();
+    let replace = Change::Replace {
+        old: NodeId(old),
+        new_address: nodes[3].endpoint().to_string(),
+    };
+    eventually("the exchange begins", async || {
+        admin.change_members(replace.clone()).await.is_ok()
+    })
+    .await
+    .unwrap();
+    let has_left = async || {
+        Some(
+            !cluster
+                .status(1)
+                .await
+                .ok()?
+                .group(journal)?
+                .voters
+                .contains(&old),
+        )
+    };
+    eventually("n1 has left the journal", async || {
+        has_left().await == Some(true)
+    })
+    .await
+    .unwrap();
     nodes[2].kill9();
     lose_disks(&nodes[..1]);
     lose_disks(&nodes[2..3]);
     cluster.heal();
     put(adapter, "without a catalogue").await;
 
-    let recorder = Recorder::start(&deployment, Workload { is_recovered: true, ..Workload::default() });
+    let recorder = Recorder::start(
+        &deployment,
+        Workload {
+            is_recovered: true,
+            ..Workload::default()
+        },
+    );
     let printed = recover(&deployment, &[]).finish().await.unwrap();
-    assert!(printed.contains("closing the journal") && printed.contains(NOTHING_LOST), "{printed}");
+    assert!(
+        printed.contains("closing the journal") && printed.contains(NOTHING_LOST),
+        "{printed}"
+    );
     recorder.check(&deployment).await.unwrap();
     serves(adapter, &["without a catalogue"], &[]).await;
     cluster.client().unwrap().admin().list().await.unwrap();
@@ -205,20 +344,23 @@ async fn a_fork_ends_with_the_history_of_a_returned_node_or_of_the_majority() {
     end_a_fork("n2", ["other", "true"]).await;
 }
 
-/// n1, n2, a1 and the archive have the key `true`. Then n2 returns from an earlier image, and writes `other` with n3
-/// and a2.
+/// n1, n2, a1 and the archive have the key `true`. Then n2 returns from an earlier image, and
+/// writes `other` with n3 and a2.
 async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
     let deployment = start(2).await;
     let cluster = deployment.cluster();
     let image = deployment.path("image");
     let nodes = cluster.nodes();
-    let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from).arg(to)).unwrap();
+    let copy =
+        |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from).arg(to)).unwrap();
     put(&deployment[0], "common").await;
     deployment[1].stop().await.unwrap();
     wait_current(cluster, 1).await;
     nodes[2].kill9();
     restart_nodes(&nodes[1..2], |node| drop(copy(&node.dir(), image.as_ref())));
-    let archiver = deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap();
+    let archiver = deployment
+        .archiver(&["--every=100ms", "--verify-every=0s"])
+        .unwrap();
     put(&deployment[0], "true").await;
     wait_archived(&deployment, 2).await;
     archiver.stop().await.unwrap();
@@ -233,16 +375,44 @@ async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
     put(&deployment[1], "other").await;
     nodes[0].start().unwrap();
     deployment[0].start().unwrap();
-    let _archiver = deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap();
-    eventually("n1 is forked", async || cluster.status(0).await.is_ok_and(|it| it.fork.is_some())).await.unwrap();
-    deployment[0].wait_log("handing out the store").await.unwrap();
+    let _archiver = deployment
+        .archiver(&["--every=100ms", "--verify-every=0s"])
+        .unwrap();
+    eventually("n1 is forked", async || {
+        cluster.status(0).await.is_ok_and(|it| it.fork.is_some())
+    })
+    .await
+    .unwrap();
+    deployment[0]
+        .wait_log("handing out the store")
+        .await
+        .unwrap();
 
-    let printed = recover(&deployment, &[&deployment.archive()]).finish().await.unwrap_err();
-    let (_, other) = printed.split_once("Another is in").unwrap_or_else(|| panic!("{printed}"));
-    assert!(["the adapter a1", "the node n1", "the archive"].iter().all(|it| other.contains(it)), "{printed}");
+    let printed = recover(&deployment, &[&deployment.archive()])
+        .finish()
+        .await
+        .unwrap_err();
+    let (_, other) = printed
+        .split_once("Another is in")
+        .unwrap_or_else(|| panic!("{printed}"));
+    assert!(
+        ["the adapter a1", "the node n1", "the archive"]
+            .iter()
+            .all(|it| other.contains(it)),
+        "{printed}"
+    );
     assert!(!other.contains("a2") && !other.contains("n2"), "{printed}");
-    for expected in ["the other history are not continued", "there is nothing to recover"] {
-        let printed = recover(&deployment, &[&deployment.archive(), "--continue", continues]).finish().await.unwrap();
+    for expected in [
+        "the other history are not continued",
+        "there is nothing to recover",
+    ] {
+        let printed = recover(
+            &deployment,
+            &[&deployment.archive(), "--continue", continues],
+        )
+        .finish()
+        .await
+        .unwrap();
         assert!(printed.contains(expected), "{printed}");
     }
     for adapter in deployment.iter() {
@@ -252,7 +422,12 @@ async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
     cluster.wait_ready().await.unwrap();
     assert!(nodes[0].dir().join("retired").exists());
     let journals = cluster.client().unwrap().admin().list().await.unwrap();
-    assert!(journals.iter().any(|journal| journal.name.contains(".closed-")), "{journals:?}");
+    assert!(
+        journals
+            .iter()
+            .any(|journal| journal.name.contains(".closed-")),
+        "{journals:?}"
+    );
     put(&deployment[0], "after").await;
     wait_archived(&deployment, 3).await;
 }
@@ -267,17 +442,29 @@ async fn volumes_that_are_mounted_late_or_return_do_no_harm() {
     let waiting = recover(&deployment, &["--wait=10m"]);
     waiting.wait_printed("waiting 10m").await.unwrap();
     mount(&nodes[..2]);
-    assert!(waiting.finish().await.unwrap().contains("there is nothing to recover"));
-    assert!(put(&deployment[0], "second").await < RAISED && !nodes[2].dir().join("retired").exists());
+    assert!(
+        waiting
+            .finish()
+            .await
+            .unwrap()
+            .contains("there is nothing to recover")
+    );
+    assert!(
+        put(&deployment[0], "second").await < RAISED && !nodes[2].dir().join("retired").exists()
+    );
 
     // This time the old majority returns only after the recovery, in the place of the new one.
     unmount(&nodes[..2]);
     recover(&deployment, &[]).finish().await.unwrap();
     let raised = put(&deployment[0], "third").await;
     mount(&nodes[..2]);
-    eventually("the old nodes retire", async || nodes[..2].iter().all(|node| node.dir().join("retired").exists()))
-        .await
-        .unwrap();
+    eventually("the old nodes retire", async || {
+        nodes[..2]
+            .iter()
+            .all(|node| node.dir().join("retired").exists())
+    })
+    .await
+    .unwrap();
     recover(&deployment, &[]).finish().await.unwrap();
     assert!(put(&deployment[0], "fourth").await > raised + 100);
     serves(&deployment[0], &["first", "second", "third"], &[]).await;
@@ -301,31 +488,80 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     };
     put_beyond_the_second_adapter("late").await;
     nodes[2].start().unwrap();
-    let printed = recover(&deployment, &["--gone=a1", "--wait=15s"]).finish().await.unwrap();
-    for expected in ["from the node n3", "the adapter a2 (", "writes through a1 from", "`audit` is not part of"] {
+    let printed = recover(&deployment, &["--gone=a1", "--wait=15s"])
+        .finish()
+        .await
+        .unwrap();
+    for expected in [
+        "from the node n3",
+        "the adapter a2 (",
+        "writes through a1 from",
+        "`audit` is not part of",
+    ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
     deployment[0].start().unwrap();
     serves(&deployment[1], &["late"], &[]).await;
-    let retired = std::fs::read_dir(nodes[2].dir().join("retired")).unwrap().next().unwrap().unwrap().path();
+    let retired = std::fs::read_dir(nodes[2].dir().join("retired"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
     let copy = deployment.dir().join("copy");
-    assert!(Command::new("cp").arg("-a").arg(retired).arg(&copy).status().unwrap().success());
-    run(deployment.tool("journal", &["restore", "audit", "--from"]).arg(copy)).unwrap();
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(retired)
+            .arg(&copy)
+            .status()
+            .unwrap()
+            .success()
+    );
+    run(deployment
+        .tool("journal", &["restore", "audit", "--from"])
+        .arg(copy))
+    .unwrap();
 
-    // The recovered journal begins with a checkpoint. The survivor loses it after it has retired, because a node does
-    // not start without one of its logs.
+    // The recovered journal begins with a checkpoint. The survivor loses it after it has retired,
+    // because a node does not start without one of its logs.
     let client = deployment.cluster().client().unwrap();
-    let old = client.journal(&"kubernetes".parse().unwrap()).await.unwrap().describe().await.unwrap();
+    let old = client
+        .journal(&"kubernetes".parse().unwrap())
+        .await
+        .unwrap()
+        .describe()
+        .await
+        .unwrap();
     put_beyond_the_second_adapter("lost").await;
     nodes[2].start().unwrap();
     let admin = client.admin();
     let survivor = nodes[2].endpoint().to_string();
-    eventually("the survivor retires", async || admin.retire(&survivor, &old.cluster_id).await.is_ok()).await.unwrap();
-    let mut retired = std::fs::read_dir(nodes[2].dir().join("retired")).unwrap().map(|it| it.unwrap().path());
-    let retired = retired.find(|dir| dir.to_string_lossy().contains(&old.cluster_id)).unwrap();
-    std::fs::remove_dir_all(retired.join("groups").join(old.checkpoints[0].id.to_string())).unwrap();
-    let printed = recover(&deployment, &["--gone=a1", "--wait=15s"]).finish().await.unwrap();
-    assert!(printed.contains("from the adapter a2") && !printed.contains(NOTHING_LOST), "{printed}");
+    eventually("the survivor retires", async || {
+        admin.retire(&survivor, &old.cluster_id).await.is_ok()
+    })
+    .await
+    .unwrap();
+    let mut retired = std::fs::read_dir(nodes[2].dir().join("retired"))
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    let retired = retired
+        .find(|dir| dir.to_string_lossy().contains(&old.cluster_id))
+        .unwrap();
+    std::fs::remove_dir_all(
+        retired
+            .join("groups")
+            .join(old.checkpoints[0].id.to_string()),
+    )
+    .unwrap();
+    let printed = recover(&deployment, &["--gone=a1", "--wait=15s"])
+        .finish()
+        .await
+        .unwrap();
+    assert!(
+        printed.contains("from the adapter a2") && !printed.contains(NOTHING_LOST),
+        "{printed}"
+    );
     serves(&deployment[1], &["late"], &[]).await;
 }
 
@@ -346,7 +582,10 @@ async fn adapters_alone_are_enough_and_a_late_one_keeps_its_writes() {
     fails_with(recover(&deployment, &[&no_adapter]), "refuses").await;
 
     let printed = recover(&deployment, &["--gone=a1"]).finish().await.unwrap();
-    assert!(printed.contains("from the adapter a2") && printed.contains("writes through a1 from"), "{printed}");
+    assert!(
+        printed.contains("from the adapter a2") && printed.contains("writes through a1 from"),
+        "{printed}"
+    );
     deployment[0].start().unwrap();
     serves(&deployment[0], &["early"], &[]).await;
     assert_eq!(metric_value(&deployment[0], "adapter_kept_stores").await, 1);
@@ -370,8 +609,16 @@ async fn an_adapter_that_has_started_after_the_end_of_all_other_copies_is_found(
     deployment[1].start().unwrap();
 
     let only_the_second = format!("--endpoints={}", deployment[1].endpoint());
-    let output = tool(&deployment, &["recover", "--yes", "--wait=15s", &only_the_second]).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stdout).contains("from the adapter a1"), "{output:?}");
+    let output = tool(
+        &deployment,
+        &["recover", "--yes", "--wait=15s", &only_the_second],
+    )
+    .output()
+    .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("from the adapter a1"),
+        "{output:?}"
+    );
     serves(&deployment[1], &["early", "late"], &[]).await;
 }
 
@@ -398,9 +645,17 @@ async fn the_archiver_recovers_from_the_archive_within_its_limit() {
     assert!(put(&deployment[0], "after").await > RAISED);
     drop(lenient);
     let _restarted = archiver(&deployment, &[]);
-    wait_archiver_metric(&deployment, "archive_recovery_loss_timestamp_seconds", |value| value > 0).await;
+    wait_archiver_metric(
+        &deployment,
+        "archive_recovery_loss_timestamp_seconds",
+        |value| value > 0,
+    )
+    .await;
     wait_archiver_metric(&deployment, "archive_recovery_blocked", |value| value == 0).await;
-    let printed = recover(&deployment, &[&deployment.archive()]).finish().await.unwrap();
+    let printed = recover(&deployment, &[&deployment.archive()])
+        .finish()
+        .await
+        .unwrap();
     assert!(printed.contains("writes through a1 from"), "{printed}");
 }
 
@@ -412,60 +667,131 @@ async fn two_recoveries_may_be_killed_at_each_step() {
     // Enough data that a kill comes before the step has ended.
     for number in 0..40 {
         let value: Vec<u8> = (0..500_000).map(|_| rand::random()).collect();
-        deployment.client(0).put(&format!("large-{number}"), value).await.unwrap();
+        deployment
+            .client(0)
+            .put(&format!("large-{number}"), value)
+            .await
+            .unwrap();
     }
     let revision = put(&deployment[0], "kept").await;
     lose_disks(&nodes[..2]);
     let two = || [(); 2].map(|()| recover(&deployment, &[]));
     for step in ["reading", "Plan", "retiring", "writing", "Recovery of"] {
         let recoveries = two();
-        let has_reached = |it: &Running| it.printed().contains(step) || it.printed().contains("nothing to recover");
-        eventually(step, async || recoveries.iter().any(has_reached)).await.unwrap();
+        let has_reached = |it: &Running| {
+            it.printed().contains(step) || it.printed().contains("nothing to recover")
+        };
+        eventually(step, async || recoveries.iter().any(has_reached))
+            .await
+            .unwrap();
         if step == "retiring" || step == "writing" {
-            let_pass(Duration::from_millis(100), "the first request of the step arrives").await;
+            let_pass(
+                Duration::from_millis(100),
+                "the first request of the step arrives",
+            )
+            .await;
         }
-        println!("killed at {step}: {:#?}", recoveries.each_ref().map(Running::printed));
+        println!(
+            "killed at {step}: {:#?}",
+            recoveries.each_ref().map(Running::printed)
+        );
         drop(recoveries);
     }
     for recovery in two() {
         let printed = recovery.finish().await.unwrap();
-        assert!(printed.contains(NOTHING_LOST) || printed.contains("nothing to recover"), "{printed}");
+        assert!(
+            printed.contains(NOTHING_LOST) || printed.contains("nothing to recover"),
+            "{printed}"
+        );
     }
     for adapter in deployment.iter() {
         serves(adapter, &["kept", "large-39"], &[]).await;
     }
     assert!(put(&deployment[0], "after").await > revision + RAISED);
-    let journals = deployment.cluster().client().unwrap().admin().list().await.unwrap();
-    assert!(journals.iter().all(|journal| !journal.name.contains(".closed-")), "{journals:?}");
+    let journals = deployment
+        .cluster()
+        .client()
+        .unwrap()
+        .admin()
+        .list()
+        .await
+        .unwrap();
+    assert!(
+        journals
+            .iter()
+            .all(|journal| !journal.name.contains(".closed-")),
+        "{journals:?}"
+    );
 }
 
 async fn start(adapters: usize) -> Deployment {
-    Deployment::separate(adapters).nodes(small()).start().await.unwrap()
+    Deployment::separate(adapters)
+        .nodes(small())
+        .start()
+        .await
+        .unwrap()
 }
 
 /// Small segments, because each start and each opening of a retired log reads them to their end.
 fn small() -> Options {
     let flags = vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()];
-    Options { flags, timers: Timers::Short, ..Options::default() }
+    Options {
+        flags,
+        timers: Timers::Short,
+        ..Options::default()
+    }
 }
 
 /// Waits until the newest moment of the archive has this number of keys.
 async fn wait_archived(deployment: &Deployment, keys: usize) {
-    let mut newest = tool(deployment, &["restore", "--file=unused", "--dry-run", "--from", &deployment.archive()]);
+    let mut newest = tool(
+        deployment,
+        &[
+            "restore",
+            "--file=unused",
+            "--dry-run",
+            "--from",
+            &deployment.archive(),
+        ],
+    );
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
-    eventually("the keys are archived", async || run(&mut newest).is_ok_and(has_keys)).await.unwrap();
+    eventually("the keys are archived", async || {
+        run(&mut newest).is_ok_and(has_keys)
+    })
+    .await
+    .unwrap();
 }
 
 /// Waits until a node has synced all that the journal holds now.
 async fn wait_current(cluster: &Cluster, number: usize) {
-    let journal = cluster.client().unwrap().journal(&"kubernetes".parse().unwrap()).await.unwrap();
+    let journal = cluster
+        .client()
+        .unwrap()
+        .journal(&"kubernetes".parse().unwrap())
+        .await
+        .unwrap();
     let tail = journal.check_tail().await.unwrap().tail.0;
-    let durable = async || Some(cluster.status(number).await.ok()?.group(journal.id())?.durable);
-    eventually("the node is current", async || durable().await >= Some(tail)).await.unwrap();
+    let durable = async || {
+        Some(
+            cluster
+                .status(number)
+                .await
+                .ok()?
+                .group(journal.id())?
+                .durable,
+        )
+    };
+    eventually("the node is current", async || {
+        durable().await >= Some(tail)
+    })
+    .await
+    .unwrap();
 }
 
 fn unmount(nodes: &[Node]) {
-    restart_nodes(nodes, |node| std::fs::rename(node.dir(), volume(node)).unwrap());
+    restart_nodes(nodes, |node| {
+        std::fs::rename(node.dir(), volume(node)).unwrap()
+    });
 }
 
 fn mount(nodes: &[Node]) {
@@ -476,19 +802,38 @@ fn mount(nodes: &[Node]) {
 }
 
 fn tool(deployment: &Deployment, args: &[&str]) -> Command {
-    deployment.tool("etcd-adapter", &[args, &["--work-dir", &deployment.path("")]].concat())
+    deployment.tool(
+        "etcd-adapter",
+        &[args, &["--work-dir", &deployment.path("")]].concat(),
+    )
 }
 
 /// Starts a recovery with all adapters' addresses, and with a short wait unless it has its own.
 fn recover(deployment: &Deployment, flags: &[&str]) -> Running {
-    let mut command = tool(deployment, &["recover", "--yes", "--endpoints", &deployment.endpoints().join(",")]);
-    command.args(flags).args((!flags.iter().any(|flag| flag.starts_with("--wait"))).then_some(SHORT_WAIT));
+    let mut command = tool(
+        deployment,
+        &[
+            "recover",
+            "--yes",
+            "--endpoints",
+            &deployment.endpoints().join(","),
+        ],
+    );
+    command
+        .args(flags)
+        .args((!flags.iter().any(|flag| flag.starts_with("--wait"))).then_some(SHORT_WAIT));
     deployment.spawn(command).unwrap()
 }
 
 fn archiver(deployment: &Deployment, flags: &[&str]) -> Running {
     let adapters = deployment.endpoints().join(",");
-    let quick = ["--every=100ms", "--verify-every=0s", SHORT_WAIT, "--endpoints", &adapters];
+    let quick = [
+        "--every=100ms",
+        "--verify-every=0s",
+        SHORT_WAIT,
+        "--endpoints",
+        &adapters,
+    ];
     deployment.archiver(&[&quick, flags].concat()).unwrap()
 }
 
@@ -504,14 +849,28 @@ fn volume(node: &Node) -> PathBuf {
 
 /// Watches the key `after`.
 async fn watch(client: &Client, start_revision: i64) -> Streaming<WatchResponse> {
-    let create = WatchCreateRequest { key: "after".into(), start_revision, ..Default::default() };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let create = WatchCreateRequest {
+        key: "after".into(),
+        start_revision,
+        ..Default::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
     let requests = futures::stream::iter([request]).chain(futures::stream::pending());
-    let mut responses = WatchClient::new(client.channel.clone()).watch(requests).await.unwrap().into_inner();
+    let mut responses = WatchClient::new(client.channel.clone())
+        .watch(requests)
+        .await
+        .unwrap()
+        .into_inner();
     assert!(next(&mut responses).await.created);
     responses
 }
 
 async fn next(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
-    timeout(PATIENCE, responses.message()).await.unwrap().unwrap().unwrap()
+    timeout(PATIENCE, responses.message())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
 }

@@ -1,5 +1,5 @@
-//! Compares the output of etcdctl for an adapter with its output for etcd. Only ids, addresses, sizes and
-//! times may differ.
+//! Compares the output of etcdctl for an adapter with its output for etcd. Only ids, addresses,
+//! sizes and times may differ.
 
 use local_cluster::members::{Program, stock};
 use local_cluster::{Deployment, eventually};
@@ -10,13 +10,27 @@ use crate::support::{Etcdctl, RunningCommand};
 #[tokio::test]
 async fn etcdctl_prints_the_same_for_an_adapter_and_etcd() {
     let Some(stock) = stock("3.7") else { return };
-    let etcd = Deployment::members(1).stock(stock).start_as(Program::Stock).await.unwrap();
+    let etcd = Deployment::members(1)
+        .stock(stock)
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     let deployment = Deployment::ephemeral().start().await.unwrap();
-    let (Some(theirs), Some(ours)) = (Etcdctl::of(&etcd), Etcdctl::of(&deployment)) else { return };
-    let mut pair = Pair { sides: [Side::of(theirs), Side::of(ours)], compared: 0, differences: Vec::new() };
+    let (Some(theirs), Some(ours)) = (Etcdctl::of(&etcd), Etcdctl::of(&deployment)) else {
+        return;
+    };
+    let mut pair = Pair {
+        sides: [Side::of(theirs), Side::of(ours)],
+        compared: 0,
+        differences: Vec::new(),
+    };
     compare(&mut pair).await;
     println!("    etcdctl: {} outputs compared", pair.compared);
-    assert!(pair.differences.is_empty(), "{}", pair.differences.join("\n"));
+    assert!(
+        pair.differences.is_empty(),
+        "{}",
+        pair.differences.join("\n")
+    );
     deployment.stop().await.unwrap();
 }
 
@@ -40,7 +54,8 @@ struct Side {
 
 impl Side {
     fn of(ctl: Etcdctl) -> Side {
-        let list: Value = serde_json::from_str(&ctl.stdout(&["member", "list", "-w", "json"])).unwrap();
+        let list: Value =
+            serde_json::from_str(&ctl.stdout(&["member", "list", "-w", "json"])).unwrap();
         let member = &list["members"][0];
         let mut ids = Placeholders::default();
         ids.number(list["header"]["cluster_id"].as_u64().unwrap(), "CLUSTER");
@@ -48,8 +63,8 @@ impl Side {
         ids.text(member["peerURLs"][0].as_str().unwrap(), "PEER");
         ids.text(member["clientURLs"][0].as_str().unwrap(), "CLIENT");
         ids.text(ctl.endpoints(), "ENDPOINT");
-        // Replace the member's name only together with the text around it, because the name is short and may occur
-        // elsewhere in the output by chance.
+        // Replace the member's name only together with the text around it, because the name is
+        // short and may occur elsewhere in the output by chance.
         let name = member["name"].as_str().unwrap();
         ids.text(&format!("started, {name},"), "started, NAME,");
         ids.text(&format!("\"name\":\"{name}\""), "\"name\":NAME");
@@ -60,10 +75,15 @@ impl Side {
 
     fn normalized(&self, output: &str) -> String {
         let output = self.ids.replaced(output);
-        output.lines().filter(|line| !line.starts_with("{\"level\"")).map(|line| without_times(line) + "\n").collect()
+        output
+            .lines()
+            .filter(|line| !line.starts_with("{\"level\""))
+            .map(|line| without_times(line) + "\n")
+            .collect()
     }
 
-    /// If the argument is a placeholder, returns this side's id for it. Otherwise returns the argument unchanged.
+    /// If the argument is a placeholder, returns this side's id for it. Otherwise returns the
+    /// argument unchanged.
     fn argument(&self, placeholder: &str) -> String {
         self.ids.id(placeholder).unwrap_or(placeholder).to_owned()
     }
@@ -73,12 +93,16 @@ impl Side {
         let args: Vec<_> = args.iter().map(|arg| self.argument(arg)).collect();
         let args: Vec<_> = args.iter().map(String::as_str).collect();
         let output = self.ctl.outcome(&args, input);
-        (output.status.code(), lossy(&output.stdout), lossy(&output.stderr))
+        (
+            output.status.code(),
+            lossy(&output.stdout),
+            lossy(&output.stderr),
+        )
     }
 }
 
-/// Values that differ between the two sides, each paired with a placeholder. The placeholders replace the values before
-/// outputs are compared.
+/// Values that differ between the two sides, each paired with a placeholder. The placeholders
+/// replace the values before outputs are compared.
 #[derive(Default)]
 struct Placeholders(Vec<(String, String)>);
 
@@ -87,8 +111,8 @@ impl Placeholders {
         self.0.push((actual.to_owned(), placeholder.to_owned()));
     }
 
-    /// Adds every form in which etcdctl may print an id: hexadecimal (plain, or padded with zeros or blanks) and
-    /// decimal (unsigned or signed).
+    /// Adds every form in which etcdctl may print an id: hexadecimal (plain, or padded with zeros
+    /// or blanks) and decimal (unsigned or signed).
     fn number(&mut self, actual: u64, placeholder: &str) {
         self.text(&format!("{actual:016x}"), placeholder);
         self.text(&format!(" {actual:>16x}"), &format!(" {placeholder}"));
@@ -99,22 +123,33 @@ impl Placeholders {
 
     /// The id that `placeholder` stands for.
     fn id(&self, placeholder: &str) -> Option<&str> {
-        self.0.iter().find(|(_, name)| name == placeholder).map(|(actual, _)| actual.as_str())
+        self.0
+            .iter()
+            .find(|(_, name)| name == placeholder)
+            .map(|(actual, _)| actual.as_str())
     }
 
     fn replaced(&self, output: &str) -> String {
-        self.0.iter().fold(output.to_owned(), |output, (actual, placeholder)| output.replace(actual, placeholder))
+        self.0
+            .iter()
+            .fold(output.to_owned(), |output, (actual, placeholder)| {
+                output.replace(actual, placeholder)
+            })
     }
 }
 
-/// In hexadecimal, one id in sixteen begins with a zero. Depending on the command, etcdctl prints that zero, omits it,
-/// or prints a blank instead. The placeholder must replace each of these forms.
+/// In hexadecimal, one id in sixteen begins with a zero. Depending on the command, etcdctl prints
+/// that zero, omits it, or prints a blank instead. The placeholder must replace each of these
+/// forms.
 #[test]
 fn short_ids_are_replaced_too() {
     for id in [u64::MAX, 0x0fed_cba9_8765_4321, 0x00ab_cdef, 7 << 60] {
         let mut ids = Placeholders::default();
         ids.number(id, "ID");
-        let output = format!("added to {id:16x}; {id:x}, {id:016x}; \"id\":{id}, {}", id as i64);
+        let output = format!(
+            "added to {id:16x}; {id:x}, {id:016x}; \"id\":{id}, {}",
+            id as i64
+        );
         assert_eq!(ids.replaced(&output), "added to ID; ID, ID; \"id\":ID, ID");
     }
 }
@@ -123,8 +158,8 @@ fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Removes durations and remaining lease times from a line. Also sorts the keys of a lease, because etcd lists them in
-/// random order.
+/// Removes durations and remaining lease times from a line. Also sorts the keys of a lease, because
+/// etcd lists them in random order.
 fn without_times(line: &str) -> String {
     let mut line = line.to_owned();
     if let Some(at) = line.find("took ") {
@@ -173,17 +208,25 @@ impl Pair {
     fn compare<T: PartialEq + std::fmt::Debug>(&mut self, args: &[&str], [etcd, adapter]: &[T; 2]) {
         self.compared += 1;
         if etcd != adapter {
-            self.differences.push(format!("etcdctl {args:?}\n  etcd:    {etcd:?}\n  adapter: {adapter:?}"));
+            self.differences.push(format!(
+                "etcdctl {args:?}\n  etcd:    {etcd:?}\n  adapter: {adapter:?}"
+            ));
         }
     }
 
-    /// Runs a command that prints an id chosen by the server, and compares the results. `word` is the index of the id
-    /// among the words of the output. From now on, the given placeholder stands for that id.
+    /// Runs a command that prints an id chosen by the server, and compares the results. `word` is
+    /// the index of the id among the words of the output. From now on, the given placeholder stands
+    /// for that id.
     fn same_with_new_id(&mut self, args: &[&str], word: usize, placeholder: &str) {
         let outcomes = self.sides.each_mut().map(|side| {
             let (code, out, _) = side.outcome(args, "");
-            let id = out.split_whitespace().nth(word).unwrap_or_else(|| panic!("etcdctl {args:?}: {out}")).to_owned();
-            side.ids.number(u64::from_str_radix(&id, 16).unwrap(), placeholder);
+            let id = out
+                .split_whitespace()
+                .nth(word)
+                .unwrap_or_else(|| panic!("etcdctl {args:?}: {out}"))
+                .to_owned();
+            side.ids
+                .number(u64::from_str_radix(&id, 16).unwrap(), placeholder);
             (code, side.normalized(&out))
         });
         self.compare(args, &outcomes);
@@ -191,7 +234,9 @@ impl Pair {
 
     /// Starts a long-running command on both sides.
     fn begin(&self, args: &[&str]) -> [RunningCommand; 2] {
-        self.sides.each_ref().map(|side| RunningCommand::begin(&side.ctl, args))
+        self.sides
+            .each_ref()
+            .map(|side| RunningCommand::begin(&side.ctl, args))
     }
 
     fn same_lines(&mut self, running: &[RunningCommand; 2], count: usize) {
@@ -212,7 +257,13 @@ fn keys(pair: &mut Pair) {
     pair.same_with_input(&["put", "from-stdin"], "what was read");
     pair.same(&["put"]);
     pair.same(&["put", "", "x"]);
-    for (key, value) in [("k/a", "3"), ("k/b", "1"), ("k/c", "2"), ("k/b", "1"), ("l", "")] {
+    for (key, value) in [
+        ("k/a", "3"),
+        ("k/b", "1"),
+        ("k/c", "2"),
+        ("k/b", "1"),
+        ("l", ""),
+    ] {
         pair.same(&["put", key, value]);
     }
     for format in ["simple", "json", "fields"] {
@@ -228,7 +279,15 @@ fn keys(pair: &mut Pair) {
         &["--prefix", "--order", "ASCEND", "--sort-by", "VALUE"],
         &["--prefix", "--order", "DESCEND", "--sort-by", "CREATE"],
         &["--prefix", "--order", "ASCEND", "--sort-by", "MODIFY"],
-        &["--prefix", "--order", "ASCEND", "--sort-by", "VERSION", "--limit", "1"],
+        &[
+            "--prefix",
+            "--order",
+            "ASCEND",
+            "--sort-by",
+            "VERSION",
+            "--limit",
+            "1",
+        ],
         &["--prefix", "--sort-by", "VALUE"],
         &["--prefix", "--consistency", "s"],
         &["--from-key"],
@@ -268,8 +327,18 @@ fn transactions(pair: &mut Pair) {
 
 fn watches(pair: &mut Pair) {
     let watch = pair.begin(&["watch", "w/", "--prefix", "--prev-kv", "--rev", "1"]);
-    let values =
-        pair.begin(&["watch", "w/1", "-w", "fields", "--rev", "1", "--", "sh", "-c", "echo $ETCD_WATCH_VALUE"]);
+    let values = pair.begin(&[
+        "watch",
+        "w/1",
+        "-w",
+        "fields",
+        "--rev",
+        "1",
+        "--",
+        "sh",
+        "-c",
+        "echo $ETCD_WATCH_VALUE",
+    ]);
     pair.same(&["put", "w/1", "a"]);
     pair.same(&["put", "w/1", "b"]);
     pair.same(&["put", "w/2", "c"]);
@@ -312,22 +381,46 @@ fn members(pair: &mut Pair) {
     pair.same(&["member", "remove", "what"]);
     pair.same(&["member", "remove", "MEMBER"]);
     pair.same(&["member", "promote", "MEMBER"]);
-    pair.same(&["member", "update", "1234", "--peer-urls", "http://127.0.0.1:1"]);
+    pair.same(&[
+        "member",
+        "update",
+        "1234",
+        "--peer-urls",
+        "http://127.0.0.1:1",
+    ]);
     pair.same(&["member", "add", "another", "--peer-urls", "nonsense"]);
-    // Sort the output before comparing, because etcdctl lists the members in the order of their ids, and the ids differ
-    // between the sides.
+    // Sort the output before comparing, because etcdctl lists the members in the order of their
+    // ids, and the ids differ between the sides.
     let outcomes = pair.sides.each_mut().map(|side| {
-        let add = ["member", "add", "another", "--learner", "--peer-urls", "http://127.0.0.1:1"];
+        let add = [
+            "member",
+            "add",
+            "another",
+            "--learner",
+            "--peer-urls",
+            "http://127.0.0.1:1",
+        ];
         let (code, out, _) = side.outcome(&add, "");
         let id = out.split_whitespace().nth(1).unwrap().to_owned();
-        side.ids.number(u64::from_str_radix(&id, 16).unwrap(), "ANOTHER");
-        let mut lines: Vec<_> = side.normalized(&out).split(['\n', ',', '"']).map(str::to_owned).collect();
+        side.ids
+            .number(u64::from_str_radix(&id, 16).unwrap(), "ANOTHER");
+        let mut lines: Vec<_> = side
+            .normalized(&out)
+            .split(['\n', ',', '"'])
+            .map(str::to_owned)
+            .collect();
         lines.sort();
         (code, lines)
     });
     pair.compare(&["member", "add"], &outcomes);
     pair.same(&["member", "promote", "ANOTHER"]);
-    pair.same(&["member", "update", "ANOTHER", "--peer-urls", "http://127.0.0.1:2"]);
+    pair.same(&[
+        "member",
+        "update",
+        "ANOTHER",
+        "--peer-urls",
+        "http://127.0.0.1:2",
+    ]);
     pair.same(&["move-leader", "ANOTHER"]);
     pair.same(&["member", "remove", "ANOTHER"]);
     pair.same(&["member", "remove", "ANOTHER"]);
@@ -348,10 +441,21 @@ fn maintenance(pair: &mut Pair) {
     pair.same(&["endpoint", "health"]);
     let status = pair.sides.each_ref().map(|side| {
         let (code, out, _) = side.outcome(&["endpoint", "status", "-w", "json"], "");
-        let mut status: Value =
-            serde_json::from_str(&side.normalized(&out).replace(":MEMBER", ":1").replace(":CLUSTER", ":2")).unwrap();
+        let mut status: Value = serde_json::from_str(
+            &side
+                .normalized(&out)
+                .replace(":MEMBER", ":1")
+                .replace(":CLUSTER", ":2"),
+        )
+        .unwrap();
         let fields = status[0]["Status"].as_object_mut().unwrap();
-        for name in ["dbSize", "dbSizeInUse", "dbSizeQuota", "raftIndex", "raftAppliedIndex"] {
+        for name in [
+            "dbSize",
+            "dbSizeInUse",
+            "dbSizeQuota",
+            "raftIndex",
+            "raftAppliedIndex",
+        ] {
             assert!(fields.remove(name).unwrap().as_u64().unwrap() > 0, "{name}");
         }
         (code, status)
@@ -359,7 +463,10 @@ fn maintenance(pair: &mut Pair) {
     pair.compare(&["endpoint", "status", "-w", "json"], &status);
     let fields = pair.sides.each_ref().map(|side| {
         let (code, out, _) = side.outcome(&["endpoint", "status", "-w", "fields"], "");
-        let names: Vec<_> = out.lines().map(|line| line.split(" : ").next().unwrap().to_owned()).collect();
+        let names: Vec<_> = out
+            .lines()
+            .map(|line| line.split(" : ").next().unwrap().to_owned())
+            .collect();
         (code, names)
     });
     pair.compare(&["endpoint", "status", "-w", "fields"], &fields);
@@ -378,7 +485,14 @@ fn leases(pair: &mut Pair) {
     pair.same(&["lease", "timetolive", "123"]);
     pair.same(&["lease", "keep-alive", "FIRST", "--once"]);
     // Authentication is disabled, so any user name is accepted.
-    pair.same(&["lease", "keep-alive", "FIRST", "--once", "--user", "somebody:secret"]);
+    pair.same(&[
+        "lease",
+        "keep-alive",
+        "FIRST",
+        "--once",
+        "--user",
+        "somebody:secret",
+    ]);
     pair.same(&["lease", "keep-alive", "123", "--once"]);
     pair.same(&["put", "leased/too", "x", "--lease", "SECOND"]);
     pair.same(&["lease", "revoke", "FIRST"]);
@@ -401,7 +515,10 @@ fn locks(pair: &mut Pair) {
     let leaders = pair.begin(&["elect", "an-election", "me"]);
     for leader in &leaders {
         let printed = leader.next(2);
-        assert!(printed[0].starts_with("an-election/") && printed[1] == "me", "{printed:?}");
+        assert!(
+            printed[0].starts_with("an-election/") && printed[1] == "me",
+            "{printed:?}"
+        );
     }
     let observers = pair.begin(&["elect", "-l", "an-election"]);
     for observer in &observers {
@@ -416,12 +533,22 @@ async fn mirrors(pair: &mut Pair) {
         let mirror = &pair.sides[to].ctl;
         let key = |number: i32| format!("{prefix}{number}");
         (0..3).for_each(|number| drop(source.stdout(&["put", &key(number), "before"])));
-        let running = RunningCommand::begin(source, &["make-mirror", mirror.endpoints(), "--prefix", prefix]);
+        let running = RunningCommand::begin(
+            source,
+            &["make-mirror", mirror.endpoints(), "--prefix", prefix],
+        );
         let wait_for = async |wanted: &str| {
             let has_it = async || mirror.stdout(&["get", prefix, "--prefix"]) == wanted;
-            eventually(&format!("the mirror has {wanted}"), has_it).await.unwrap();
+            eventually(&format!("the mirror has {wanted}"), has_it)
+                .await
+                .unwrap();
         };
-        wait_for(&(0..3).map(|number| format!("{}\nbefore\n", key(number))).collect::<String>()).await;
+        wait_for(
+            &(0..3)
+                .map(|number| format!("{}\nbefore\n", key(number)))
+                .collect::<String>(),
+        )
+        .await;
         source.stdout(&["put", &key(1), "after"]);
         source.stdout(&["del", &key(2)]);
         wait_for(&format!("{}\nbefore\n{}\nafter\n", key(0), key(1))).await;

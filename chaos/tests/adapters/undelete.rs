@@ -1,5 +1,6 @@
-//! `etcd-adapter history` and `etcd-adapter undelete` on plain keys. The rules for Kubernetes' objects are tested in
-//! `etcd-adapter/recovery/src/undelete/tests.rs`, and with Kubernetes itself in `kubernetes/undelete.rs`.
+//! `etcd-adapter history` and `etcd-adapter undelete` on plain keys. The rules for Kubernetes'
+//! objects are tested in `etcd-adapter/recovery/src/undelete/tests.rs`, and with Kubernetes itself
+//! in `kubernetes/undelete.rs`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -11,29 +12,47 @@ use crate::support::Etcdctl;
 
 fn command(deployment: &Deployment, line: &str) -> Command {
     let mut command = deployment.tool("etcd-adapter", &line.split(' ').collect::<Vec<_>>());
-    if !line.starts_with("history") && !line.starts_with("restore") && !line.contains("--endpoints") {
+    if !line.starts_with("history") && !line.starts_with("restore") && !line.contains("--endpoints")
+    {
         command.arg(format!("--endpoints={}", deployment[0].endpoint()));
     }
     command
 }
 
-/// Runs a command that must end with this exit code and print this text. Returns all that it has printed.
+/// Runs a command that must end with this exit code and print this text. Returns all that it has
+/// printed.
 #[track_caller]
 fn expect(deployment: &Deployment, line: &str, code: i32, text: &str) -> String {
     let output = command(deployment, line).output().unwrap();
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(output.status.code() == Some(code) && printed.contains(text), "{line}: {}: {printed}", output.status);
+    assert!(
+        output.status.code() == Some(code) && printed.contains(text),
+        "{line}: {}: {printed}",
+        output.status
+    );
     printed
 }
 
 fn proposed(printed: &str) -> &str {
-    printed.rsplit_once("--at ").unwrap().1.split_whitespace().next().unwrap()
+    printed
+        .rsplit_once("--at ")
+        .unwrap()
+        .1
+        .split_whitespace()
+        .next()
+        .unwrap()
 }
 
 #[tokio::test]
 async fn deleted_keys_come_back_and_live_keys_stay() {
-    let deployment = Deployment::separate(1).flags(["--max-txn-ops=64"]).start().await.unwrap();
-    let Some(ctl) = Etcdctl::of(&deployment) else { return };
+    let deployment = Deployment::separate(1)
+        .flags(["--max-txn-ops=64"])
+        .start()
+        .await
+        .unwrap();
+    let Some(ctl) = Etcdctl::of(&deployment) else {
+        return;
+    };
     let expect = |line: &str, code, text: &str| expect(&deployment, line, code, text);
     let recorder = deployment.record();
     let mut client = deployment.client(0);
@@ -43,70 +62,159 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let granted = ctl.stdout(&["lease", "grant", "600"]);
     let lease = granted.split_whitespace().nth(1).unwrap();
     ctl.stdout(&["put", "/app/session", "x", "--lease", lease]);
-    expect("undelete /app/", 1, "nothing that can come back was deleted");
+    expect(
+        "undelete /app/",
+        1,
+        "nothing that can come back was deleted",
+    );
     ctl.stdout(&["del", "--prefix", "/app/"]);
     client.put("/app/7", "new").await.unwrap();
 
     let values = deployment.path("values");
-    let history = expect(&format!("history /app/7 --json --values {values}"), 0, "The journal holds 20");
-    let changes: Vec<Value> = history.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    let history = expect(
+        &format!("history /app/7 --json --values {values}"),
+        0,
+        "The journal holds 20",
+    );
+    let changes: Vec<Value> = history
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .collect();
     let file = |change: &Value| change["file"].as_str().unwrap().to_owned();
-    let seen = changes.iter().map(|it| format!("{} {}", it["change"], std::fs::read_to_string(file(it)).unwrap()));
-    assert_eq!(seen.collect::<Vec<_>>(), [r#""created" old"#, r#""deleted" old"#, r#""created" new"#]);
-    assert_eq!(std::fs::metadata(file(&changes[0])).unwrap().permissions().mode() & 0o077, 0);
+    let seen = changes.iter().map(|it| {
+        format!(
+            "{} {}",
+            it["change"],
+            std::fs::read_to_string(file(it)).unwrap()
+        )
+    });
+    assert_eq!(
+        seen.collect::<Vec<_>>(),
+        [r#""created" old"#, r#""deleted" old"#, r#""created" new"#]
+    );
+    assert_eq!(
+        std::fs::metadata(file(&changes[0]))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o077,
+        0
+    );
     let at = proposed(&history);
     assert_eq!(at, changes[1]["position"].to_string());
-    assert_eq!(proposed(&expect("undelete /app/", 3, "99 to create, 0 exist, 2 skipped")), at);
+    assert_eq!(
+        proposed(&expect(
+            "undelete /app/",
+            3,
+            "99 to create, 0 exist, 2 skipped"
+        )),
+        at
+    );
 
     for (flags, code, text) in [
         ("--at=5", 2, "the selection is empty"),
         ("/ --at=5", 2, "belong to the store as a whole"),
         ("/app/ --yes", 2, "--yes needs --at"),
-        (&format!("/app/ /typo/ --at={at} --yes"), 1, "no keys at that moment for /typo/"),
+        (
+            &format!("/app/ /typo/ --at={at} --yes"),
+            1,
+            "no keys at that moment for /typo/",
+        ),
         ("/app/ --exact", 2, "--exact needs --at"),
         ("/app --exact --at=5", 2, "ends with a slash"),
-        ("/app/ --at=99999999 --yes", 1, "not recorded yet. The journal holds"),
-        ("/app/ --at=2999-01-01T00:00:00Z --yes", 1, "not recorded yet. The journal holds"),
-        (&format!("/recorder/ --exact --at={at} --yes"), 1, "no keys at that moment"),
+        (
+            "/app/ --at=99999999 --yes",
+            1,
+            "not recorded yet. The journal holds",
+        ),
+        (
+            "/app/ --at=2999-01-01T00:00:00Z --yes",
+            1,
+            "not recorded yet. The journal holds",
+        ),
+        (
+            &format!("/recorder/ --exact --at={at} --yes"),
+            1,
+            "no keys at that moment",
+        ),
     ] {
         expect(&format!("undelete {flags}"), code, text);
     }
     let other = Deployment::ephemeral().start().await.unwrap();
     let undelete = format!("undelete /app/ --at={at} --yes --check-after");
-    expect(&format!("{undelete}=0s --endpoints={}", other[0].endpoint()), 1, "neither the source's journal");
+    expect(
+        &format!("{undelete}=0s --endpoints={}", other[0].endpoint()),
+        1,
+        "neither the source's journal",
+    );
     assert_eq!(client.get("/app/1").await.unwrap(), None);
 
     // The second run checks what the first has written.
-    let first = deployment.spawn(command(&deployment, &format!("{undelete}=1h"))).unwrap();
+    let first = deployment
+        .spawn(command(&deployment, &format!("{undelete}=1h")))
+        .unwrap();
     first.wait_printed("99 keys are written").await.unwrap();
     drop(first);
-    let second = deployment.spawn(command(&deployment, &format!("{undelete}=5s"))).unwrap();
+    let second = deployment
+        .spawn(command(&deployment, &format!("{undelete}=5s")))
+        .unwrap();
     second.wait_printed("0 keys are written").await.unwrap();
     ctl.stdout(&["del", "/app/1"]);
-    assert!(second.finish().await.unwrap_err().contains("/app/1: it was deleted again"));
+    assert!(
+        second
+            .finish()
+            .await
+            .unwrap_err()
+            .contains("/app/1: it was deleted again")
+    );
     // The old value of one key cannot come back, so the result is partial.
     assert!(
-        expect(&format!("{undelete}=0s"), 1, "not back   /app/7: the key was created anew").contains("1 keys are not")
+        expect(
+            &format!("{undelete}=0s"),
+            1,
+            "not back   /app/7: the key was created anew"
+        )
+        .contains("1 keys are not")
     );
     assert_eq!(client.get("/app/1").await.unwrap().unwrap().0, "old");
     assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "new");
 
     client.put("/app/later", "x").await.unwrap();
     ctl.stdout(&["put", "/app/masterleases/10.0.0.1", "x", "--lease", lease]);
-    expect(&format!("{undelete}=0s --exact"), 1, "an API server still uses /app/");
+    expect(
+        &format!("{undelete}=0s --exact"),
+        1,
+        "an API server still uses /app/",
+    );
     ctl.stdout(&["lease", "revoke", lease]);
     // An API server without an endpoint reconciler shows only in the renewals of its identity.
     let mut renewer = deployment.client(0);
     let identity = "/app/leases/kube-system/apiserver-1";
     renewer.put(identity, "x").await.unwrap();
-    let refused = deployment.spawn(command(&deployment, &format!("{undelete}=0s --exact"))).unwrap();
+    let refused = deployment
+        .spawn(command(&deployment, &format!("{undelete}=0s --exact")))
+        .unwrap();
     while refused.runs() {
         renewer.put(identity, "x").await.unwrap();
-        let_pass(std::time::Duration::from_millis(500), "the pace of the renewals").await;
+        let_pass(
+            std::time::Duration::from_millis(500),
+            "the pace of the renewals",
+        )
+        .await;
     }
-    assert!(refused.finish().await.unwrap_err().contains("because it renews"));
+    assert!(
+        refused
+            .finish()
+            .await
+            .unwrap_err()
+            .contains("because it renews")
+    );
     ctl.stdout(&["del", identity]);
-    expect(&format!("{undelete}=0s --exact"), 0, "0 to create, 1 to overwrite, 1 to delete");
+    expect(
+        &format!("{undelete}=0s --exact"),
+        0,
+        "0 to create, 1 to overwrite, 1 to delete",
+    );
     assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "old");
     assert_eq!(client.get("/app/later").await.unwrap(), None);
 
@@ -121,37 +229,74 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let third = deployment.spawn(command(&deployment, &line)).unwrap();
     third.wait_printed("1 keys are written").await.unwrap();
     ctl.stdout(&["del", keys[1]]);
-    assert!(third.finish().await.unwrap_err().contains("/kept/b: it was deleted meanwhile"));
+    assert!(
+        third
+            .finish()
+            .await
+            .unwrap_err()
+            .contains("/kept/b: it was deleted meanwhile")
+    );
     recorder.check(&deployment).await.unwrap();
 }
 
 #[tokio::test]
 async fn an_undelete_says_what_has_stopped_it() {
     let deployment = Deployment::separate(1).start().await.unwrap();
-    let Some(ctl) = Etcdctl::of(&deployment) else { return };
+    let Some(ctl) = Etcdctl::of(&deployment) else {
+        return;
+    };
     let expect = |line: &str, code, text: &str| expect(&deployment, line, code, text);
     let mut client = deployment.client(0);
     for (key, bytes) in [("app/a", 600_000), ("app/b", 600_000), ("app/c", 1_200_000)] {
         client.put(key, vec![b'v'; bytes]).await.unwrap();
     }
     ctl.stdout(&["del", "--prefix", "app/"]);
-    let at = proposed(&expect("history app/ --deleted", 0, "To bring these back: ")).to_owned();
+    let at = proposed(&expect(
+        "history app/ --deleted",
+        0,
+        "To bring these back: ",
+    ))
+    .to_owned();
 
     // After a restore, only the closed journal has the moment.
-    let restored = expect("restore --from journal:kubernetes --replace", 0, "is published");
-    let closed = restored.split('`').find(|word| word.starts_with("kubernetes.closed-")).unwrap();
+    let restored = expect(
+        "restore --from journal:kubernetes --replace",
+        0,
+        "is published",
+    );
+    let closed = restored
+        .split('`')
+        .find(|word| word.starts_with("kubernetes.closed-"))
+        .unwrap();
     deployment[0].set_flag("max-request-bytes", "1000000");
     deployment[0].restart().await.unwrap();
     expect(&format!("undelete app/ --at={at}"), 1, "is trimmed");
-    let undelete = format!("undelete app/ --from=journal:{closed} --at={at} --yes --check-after=0s");
+    let undelete =
+        format!("undelete app/ --from=journal:{closed} --at={at} --yes --check-after=0s");
 
     let set_quota = async |quota: u64| {
-        run(&mut command(&deployment, &format!("partitions put app {quota} app/b"))).unwrap();
+        run(&mut command(
+            &deployment,
+            &format!("partitions put app {quota} app/b"),
+        ))
+        .unwrap();
         let metric = format!("adapter_partition_quota_bytes{{partition=\"app\"}} {quota}\n");
-        let is_in_force = async || deployment[0].page("/metrics").await.unwrap().body.contains(&metric);
-        eventually("the quota is in force", is_in_force).await.unwrap();
+        let is_in_force = async || {
+            deployment[0]
+                .page("/metrics")
+                .await
+                .unwrap()
+                .body
+                .contains(&metric)
+        };
+        eventually("the quota is in force", is_in_force)
+            .await
+            .unwrap();
     };
-    client.put("app/b-fills-its-partition", vec![0; 600_000]).await.unwrap();
+    client
+        .put("app/b-fills-its-partition", vec![0; 600_000])
+        .await
+        .unwrap();
     set_quota(1 << 19).await;
     assert!(expect(&undelete, 1, "stopped after 1 of 3 keys").contains("database space exceeded"));
     set_quota(1 << 30).await;
@@ -159,9 +304,20 @@ async fn an_undelete_says_what_has_stopped_it() {
     assert!(client.get("app/b").await.unwrap().is_some());
 
     ctl.add_users(Some("secret"));
-    ctl.stdout(&["role", "grant-permission", "app", "readwrite", "", "--prefix"]);
+    ctl.stdout(&[
+        "role",
+        "grant-permission",
+        "app",
+        "readwrite",
+        "",
+        "--prefix",
+    ]);
     ctl.stdout(&["auth", "enable"]);
-    expect(&format!("{undelete} --user=alice:secret"), 1, "permission denied (pass --user root:PASSWORD)");
+    expect(
+        &format!("{undelete} --user=alice:secret"),
+        1,
+        "permission denied (pass --user root:PASSWORD)",
+    );
     ctl.stdout(&["del", "app/a", "--user=alice:secret"]);
     expect("history app/a --deleted", 0, " alice ");
     assert!(!expect("undelete app/a --user=root:secret", 3, "1 to create").contains("secret"));

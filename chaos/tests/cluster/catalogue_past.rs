@@ -1,4 +1,5 @@
-//! The catalogue (the list of journals and members) changes many times, and its old versions do not accumulate.
+//! The catalogue (the list of journals and members) changes many times, and its old versions do not
+//! accumulate.
 
 use local_cluster::{Cluster, Options, eventually};
 use proto::JournalId;
@@ -23,7 +24,9 @@ async fn old_catalogue_versions_are_trimmed() {
         let what = format!("{} has trimmed the first 200 changes", node.name());
         eventually(&what, async || {
             let page = node.page("/metrics").await.unwrap().body;
-            let line = page.lines().find(|line| line.starts_with("journal_start_position{journal=\"0\"}"));
+            let line = page
+                .lines()
+                .find(|line| line.starts_with("journal_start_position{journal=\"0\"}"));
             let start = line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
             start.is_some_and(|start| start > 200.0)
         })
@@ -38,6 +41,12 @@ async fn old_catalogue_versions_are_trimmed() {
     }
     cluster.wait_ready().await.unwrap();
     let known = admin.list().await.unwrap();
-    assert_eq!(known.iter().map(|info| info.quota_bytes).collect::<Vec<_>>(), [400 << 30]);
+    assert_eq!(
+        known
+            .iter()
+            .map(|info| info.quota_bytes)
+            .collect::<Vec<_>>(),
+        [400 << 30]
+    );
     append(&journal, "still there").await.unwrap();
 }

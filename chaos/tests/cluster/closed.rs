@@ -1,11 +1,12 @@
-//! A closed journal stays closed: under every later leader, after a restart, and on a node that joins from a snapshot.
+//! A closed journal stays closed: under every later leader, after a restart, and on a node that
+//! joins from a snapshot.
 
 use std::sync::Arc;
 
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Change, Error, FillingKind, Journal, NewFilling, ReadJournal, Reason, TailError, TailFrom, TrimPolicy,
-    conformance,
+    AppendError, Change, Error, FillingKind, Journal, NewFilling, ReadJournal, Reason, TailError,
+    TailFrom, TrimPolicy, conformance,
 };
 use local_cluster::{Cluster, Options, PATIENCE, eventually};
 use proto::{JournalId, Position};
@@ -30,17 +31,33 @@ pub fn replacement(name: &str) -> NewFilling {
 
 #[tokio::test]
 async fn a_closed_journal_stays_closed() {
-    let flags = vec!["--segment-size=4MiB".to_owned(), "--entry-max=2MiB".to_owned()];
-    let cluster = Cluster::start(Options { flags, extra_nodes: 1, ..Options::default() }).await.unwrap();
+    let flags = vec![
+        "--segment-size=4MiB".to_owned(),
+        "--entry-max=2MiB".to_owned(),
+    ];
+    let cluster = Cluster::start(Options {
+        flags,
+        extra_nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let id = cluster.journal("audit").await.unwrap().id();
     let client = cluster.client().unwrap();
     let journal = Arc::new(client.journal_with_id(id));
     let admin = client.admin();
     // A trim makes the leader send a snapshot to the node that joins later.
-    let start = journal.trim(append(&journal, "trimmed").await.unwrap().next()).await.unwrap();
+    let start = journal
+        .trim(append(&journal, "trimmed").await.unwrap().next())
+        .await
+        .unwrap();
     eventually("all nodes have trimmed", async || {
         let statuses = admin.status_of_all().await;
-        statuses.values().flatten().filter_map(|status| status.group(id)).all(|group| group.start == start.0)
+        statuses
+            .values()
+            .flatten()
+            .filter_map(|status| status.group(id))
+            .all(|group| group.start == start.0)
     })
     .await
     .unwrap();
@@ -69,32 +86,62 @@ async fn a_closed_journal_stays_closed() {
     leader.start().unwrap();
 
     cluster.nodes()[..3].iter().for_each(|node| node.kill9());
-    cluster.nodes()[..3].iter().for_each(|node| node.start().unwrap());
+    cluster.nodes()[..3]
+        .iter()
+        .for_each(|node| node.start().unwrap());
     assert_closed(&cluster, id, start, end).await;
 
     cluster.wait_ready().await.unwrap();
     cluster.node(3).start().unwrap();
-    eventually("the new node answers", async || cluster.status(3).await.is_ok()).await.unwrap();
+    eventually("the new node answers", async || {
+        cluster.status(3).await.is_ok()
+    })
+    .await
+    .unwrap();
     let address = cluster.node(3).endpoint().to_string();
-    wait_for_change(&admin, &admin.change_members(Change::AddLearner { address }).await.unwrap()).await;
+    wait_for_change(
+        &admin,
+        &admin
+            .change_members(Change::AddLearner { address })
+            .await
+            .unwrap(),
+    )
+    .await;
     eventually("the new node has the journal", async || {
-        cluster.status(3).await.unwrap().group(id).is_some_and(|group| group.closed && group.tail == end.0)
+        cluster
+            .status(3)
+            .await
+            .unwrap()
+            .group(id)
+            .is_some_and(|group| group.closed && group.tail == end.0)
     })
     .await
     .unwrap();
     assert_closed(&cluster, id, start, end).await;
 }
 
-/// Asserts that nothing is acknowledged or confirmed, and that the tail of each running node ends at `end`.
+/// Asserts that nothing is acknowledged or confirmed, and that the tail of each running node ends
+/// at `end`.
 async fn assert_closed(cluster: &Cluster, id: JournalId, start: Position, end: Position) {
     let journal = cluster.client().unwrap().journal_with_id(id);
     let appended = append(&journal, "too late").await;
-    assert!(matches!(&appended, Err(AppendError::Rejected(why)) if why.reason == Reason::Closed), "{appended:?}");
+    assert!(
+        matches!(&appended, Err(AppendError::Rejected(why)) if why.reason == Reason::Closed),
+        "{appended:?}"
+    );
     let checked = journal.check_tail().await;
-    assert!(matches!(&checked, Err(Error::Refused(why)) if why.reason == Reason::Closed), "{checked:?}");
+    assert!(
+        matches!(&checked, Err(Error::Refused(why)) if why.reason == Reason::Closed),
+        "{checked:?}"
+    );
     for node in cluster.nodes().iter().filter(|node| node.runs()) {
-        let tail = journal.tail_at(start, TailFrom::Node(node.endpoint().to_string())).await.unwrap();
-        let mut runs = tokio::time::timeout(PATIENCE, tail.collect::<Vec<_>>()).await.unwrap();
+        let tail = journal
+            .tail_at(start, TailFrom::Node(node.endpoint().to_string()))
+            .await
+            .unwrap();
+        let mut runs = tokio::time::timeout(PATIENCE, tail.collect::<Vec<_>>())
+            .await
+            .unwrap();
         let last = runs.pop().unwrap();
         assert!(
             matches!(&last, Err(TailError::Failed(Error::Refused(why))) if why.reason == Reason::Closed),

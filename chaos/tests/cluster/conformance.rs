@@ -6,14 +6,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use journal_client::{Journal, conformance};
 use local_cluster::{Cluster, Options};
 
-/// Small segments, because each clause (test case) of the suite gets its own journal, for which every node preallocates
-/// segment files.
+/// Small segments, because each clause (test case) of the suite gets its own journal, for which
+/// every node preallocates segment files.
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_passes_the_conformance_suite() {
     let flags = FLAGS.map(str::to_owned).to_vec();
-    let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let created = AtomicUsize::new(0);
     let fresh = || {
         let name = format!("clause-{}", created.fetch_add(1, Ordering::Relaxed));

@@ -1,4 +1,5 @@
-//! Eight writers increment a counter by conditional appends, while the leader meets one fault after the other.
+//! Eight writers increment a counter by conditional appends, while the leader meets one fault after
+//! the other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +13,22 @@ use crate::support::give_leadership;
 
 #[tokio::test]
 async fn a_counter_rises_by_exactly_one_while_leaders_fail() {
-    let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        links: true,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let id = cluster.journal("counter").await.unwrap().id();
     let client = || Arc::new(cluster.client().unwrap().journal_with_id(id)) as Arc<dyn Journal>;
     let counter = Counter::start(&[client(), client()], Duration::from_millis(10));
     let rises = async || {
         let before = counter.acknowledged();
-        eventually("the counter rises", async || counter.acknowledged() >= before + 20).await.unwrap();
+        eventually("the counter rises", async || {
+            counter.acknowledged() >= before + 20
+        })
+        .await
+        .unwrap();
     };
     let leader = async || {
         cluster.wait_ready().await.unwrap();
@@ -44,11 +54,17 @@ async fn a_counter_rises_by_exactly_one_while_leaders_fail() {
     rises().await;
 
     cluster.nodes().iter().for_each(|node| node.kill9());
-    cluster.nodes().iter().for_each(|node| node.start().unwrap());
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| node.start().unwrap());
     rises().await;
 
     let race = counter.end().await.unwrap();
     let verdict = check(&race.history, &race.entries).unwrap();
-    println!("    counted to {}, with {} conflicts and {} resent; {verdict}", race.value, race.conflicts, race.resent);
+    println!(
+        "    counted to {}, with {} conflicts and {} resent; {verdict}",
+        race.value, race.conflicts, race.resent
+    );
     assert!(race.conflicts > 0, "the writers did not race");
 }

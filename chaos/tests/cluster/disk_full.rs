@@ -19,11 +19,20 @@ const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--space-low=32MiB"];
 
 #[tokio::test]
 async fn one_full_disk_does_not_stop_appends() {
-    let Some(OnSmallDisks { deployment, disks, .. }) = &cluster_on_small_disks().await else { return };
+    let Some(OnSmallDisks {
+        deployment, disks, ..
+    }) = &cluster_on_small_disks().await
+    else {
+        return;
+    };
     let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
     let log = std::fs::read_to_string(cluster.node(0).log()).unwrap();
-    assert_eq!(log.matches("is on tmpfs: it is memory").count(), 1, "the log does not warn about the file system");
+    assert_eq!(
+        log.matches("is on tmpfs: it is memory").count(),
+        1,
+        "the log does not warn about the file system"
+    );
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     let [full, third] = [0, 1].map(|which| cluster.others(leader).nth(which).unwrap().0);
     disks[full].fill();
@@ -31,13 +40,15 @@ async fn one_full_disk_does_not_stop_appends() {
         append(&journal, &format!("{number}")).await.unwrap();
     }
     eventually("the metrics show the low disk space", async || {
-        metric_value(cluster.node(full), "journal_space_level").await.is_some_and(|level| level > 0.0)
+        metric_value(cluster.node(full), "journal_space_level")
+            .await
+            .is_some_and(|level| level > 0.0)
     })
     .await
     .unwrap();
 
-    // Once another node is down, every commit needs the node whose disk is full. Appends must then be refused instead
-    // of hanging, and a trim must still be possible.
+    // Once another node is down, every commit needs the node whose disk is full. Appends must then
+    // be refused instead of hanging, and a trim must still be possible.
     cluster.node(third).kill9();
     eventually("ordinary entries are refused", async || {
         let answer = append(&journal, "too much").await;
@@ -45,10 +56,13 @@ async fn one_full_disk_does_not_stop_appends() {
     })
     .await
     .unwrap();
-    journal.trim(journal.check_tail().await.unwrap().tail).await.unwrap();
+    journal
+        .trim(journal.check_tail().await.unwrap().tail)
+        .await
+        .unwrap();
 
-    // A node that starts without any free space exits. It uses exit code 1, which tells the service manager to restart
-    // it.
+    // A node that starts without any free space exits. It uses exit code 1, which tells the service
+    // manager to restart it.
     disks[third].fill_completely();
     cluster.node(third).start().unwrap();
     let end = cluster.node(third).wait_end().await;
@@ -60,23 +74,38 @@ async fn one_full_disk_does_not_stop_appends() {
 
 #[tokio::test]
 async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
-    let Some(OnSmallDisks { deployment, disks, .. }) = &cluster_on_small_disks().await else { return };
+    let Some(OnSmallDisks {
+        deployment, disks, ..
+    }) = &cluster_on_small_disks().await
+    else {
+        return;
+    };
     let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
     let first = append(&journal, "before").await.unwrap();
 
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     disks[leader].fill();
-    eventually("another node leads", async || cluster.leader_of(journal.id()).await.unwrap() != leader).await.unwrap();
+    eventually("another node leads", async || {
+        cluster.leader_of(journal.id()).await.unwrap() != leader
+    })
+    .await
+    .unwrap();
     append(&journal, "at the new leader").await.unwrap();
 
     disks.iter().for_each(SmallDisk::fill);
     eventually("appends are refused with a definite answer", async || {
-        // The leader may accept an entry before it learns that the disks are full. That entry, and all later entries of
-        // the same stream, get no outcome until there is space. So each attempt uses a new client, which opens a new
-        // stream.
-        let short_timeout = journal_client::Settings { leader_timeout: Duration::from_secs(1), ..Default::default() };
-        let journal = cluster.client_with(short_timeout).unwrap().journal_with_id(journal.id());
+        // The leader may accept an entry before it learns that the disks are full. That entry, and
+        // all later entries of the same stream, get no outcome until there is space. So each
+        // attempt uses a new client, which opens a new stream.
+        let short_timeout = journal_client::Settings {
+            leader_timeout: Duration::from_secs(1),
+            ..Default::default()
+        };
+        let journal = cluster
+            .client_with(short_timeout)
+            .unwrap()
+            .journal_with_id(journal.id());
         let answer = timeout(Duration::from_secs(2), append(&journal, "too much")).await;
         matches!(answer, Ok(Err(AppendError::Rejected(_))))
     })
@@ -86,17 +115,26 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
     let tail = journal.check_tail().await.unwrap();
     assert!(tail.tail > first);
     journal.trim(first.next()).await.unwrap();
-    assert!(cluster.nodes().iter().all(|node| node.runs()), "a full disk ended a node");
+    assert!(
+        cluster.nodes().iter().all(|node| node.runs()),
+        "a full disk ended a node"
+    );
 
     disks.iter().for_each(SmallDisk::empty);
-    eventually("appends are accepted again", async || append(&journal, "after").await.is_ok()).await.unwrap();
+    eventually("appends are accepted again", async || {
+        append(&journal, "after").await.is_ok()
+    })
+    .await
+    .unwrap();
 }
 
-/// Ordinary entries fill the disks. Then only a checkpoint can free space, so the checkpoint must be admitted although
-/// the disks are full.
+/// Ordinary entries fill the disks. Then only a checkpoint can free space, so the checkpoint must
+/// be admitted although the disks are full.
 #[tokio::test]
 async fn a_checkpoint_frees_disks_that_a_journal_filled() {
-    let Some(OnSmallDisks { deployment, .. }) = &cluster_on_small_disks().await else { return };
+    let Some(OnSmallDisks { deployment, .. }) = &cluster_on_small_disks().await else {
+        return;
+    };
     let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
     let fill = async || loop {
@@ -112,16 +150,36 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let id = journal.begin_checkpoint(None, 4 << 20).await.unwrap();
     let pieces = journal.checkpoint(id);
     let mut end = Position::NONE;
-    // On a full disk, a node normally admits only urgent entries, and only at a limited rate. It must admit these
-    // pieces of a checkpoint although they are not marked urgent and exceed that rate.
+    // On a full disk, a node normally admits only urgent entries, and only at a limited rate. It
+    // must admit these pieces of a checkpoint although they are not marked urgent and exceed that
+    // rate.
     for _ in 0..40 {
-        end = pieces.append(Entry::new(vec![8; 60 << 10])).await.unwrap().next();
+        end = pieces
+            .append(Entry::new(vec![8; 60 << 10]))
+            .await
+            .unwrap()
+            .next();
     }
     let hash = ContentHash(1);
-    let registered = Registered { position: last, end, bytes: 40 * (60 << 10), hash, registered_ms: 0, tail_bytes: 0 };
+    let registered = Registered {
+        position: last,
+        end,
+        bytes: 40 * (60 << 10),
+        hash,
+        registered_ms: 0,
+        tail_bytes: 0,
+    };
     journal.finish_checkpoint(id, registered).await.unwrap();
-    eventually("entries are accepted again", async || append(&journal, "after the trim").await.is_ok()).await.unwrap();
-    assert_eq!(journal.describe().await.unwrap().start, last, "with low space, one checkpoint must allow a trim");
+    eventually("entries are accepted again", async || {
+        append(&journal, "after the trim").await.is_ok()
+    })
+    .await
+    .unwrap();
+    assert_eq!(
+        journal.describe().await.unwrap().start,
+        last,
+        "with low space, one checkpoint must allow a trim"
+    );
 }
 
 /// Fields are in the order in which they must be dropped: processes, mounts, directory.
@@ -151,9 +209,21 @@ pub async fn on_small_disks(mut options: Options, entry_max: &str) -> Option<OnS
     options.dir = Some(dir.path().to_owned());
     options.flags.extend(FLAGS.map(str::to_owned));
     options.flags.push(format!("--entry-max={entry_max}"));
-    let deployment = Deployment::separate(0).nodes(options).start().await.unwrap();
-    let_pass(Duration::from_millis(500), "the nodes measure their disks, and preallocate their segments").await;
-    Some(OnSmallDisks { deployment, disks, _dir: dir })
+    let deployment = Deployment::separate(0)
+        .nodes(options)
+        .start()
+        .await
+        .unwrap();
+    let_pass(
+        Duration::from_millis(500),
+        "the nodes measure their disks, and preallocate their segments",
+    )
+    .await;
+    Some(OnSmallDisks {
+        deployment,
+        disks,
+        _dir: dir,
+    })
 }
 
 /// A file system in memory. It is unmounted when this value is dropped.
@@ -162,12 +232,17 @@ pub struct SmallDisk(PathBuf);
 impl SmallDisk {
     fn mount(at: PathBuf) -> Option<SmallDisk> {
         std::fs::create_dir_all(&at).ok()?;
-        let mounted =
-            Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={DISK}"), "tmpfs"]).arg(&at).output();
-        mounted.is_ok_and(|mounted| mounted.status.success()).then_some(SmallDisk(at))
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &format!("size={DISK}"), "tmpfs"])
+            .arg(&at)
+            .output();
+        mounted
+            .is_ok_and(|mounted| mounted.status.success())
+            .then_some(SmallDisk(at))
     }
 
-    /// Fills the disk until about 10 MiB are free, which is below the threshold `reserve`, and above `floor`.
+    /// Fills the disk until about 10 MiB are free, which is below the threshold `reserve`, and
+    /// above `floor`.
     pub fn fill(&self) {
         let ballast = std::fs::File::create(self.ballast()).unwrap();
         let free = free_bytes(&self.0);
@@ -201,6 +276,16 @@ impl Drop for SmallDisk {
 }
 
 fn free_bytes(at: &Path) -> u64 {
-    let answer = Command::new("df").args(["--output=avail", "-B1"]).arg(at).output().unwrap();
-    String::from_utf8_lossy(&answer.stdout).lines().last().unwrap().trim().parse().unwrap()
+    let answer = Command::new("df")
+        .args(["--output=avail", "-B1"])
+        .arg(at)
+        .output()
+        .unwrap();
+    String::from_utf8_lossy(&answer.stdout)
+        .lines()
+        .last()
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap()
 }

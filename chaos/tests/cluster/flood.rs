@@ -20,7 +20,12 @@ const LENGTH: Duration = Duration::from_secs(6);
 async fn flood(address: String) -> usize {
     let answers = Arc::new(AtomicUsize::new(0));
     for _ in 0..CONNECTIONS {
-        let channel = channel(&address, Arc::new(FromAnotherAddress), &ChannelOptions::default()).unwrap();
+        let channel = channel(
+            &address,
+            Arc::new(FromAnotherAddress),
+            &ChannelOptions::default(),
+        )
+        .unwrap();
         for _ in 0..REQUESTS_PER_CONNECTION {
             let channel = channel.clone();
             let answers = answers.clone();
@@ -28,7 +33,10 @@ async fn flood(address: String) -> usize {
                 loop {
                     let request = http::Request::get("/metrics").body(Body::empty()).unwrap();
                     let answer = channel.clone().oneshot(request).await;
-                    answers.fetch_add(answer.is_ok_and(|it| it.status().is_success()).into(), Ordering::Relaxed);
+                    answers.fetch_add(
+                        answer.is_ok_and(|it| it.status().is_success()).into(),
+                        Ordering::Relaxed,
+                    );
                 }
             });
         }
@@ -52,5 +60,9 @@ async fn a_flood_of_requests_at_the_leader_stops_no_append() {
     let answers = flooding.join().unwrap();
     println!("    {answers} requests of the flood were answered");
     assert!(answers > 0, "the node did not serve the flood");
-    assert_eq!(cluster.leader_of(journal.id()).await.unwrap(), leader, "the followers missed heartbeats");
+    assert_eq!(
+        cluster.leader_of(journal.id()).await.unwrap(),
+        leader,
+        "the followers missed heartbeats"
+    );
 }

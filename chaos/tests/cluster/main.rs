@@ -1,8 +1,8 @@
-//! Clusters of real processes under load, with every kind of fault that a machine can have. Afterwards each
-//! test checks that all clients got correct answers.
+//! Clusters of real processes under load, with every kind of fault that a machine can have.
+//! Afterwards each test checks that all clients got correct answers.
 //!
-//! Each file tests one topic, and all files are compiled into one test binary. `.config/nextest.toml` lists the tests
-//! that need the machine for themselves.
+//! Each file tests one topic, and all files are compiled into one test binary.
+//! `.config/nextest.toml` lists the tests that need the machine for themselves.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

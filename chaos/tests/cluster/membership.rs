@@ -8,14 +8,28 @@ use crate::support::{ClusterTest, wait_for_change};
 
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_under_load() {
-    let mut test = ClusterTest::begin_with(Options { extra_nodes: 2, ..Options::default() }).await;
+    let mut test = ClusterTest::begin_with(Options {
+        extra_nodes: 2,
+        ..Options::default()
+    })
+    .await;
     let admin = test.cluster.client().unwrap().admin();
     for new in [3, 4] {
         let node = test.cluster.node(new);
         node.start().unwrap();
-        eventually("the new node listens", async || test.cluster.status(new).await.is_ok()).await.unwrap();
+        eventually("the new node listens", async || {
+            test.cluster.status(new).await.is_ok()
+        })
+        .await
+        .unwrap();
         let id = NodeId(test.cluster.status(new).await.unwrap().node_id);
-        change(&admin, Change::AddLearner { address: node.endpoint().to_string() }).await;
+        change(
+            &admin,
+            Change::AddLearner {
+                address: node.endpoint().to_string(),
+            },
+        )
+        .await;
         change(&admin, Change::Promote { node: id }).await;
         assert!(voters(&test).await.contains(&id.0));
     }
@@ -39,7 +53,10 @@ async fn a_cluster_grows_and_shrinks_under_load() {
 /// Requests a change and waits until it is complete.
 async fn change(admin: &Admin, change: Change) {
     let what = format!("{change:?}");
-    let change = admin.change_members(change).await.unwrap_or_else(|error| panic!("{what}: {error}"));
+    let change = admin
+        .change_members(change)
+        .await
+        .unwrap_or_else(|error| panic!("{what}: {error}"));
     wait_for_change(admin, &change).await;
 }
 
@@ -49,5 +66,9 @@ async fn voters(test: &ClusterTest) -> Vec<u64> {
     let status = test.cluster.status(leader).await.unwrap();
     let groups = status.groups.into_iter();
     let of = |group: &proto::journal::GroupStatus| group.journal.as_ref().map(|journal| journal.id);
-    groups.into_iter().find(|group| of(group) == Some(test.journal.id().0)).unwrap().voters
+    groups
+        .into_iter()
+        .find(|group| of(group) == Some(test.journal.id().0))
+        .unwrap()
+        .voters
 }

@@ -8,7 +8,8 @@ use proto::metric::Metric;
 
 use crate::support::ClusterTest;
 
-/// The operator documentation promises several kinds of metrics. This list has one example of each kind.
+/// The operator documentation promises several kinds of metrics. This list has one example of each
+/// kind.
 const KINDS: [&str; 14] = [
     // Duration of the stages of an append.
     "journal_append_admission_seconds_count",
@@ -33,7 +34,10 @@ const KINDS: [&str; 14] = [
 /// The current value of one series of a node.
 pub async fn metric_value(node: &Node, series: &str) -> Option<f64> {
     let page = node.page("/metrics").await.ok()?.body;
-    page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))?.parse().ok()
+    page.lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))?
+        .parse()
+        .ok()
 }
 
 #[tokio::test]
@@ -41,23 +45,41 @@ async fn all_metrics_are_exported_and_declared() {
     let mut test = ClusterTest::begin().await;
     let leader = test.leader().await;
     let journal = format!("journal=\"{}\"", test.journal.id().0);
-    let page = async |test: &ClusterTest| test.cluster.node(leader).page("/metrics").await.unwrap().body;
+    let page = async |test: &ClusterTest| {
+        test.cluster
+            .node(leader)
+            .page("/metrics")
+            .await
+            .unwrap()
+            .body
+    };
     let value = |page: &str, name: &str| -> Option<f64> {
-        let of_ours = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains(&journal);
+        let of_ours =
+            |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains(&journal);
         page.lines().find(of_ours)?.rsplit_once(' ')?.1.parse().ok()
     };
     for name in KINDS {
         let may_be_zero = name.contains("lag") || name.contains("repaired");
-        eventually(name, async || value(&page(&test).await, name).is_some_and(|value| value > 0.0 || may_be_zero))
-            .await
-            .unwrap();
+        eventually(name, async || {
+            value(&page(&test).await, name).is_some_and(|value| value > 0.0 || may_be_zero)
+        })
+        .await
+        .unwrap();
     }
     let follower = test.cluster.node(test.follower().await);
-    let lag = format!("journal_peer_lag_positions{{{journal},peer=\"{}\"}}", follower.name());
+    let lag = format!(
+        "journal_peer_lag_positions{{{journal},peer=\"{}\"}}",
+        follower.name()
+    );
     follower.pause();
-    eventually("the metrics show the lag of a paused follower", async || {
-        metric_value(test.cluster.node(leader), &lag).await.is_some_and(|lag| lag > 100.0)
-    })
+    eventually(
+        "the metrics show the lag of a paused follower",
+        async || {
+            metric_value(test.cluster.node(leader), &lag)
+                .await
+                .is_some_and(|lag| lag > 100.0)
+        },
+    )
     .await
     .unwrap();
     follower.resume();
@@ -66,8 +88,14 @@ async fn all_metrics_are_exported_and_declared() {
     let page = page(&test).await;
     let declared = [NODE, journal_log::METRICS, CLIENT, PROCESS].concat();
     for exported in page.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
-        let metric = declared.iter().find(|metric| exported == format!("{} {}", metric.name, metric.kind.as_str()));
-        let Metric { name, help, .. } = metric.unwrap_or_else(|| panic!("not declared: {exported}"));
-        assert!(page.contains(&format!("# HELP {name} {help}\n")), "{name} has no HELP line");
+        let metric = declared
+            .iter()
+            .find(|metric| exported == format!("{} {}", metric.name, metric.kind.as_str()));
+        let Metric { name, help, .. } =
+            metric.unwrap_or_else(|| panic!("not declared: {exported}"));
+        assert!(
+            page.contains(&format!("# HELP {name} {help}\n")),
+            "{name} has no HELP line"
+        );
     }
 }

@@ -22,14 +22,21 @@ async fn the_leader_uses_the_new_address_of_a_follower() {
     let proxy = Proxy::start(node.endpoint()).await.unwrap();
     let admin = cluster.client().unwrap().admin();
     let id = NodeId(cluster.status(moved).await.unwrap().node_id);
-    let change = Change::SetAddress { node: id, address: proxy.address().to_string() };
+    let change = Change::SetAddress {
+        node: id,
+        address: proxy.address().to_string(),
+    };
     let change = admin.change_members(change).await.unwrap();
     wait_for_change(&admin, &change).await;
     // From now on, nothing arrives at the old address.
     cluster.isolate(moved);
 
     let last = append(&journal, "after").await.unwrap();
-    eventually("the follower gets the entry", async || group().await.tail > last.0).await.unwrap();
+    eventually("the follower gets the entry", async || {
+        group().await.tail > last.0
+    })
+    .await
+    .unwrap();
     assert_eq!(group().await.term, term, "there was an election");
 }
 
@@ -40,8 +47,13 @@ async fn a_wrong_address_is_refused_or_can_be_corrected() {
     const LOCAL: &str = "127.0.0.1:1";
     let cluster = Cluster::prepare(Options::default()).await.unwrap();
     let address = |number: usize| cluster.node(number).endpoint().to_string();
-    cluster.node(0).set_flags([format!("--dial={LOCAL}={}", address(0))]);
-    cluster.nodes().iter().for_each(|node| node.start().unwrap());
+    cluster
+        .node(0)
+        .set_flags([format!("--dial={LOCAL}={}", address(0))]);
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| node.start().unwrap());
     cluster.wait_ready().await.unwrap();
     let journal = cluster.journal("moving").await.unwrap();
     let admin = cluster.client().unwrap().admin();
@@ -49,16 +61,34 @@ async fn a_wrong_address_is_refused_or_can_be_corrected() {
     cluster.node(2).kill9();
     give_leadership(&cluster, JournalId::SYSTEM, 0).await;
     give_leadership(&cluster, journal.id(), 1).await;
-    let set = async |address: &str| admin.change_members(Change::SetAddress { node, address: address.into() }).await;
+    let set = async |address: &str| {
+        admin
+            .change_members(Change::SetAddress {
+                node,
+                address: address.into(),
+            })
+            .await
+    };
 
-    for (wrong, why) in [(address(2), "no node answers at"), (address(1), "another node, n2")] {
+    for (wrong, why) in [
+        (address(2), "no node answers at"),
+        (address(1), "another node, n2"),
+    ] {
         let refused = set(&wrong).await.unwrap_err().to_string();
         assert!(refused.contains(why), "{refused}");
     }
     append(&journal, "nothing has changed").await.unwrap();
 
     set(LOCAL).await.unwrap();
-    let_pass(Duration::from_secs(3), "the change stays pending, or takes the journal's majority").await;
+    let_pass(
+        Duration::from_secs(3),
+        "the change stays pending, or takes the journal's majority",
+    )
+    .await;
     wait_for_change(&admin, &set(&address(0)).await.unwrap()).await;
-    eventually("appends work", async || append(&journal, "after").await.is_ok()).await.unwrap();
+    eventually("appends work", async || {
+        append(&journal, "after").await.is_ok()
+    })
+    .await
+    .unwrap();
 }

@@ -1,5 +1,5 @@
-//! A follower is ready only if it is in contact with its leader and has caught up. A rolling restart depends on this,
-//! because it stops the next node as soon as the restarted node is ready.
+//! A follower is ready only if it is in contact with its leader and has caught up. A rolling
+//! restart depends on this, because it stops the next node as soon as the restarted node is ready.
 
 use std::time::Duration;
 
@@ -16,12 +16,19 @@ async fn a_follower_without_leader_contact_is_not_ready() {
     let (number, follower) = cluster.others(leader).next().unwrap();
     cluster.isolate(number);
     eventually("the follower reports the reason", async || {
-        follower.ready().await.is_err_and(|why| why.contains("quiet: its leader has not contacted this node for"))
+        follower
+            .ready()
+            .await
+            .is_err_and(|why| why.contains("quiet: its leader has not contacted this node for"))
     })
     .await
     .unwrap();
     cluster.heal();
-    eventually("the follower is ready again", async || follower.ready().await.is_ok()).await.unwrap();
+    eventually("the follower is ready again", async || {
+        follower.ready().await.is_ok()
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -32,7 +39,10 @@ async fn one_broken_link_between_two_leaders_leaves_all_nodes_ready() {
     cluster.link(0, 1).hold();
     cluster.link(1, 0).hold();
     eventually("the third node leads both journals", async || {
-        cluster.status(2).await.is_ok_and(|status| status.groups.iter().all(|group| group.leads()))
+        cluster
+            .status(2)
+            .await
+            .is_ok_and(|status| status.groups.iter().all(|group| group.leads()))
     })
     .await
     .unwrap();
@@ -55,11 +65,24 @@ async fn a_restarted_node_is_ready_once_it_has_caught_up() {
     }
     let tail = journal.check_tail().await.unwrap().tail;
     for other in (0..3).filter(|other| *other != offline) {
-        cluster.link(other, offline).set(|link| link.outbound.delay = ONE_WAY);
+        cluster
+            .link(other, offline)
+            .set(|link| link.outbound.delay = ONE_WAY);
     }
 
     node.start().unwrap();
-    eventually("the node is ready", async || node.ready().await.is_ok()).await.unwrap();
-    let held = cluster.status(offline).await.unwrap().group(journal.id()).unwrap().tail;
-    assert!(held >= tail.0, "the node is ready, but has only entries below {held} of {tail}");
+    eventually("the node is ready", async || node.ready().await.is_ok())
+        .await
+        .unwrap();
+    let held = cluster
+        .status(offline)
+        .await
+        .unwrap()
+        .group(journal.id())
+        .unwrap()
+        .tail;
+    assert!(
+        held >= tail.0,
+        "the node is ready, but has only entries below {held} of {tail}"
+    );
 }

@@ -7,17 +7,32 @@ use proto::Position;
 
 /// Small segments, so that a trim can delete files.
 const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--entry-max=256KiB"];
-/// The smallest allowed quota. It covers two segments: the segment being written, and the preallocated segment.
+/// The smallest allowed quota. It covers two segments: the segment being written, and the
+/// preallocated segment.
 const QUOTA: u64 = 2 << 20;
 
 #[tokio::test]
 async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     let flags = FLAGS.map(str::to_owned).to_vec();
-    let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let client = cluster.client().unwrap();
-    let refused = client.journal_or_create(&"tiny".parse().unwrap(), TrimPolicy::Free, QUOTA - 1).await.err();
-    assert!(matches!(&refused, Some(Error::Refused(why)) if why.reason == Reason::Invalid), "{refused:?}");
-    let journal = client.journal_or_create(&"small".parse().unwrap(), TrimPolicy::Free, QUOTA).await.unwrap();
+    let refused = client
+        .journal_or_create(&"tiny".parse().unwrap(), TrimPolicy::Free, QUOTA - 1)
+        .await
+        .err();
+    assert!(
+        matches!(&refused, Some(Error::Refused(why)) if why.reason == Reason::Invalid),
+        "{refused:?}"
+    );
+    let journal = client
+        .journal_or_create(&"small".parse().unwrap(), TrimPolicy::Free, QUOTA)
+        .await
+        .unwrap();
     let other = cluster.journal("other").await.unwrap();
     let entry = || Entry::new(vec![7; 64 << 10]);
 
@@ -42,12 +57,19 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     .await
     .unwrap();
     let verdict = async || View::take(&client.admin()).await.unwrap().verdict.sentence;
-    assert_eq!(verdict().await, "Writes to small have stopped: the journal's quota is used up.");
+    assert_eq!(
+        verdict().await,
+        "Writes to small have stopped: the journal's quota is used up."
+    );
     // Other journals are not affected, and urgent entries are still accepted.
     other.append(entry()).await.unwrap();
     journal.append(Entry::urgent("urgent")).await.unwrap();
 
     journal.trim(last.next()).await.unwrap();
-    eventually("appends are accepted again", async || journal.append(entry()).await.is_ok()).await.unwrap();
+    eventually("appends are accepted again", async || {
+        journal.append(entry()).await.is_ok()
+    })
+    .await
+    .unwrap();
     assert!(!verdict().await.contains("quota"));
 }

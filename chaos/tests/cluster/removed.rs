@@ -1,5 +1,5 @@
-//! A node runs after it was removed from the cluster. It must learn of the removal even if it was down at the time, and
-//! must not delay any client.
+//! A node runs after it was removed from the cluster. It must learn of the removal even if it was
+//! down at the time, and must not delay any client.
 
 use std::time::Duration;
 
@@ -13,19 +13,29 @@ use crate::support::{ClusterTest, append, client_of, wait_for_change};
 
 #[tokio::test]
 async fn a_removed_node_reports_it_and_redirects_clients() {
-    let load = Load { appenders: 4, streamers: 1, ..Load::default() };
+    let load = Load {
+        appenders: 4,
+        streamers: 1,
+        ..Load::default()
+    };
     let mut test = ClusterTest::begin_with_load(Options::default(), load).await;
     let gone = test.follower().await;
     let address = test.cluster.node(gone).endpoint().to_string();
     // Start a reader on this node. The node's removal must not interrupt the reader.
     let from = test.journal.check_tail().await.unwrap().tail;
-    let mut tail = test.journal.tail_at(from, TailFrom::Node(address.clone())).await.unwrap();
+    let mut tail = test
+        .journal
+        .tail_at(from, TailFrom::Node(address.clone()))
+        .await
+        .unwrap();
     remove(&test.cluster, gone).await;
 
     reports_removal(&test.cluster, gone).await;
     let now = test.journal.check_tail().await.unwrap().tail;
     let read = async { while tail.next().await.expect("the tail continues").unwrap().to <= now {} };
-    tokio::time::timeout(PATIENCE, read).await.expect("the reader is stuck at the removed node");
+    tokio::time::timeout(PATIENCE, read)
+        .await
+        .expect("the reader is stuck at the removed node");
     // A client that knows only this node is refused, with the removal as the reason.
     refuses_everything(&test.cluster, &address).await;
     test.end().await;
@@ -40,7 +50,10 @@ async fn a_node_removed_while_down_learns_of_it_and_can_rejoin() {
     let id = NodeId(cluster.status(gone).await.unwrap().node_id);
     cluster.node(gone).kill9();
     let admin = cluster.client().unwrap().admin();
-    let change = admin.change_members(Change::Remove { node: id }).await.unwrap();
+    let change = admin
+        .change_members(Change::Remove { node: id })
+        .await
+        .unwrap();
     wait_for_change(&admin, &change).await;
 
     cluster.node(gone).start().unwrap();
@@ -48,30 +61,54 @@ async fn a_node_removed_while_down_learns_of_it_and_can_rejoin() {
     refuses_everything(&cluster, &cluster.node(gone).endpoint().to_string()).await;
 
     let address = cluster.node(gone).endpoint().to_string();
-    admin.change_members(Change::AddLearner { address }).await.unwrap();
-    eventually("the node is a member again", async || cluster.node(gone).ready().await.is_ok()).await.unwrap();
+    admin
+        .change_members(Change::AddLearner { address })
+        .await
+        .unwrap();
+    eventually("the node is a member again", async || {
+        cluster.node(gone).ready().await.is_ok()
+    })
+    .await
+    .unwrap();
     assert!(!cluster.status(gone).await.unwrap().removed);
 }
 
 #[tokio::test]
 async fn a_restarted_cluster_does_not_wait_for_a_removed_node() {
     let dir = tempfile::tempdir().unwrap();
-    let options = || Options { dir: Some(dir.path().to_owned()), ..Options::default() };
-    // The test holds the ports itself, because another test could otherwise claim them between the two clusters.
+    let options = || Options {
+        dir: Some(dir.path().to_owned()),
+        ..Options::default()
+    };
+    // The test holds the ports itself, because another test could otherwise claim them between the
+    // two clusters.
     let ports = local_cluster::Ports::claim().unwrap();
-    let cluster = Cluster::start(Options { base_port: Some(ports.first()), ..options() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        base_port: Some(ports.first()),
+        ..options()
+    })
+    .await
+    .unwrap();
     remove(&cluster, 1).await;
     assert!(cluster.stop().await.is_empty());
     drop(cluster);
 
     let mut reports = Vec::new();
-    let cluster = Cluster::start_reporting(options(), |line| reports.push(line.to_owned())).await.unwrap();
-    assert!(reports.iter().any(|line| line.starts_with("n2 was removed")), "{reports:?}");
+    let cluster = Cluster::start_reporting(options(), |line| reports.push(line.to_owned()))
+        .await
+        .unwrap();
+    assert!(
+        reports
+            .iter()
+            .any(|line| line.starts_with("n2 was removed")),
+        "{reports:?}"
+    );
     let journal = cluster.journal("test").await.unwrap();
     append(&journal, "with the other two").await.unwrap();
 }
 
-/// The killed node is a follower, so the call reaches the catalogue's leader while that node's last report is recent.
+/// The killed node is a follower, so the call reaches the catalogue's leader while that node's last
+/// report is recent.
 #[tokio::test]
 async fn no_node_is_removed_just_after_another_has_stopped() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
@@ -79,15 +116,31 @@ async fn no_node_is_removed_just_after_another_has_stopped() {
     let leader = cluster.leader_of(JournalId::SYSTEM).await.unwrap();
     let node = NodeId(cluster.status((leader + 1) % 3).await.unwrap().node_id);
     cluster.node((leader + 2) % 3).kill9();
-    let refused = cluster.client().unwrap().admin().change_members(Change::Remove { node }).await.unwrap_err();
-    assert!(refused.to_string().contains("too few voters would answer"), "{refused}");
-    eventually("appends go on", async || append(&journal, "after").await.is_ok()).await.unwrap();
+    let refused = cluster
+        .client()
+        .unwrap()
+        .admin()
+        .change_members(Change::Remove { node })
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("too few voters would answer"),
+        "{refused}"
+    );
+    eventually("appends go on", async || {
+        append(&journal, "after").await.is_ok()
+    })
+    .await
+    .unwrap();
 }
 
 async fn remove(cluster: &Cluster, number: usize) {
     let id = NodeId(cluster.status(number).await.unwrap().node_id);
     let admin = cluster.client().unwrap().admin();
-    let change = admin.change_members(Change::Remove { node: id }).await.unwrap();
+    let change = admin
+        .change_members(Change::Remove { node: id })
+        .await
+        .unwrap();
     wait_for_change(&admin, &change).await;
 }
 
@@ -103,7 +156,10 @@ async fn reports_removal(cluster: &Cluster, number: usize) {
 }
 
 async fn refuses_everything(cluster: &Cluster, address: &str) {
-    let settings = Settings { leader_timeout: Duration::from_secs(1), ..Settings::default() };
+    let settings = Settings {
+        leader_timeout: Duration::from_secs(1),
+        ..Settings::default()
+    };
     let client = client_of([address.to_owned()], settings);
     let name: JournalName = "test".parse().unwrap();
     let admin = client.admin();
@@ -111,16 +167,41 @@ async fn refuses_everything(cluster: &Cluster, address: &str) {
     let answers = [
         ("open", client.journal(&name).await.err()),
         ("list", admin.list().await.err()),
-        ("create", admin.create(&name, TrimPolicy::Free, 0).await.err()),
+        (
+            "create",
+            admin.create(&name, TrimPolicy::Free, 0).await.err(),
+        ),
         ("delete", admin.delete(&name).await.err()),
-        ("members", admin.change_members(Change::Remove { node: NodeId(1) }).await.err()),
-        ("check the tail", client.journal_with_id(id).check_tail().await.err()),
-        ("tail", client.journal_with_id(id).tail(proto::Position(1)).await.err()),
+        (
+            "members",
+            admin
+                .change_members(Change::Remove { node: NodeId(1) })
+                .await
+                .err(),
+        ),
+        (
+            "check the tail",
+            client.journal_with_id(id).check_tail().await.err(),
+        ),
+        (
+            "tail",
+            client
+                .journal_with_id(id)
+                .tail(proto::Position(1))
+                .await
+                .err(),
+        ),
     ];
     for (what, error) in answers {
         let text = error.as_ref().map(Error::to_string).unwrap_or_default();
-        assert!(text.contains("removed from the cluster"), "{what}: {error:?}");
+        assert!(
+            text.contains("removed from the cluster"),
+            "{what}: {error:?}"
+        );
     }
     let appended = append(&client.journal_with_id(id), "x").await.unwrap_err();
-    assert!(appended.to_string().contains("removed from the cluster"), "{appended}");
+    assert!(
+        appended.to_string().contains("removed from the cluster"),
+        "{appended}"
+    );
 }

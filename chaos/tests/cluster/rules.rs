@@ -1,5 +1,5 @@
-//! Access rules decide who may append, read, trim and administer. This test checks them over the network, and changes
-//! them while clients are connected.
+//! Access rules decide who may append, read, trim and administer. This test checks them over the
+//! network, and changes them while clients are connected.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use journal_client::refusal::error_of_status;
 use journal_client::tls::Identity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
-    AppendError, Change, Entry, Error, Journal, NewJournal, Origin, ReadJournal, Reason, Refusal, RemoteJournal,
-    TailError, TcpConnector, Tls, TrimPolicy,
+    AppendError, Change, Entry, Error, Journal, NewJournal, Origin, ReadJournal, Reason, Refusal,
+    RemoteJournal, TailError, TcpConnector, Tls, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::Handshake;
@@ -68,7 +68,10 @@ async fn the_rules_allow_exactly_what_they_list() {
     let cluster = Cluster::start(Options {
         tls: true,
         extra_clients: USERS.map(str::to_owned).to_vec(),
-        flags: vec![format!("--rules={}", rules.display()), "--reload-interval=1s".into()],
+        flags: vec![
+            format!("--rules={}", rules.display()),
+            "--reload-interval=1s".into(),
+        ],
         ..Options::default()
     })
     .await
@@ -100,12 +103,19 @@ async fn the_rules_allow_exactly_what_they_list() {
     denied("the janitor reads", read_one(&janitor, begins).await);
     denied("a guest opens it", open("guest").await);
     let private: JournalName = "private".parse().unwrap();
-    denied("the writer opens another journal", client(&cluster, "writer").journal(&private).await);
+    denied(
+        "the writer opens another journal",
+        client(&cluster, "writer").journal(&private).await,
+    );
 
-    // Each user sees only the journals that its rules name, and only an administrator may change anything.
+    // Each user sees only the journals that its rules name, and only an administrator may change
+    // anything.
     let listed = async |who: &str| {
         let journals = client(&cluster, who).admin().list().await.unwrap();
-        journals.into_iter().map(|journal| journal.name).collect::<Vec<_>>()
+        journals
+            .into_iter()
+            .map(|journal| journal.name)
+            .collect::<Vec<_>>()
     };
     assert_eq!(listed("operator").await, ["audit", "private"]);
     for who in ["writer", "reader", "janitor"] {
@@ -113,46 +123,95 @@ async fn the_rules_allow_exactly_what_they_list() {
     }
     assert!(listed("guest").await.is_empty());
     let seen = async |who: &str| {
-        let status = client(&cluster, who).admin().status(&cluster.node(0).endpoint().to_string()).await.unwrap();
-        let mut names: Vec<_> = status.groups.into_iter().map(|group| group.journal.unwrap().name).collect();
+        let status = client(&cluster, who)
+            .admin()
+            .status(&cluster.node(0).endpoint().to_string())
+            .await
+            .unwrap();
+        let mut names: Vec<_> = status
+            .groups
+            .into_iter()
+            .map(|group| group.journal.unwrap().name)
+            .collect();
         names.sort();
         names
     };
     assert_eq!(seen("operator").await, ["audit", "private", "system"]);
     assert_eq!(seen("writer").await, ["audit", "system"]);
     assert_eq!(seen("guest").await, ["system"]);
-    assert_eq!(journals_on_the_page(&cluster, "operator").await, ["audit", "private"]);
+    assert_eq!(
+        journals_on_the_page(&cluster, "operator").await,
+        ["audit", "private"]
+    );
     assert_eq!(journals_on_the_page(&cluster, "writer").await, ["audit"]);
     assert!(journals_on_the_page(&cluster, "guest").await.is_empty());
     for who in USERS {
         let admin = client(&cluster, who).admin();
-        denied(who, admin.create(&"mine".parse().unwrap(), TrimPolicy::Free, 0).await);
+        denied(
+            who,
+            admin
+                .create(&"mine".parse().unwrap(), TrimPolicy::Free, 0)
+                .await,
+        );
         denied(who, admin.delete(&audit).await);
         denied(who, admin.set_quota(&audit, 1 << 30).await);
-        denied(who, admin.change_members(Change::Remove { node: NodeId(1) }).await);
+        denied(
+            who,
+            admin
+                .change_members(Change::Remove { node: NodeId(1) })
+                .await,
+        );
         denied(who, admin.transfer_leader(writer.id(), None).await);
     }
-    client(&cluster, "operator").admin().set_quota(&audit, 1 << 30).await.unwrap();
+    client(&cluster, "operator")
+        .admin()
+        .set_quota(&audit, 1 << 30)
+        .await
+        .unwrap();
     only_nodes_may_use_the_peer_protocol(&cluster).await;
     a_guest_learns_no_name(&cluster, writer.id()).await;
 
     // A child journal takes a name, so its creator must be allowed to administer that name, too.
     let tenant = client(&cluster, "tenant");
     let parent = Some(tenant.journal(&private).await.unwrap().id());
-    let child = |name: &str| NewJournal { parent, ..NewJournal::new(name.parse().unwrap(), TrimPolicy::Free) };
-    denied("the tenant takes a foreign name", tenant.admin().create_as(&child("audit-2")).await);
+    let child = |name: &str| NewJournal {
+        parent,
+        ..NewJournal::new(name.parse().unwrap(), TrimPolicy::Free)
+    };
+    denied(
+        "the tenant takes a foreign name",
+        tenant.admin().create_as(&child("audit-2")).await,
+    );
     tenant.admin().create_as(&child("private-2")).await.unwrap();
 
-    // The rules for a journal also apply to its checkpoints. Beginning a checkpoint needs the rights to append and to
-    // trim, because a checkpoint replaces entries.
+    // The rules for a journal also apply to its checkpoints. Beginning a checkpoint needs the
+    // rights to append and to trim, because a checkpoint replaces entries.
     let written = checkpoint(&open("adapter").await.unwrap(), "state").await;
     let pieces = |who: &str| client(&cluster, who).journal_with_id(written.id);
-    assert_eq!(read_one(&pieces("reader"), Position(1)).await.unwrap(), "state");
-    denied("the writer reads a checkpoint", read_one(&pieces("writer"), Position(1)).await);
-    denied("the reader appends to a checkpoint", append(&pieces("reader"), "no").await);
-    denied("the writer begins a checkpoint", writer.begin_checkpoint(None, 1 << 20).await);
-    denied("the janitor begins a checkpoint", janitor.begin_checkpoint(None, 1 << 20).await);
-    denied("the reader begins a checkpoint", reader.begin_checkpoint(None, 1 << 20).await);
+    assert_eq!(
+        read_one(&pieces("reader"), Position(1)).await.unwrap(),
+        "state"
+    );
+    denied(
+        "the writer reads a checkpoint",
+        read_one(&pieces("writer"), Position(1)).await,
+    );
+    denied(
+        "the reader appends to a checkpoint",
+        append(&pieces("reader"), "no").await,
+    );
+    denied(
+        "the writer begins a checkpoint",
+        writer.begin_checkpoint(None, 1 << 20).await,
+    );
+    denied(
+        "the janitor begins a checkpoint",
+        janitor.begin_checkpoint(None, 1 << 20).await,
+    );
+    denied(
+        "the reader begins a checkpoint",
+        reader.begin_checkpoint(None, 1 << 20).await,
+    );
 
     the_rules_of_a_name_apply_to_fillings_and_closed_journals(&cluster).await;
     let writer = open("writer").await.unwrap();
@@ -161,7 +220,9 @@ async fn the_rules_allow_exactly_what_they_list() {
     write_atomically(&rules, "[[rule]]\nwho = [\"guest\"]\n");
     eventually("the node reports the invalid file", async || {
         let page = cluster.node(0).page("/metrics").await.unwrap();
-        page.body.lines().any(|line| line.starts_with("journal_reload_failures_total ") && !line.ends_with(" 0"))
+        page.body
+            .lines()
+            .any(|line| line.starts_with("journal_reload_failures_total ") && !line.ends_with(" 0"))
     })
     .await
     .unwrap();
@@ -174,45 +235,105 @@ async fn the_rules_allow_exactly_what_they_list() {
     })
     .await
     .unwrap();
-    eventually("the writer is denied", async || is_denied(&open("writer").await)).await.unwrap();
-    eventually("the open stream of the writer is denied too", async || is_denied(&append(&writer, "no").await))
-        .await
-        .unwrap();
+    eventually("the writer is denied", async || {
+        is_denied(&open("writer").await)
+    })
+    .await
+    .unwrap();
+    eventually("the open stream of the writer is denied too", async || {
+        is_denied(&append(&writer, "no").await)
+    })
+    .await
+    .unwrap();
     let denials = cluster.node(0).page("/metrics").await.unwrap().body;
-    assert!(denials.contains("journal_denied_total "), "denials are not counted");
+    assert!(
+        denials.contains("journal_denied_total "),
+        "denials are not counted"
+    );
 }
 
 /// Replaces the journal `audit`.
 async fn the_rules_of_a_name_apply_to_fillings_and_closed_journals(cluster: &Cluster) {
     for who in ["adapter", "tenant"] {
-        denied(who, client(cluster, who).admin().begin_filling(replacement("audit")).await);
+        denied(
+            who,
+            client(cluster, who)
+                .admin()
+                .begin_filling(replacement("audit"))
+                .await,
+        );
     }
-    let filling = client(cluster, "operator").admin().begin_filling(replacement("audit")).await.unwrap();
+    let filling = client(cluster, "operator")
+        .admin()
+        .begin_filling(replacement("audit"))
+        .await
+        .unwrap();
     let id = filling.journal().id();
     let old = filling.closes().unwrap().clone();
     let by = |who: &str, id| client(cluster, who).journal_with_id(id);
-    let copied =
-        Entry { origin: Some(Box::new(Origin { time_ms: 1, writer: "earlier".into() })), ..Entry::new("copy") };
+    let copied = Entry {
+        origin: Some(Box::new(Origin {
+            time_ms: 1,
+            writer: "earlier".into(),
+        })),
+        ..Entry::new("copy")
+    };
     let position = filling.journal().append(copied.clone()).await.unwrap();
-    assert_eq!(read_first(&by("reader", id), position).await.unwrap().1, "earlier");
-    denied("the writer forges an entry", by("writer", id).append(copied).await);
-    denied("the writer reads a filling", read_one(&by("writer", id), position).await);
+    assert_eq!(
+        read_first(&by("reader", id), position).await.unwrap().1,
+        "earlier"
+    );
+    denied(
+        "the writer forges an entry",
+        by("writer", id).append(copied).await,
+    );
+    denied(
+        "the writer reads a filling",
+        read_one(&by("writer", id), position).await,
+    );
     let listed = format!("audit.filling-{id}").parse().unwrap();
-    denied("the adapter deletes a filling", client(cluster, "adapter").admin().delete(&listed).await);
+    denied(
+        "the adapter deletes a filling",
+        client(cluster, "adapter").admin().delete(&listed).await,
+    );
     let mut raw = JournalClient::new(connected(cluster, "adapter"));
-    let closed = raw.close(CloseRequest { journal_id: old.id.0 }).await;
-    denied("the adapter closes the journal", closed.map_err(|status| error_of_status(&status)));
+    let closed = raw
+        .close(CloseRequest {
+            journal_id: old.id.0,
+        })
+        .await;
+    denied(
+        "the adapter closes the journal",
+        closed.map_err(|status| error_of_status(&status)),
+    );
 
-    let kept: JournalName = filling.publish().await.unwrap().closed.unwrap().name.parse().unwrap();
+    let kept: JournalName = filling
+        .publish()
+        .await
+        .unwrap()
+        .closed
+        .unwrap()
+        .name
+        .parse()
+        .unwrap();
     read_one(&by("reader", old.id), old.start).await.unwrap();
-    denied("the writer reads a closed journal", read_one(&by("writer", old.id), old.start).await);
-    denied("the tenant deletes a closed journal", client(cluster, "tenant").admin().delete(&kept).await);
+    denied(
+        "the writer reads a closed journal",
+        read_one(&by("writer", old.id), old.start).await,
+    );
+    denied(
+        "the tenant deletes a closed journal",
+        client(cluster, "tenant").admin().delete(&kept).await,
+    );
     let listed = client(cluster, "reader").admin().list().await.unwrap();
-    assert_eq!(listed.into_iter().map(|it| it.name).collect::<Vec<_>>(), ["audit", kept.as_str()]);
+    assert_eq!(
+        listed.into_iter().map(|it| it.name).collect::<Vec<_>>(),
+        ["audit", kept.as_str()]
+    );
 }
 
-/// A certificate without any rule learns no journal's name from a refusal or from the metrics. It cannot test a guessed
-/// name either.
+/// A certificate without any rule learns no journal's name from a refusal or from the metrics. It
+/// cannot test a guessed name either.
 async fn a_guest_learns_no_name(cluster: &Cluster, audit: JournalId) {
     let guest = client(cluster, "guest");
     let by_id = guest.journal_with_id(audit);
@@ -224,18 +345,38 @@ async fn a_guest_learns_no_name(cluster: &Cluster, audit: JournalId) {
         format!("{:?}", append(&by_id, "no").await.err()),
         format!("{:?}", read_one(&by_id, Position(1)).await.err()),
     ];
-    assert!(refusals.iter().all(|it| it.contains("Forbidden") && !it.contains("audit")), "{refusals:?}");
-    let guess = async |name: &str| format!("{:?}", guest.journal(&name.parse().unwrap()).await.err()).replace(name, "");
+    assert!(
+        refusals
+            .iter()
+            .all(|it| it.contains("Forbidden") && !it.contains("audit")),
+        "{refusals:?}"
+    );
+    let guess = async |name: &str| {
+        format!("{:?}", guest.journal(&name.parse().unwrap()).await.err()).replace(name, "")
+    };
     assert_eq!(guess("audit").await, guess("absent").await);
     for (who, is_shown) in [("guest", false), ("writer", false), ("operator", true)] {
-        let request = http::Request::get("/metrics").body(tonic::body::Body::empty()).unwrap();
-        let page = connected(cluster, who).oneshot(request).await.unwrap().into_body().collect().await.unwrap();
-        assert_eq!(String::from_utf8_lossy(&page.to_bytes()).contains("\"private\""), is_shown, "{who}");
+        let request = http::Request::get("/metrics")
+            .body(tonic::body::Body::empty())
+            .unwrap();
+        let page = connected(cluster, who)
+            .oneshot(request)
+            .await
+            .unwrap()
+            .into_body()
+            .collect()
+            .await
+            .unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&page.to_bytes()).contains("\"private\""),
+            is_shown,
+            "{who}"
+        );
     }
 }
 
-/// Only nodes may use the peer protocol, which they speak among themselves. Otherwise a client could use it to vote,
-/// write into journals, and change the membership.
+/// Only nodes may use the peer protocol, which they speak among themselves. Otherwise a client
+/// could use it to vote, write into journals, and change the membership.
 async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     let admin = client(cluster, "operator").admin();
     let mut status = Vec::new();
@@ -244,20 +385,54 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     }
     let here = NodeId(status[0].node_id);
     let other = NodeId(status[1].node_id);
-    let valid = Handshake { cluster: status[0].cluster_id.parse().unwrap(), from: other, to: here, level: 1 };
+    let valid = Handshake {
+        cluster: status[0].cluster_id.parse().unwrap(),
+        from: other,
+        to: here,
+        level: 1,
+    };
 
     let node = cluster.node(1).name();
     for (call, refused) in call_as_a_node(cluster, node, valid).await {
-        assert!(!matches!(refused, Some(Reason::Forbidden | Reason::WrongCluster)), "{call}: {refused:?}");
+        assert!(
+            !matches!(refused, Some(Reason::Forbidden | Reason::WrongCluster)),
+            "{call}: {refused:?}"
+        );
     }
     for (call, refused) in call_as_a_node(cluster, "writer", valid).await {
-        assert_eq!(refused, Some(Reason::Forbidden), "{call}, with a client's certificate");
+        assert_eq!(
+            refused,
+            Some(Reason::Forbidden),
+            "{call}, with a client's certificate"
+        );
     }
     let wrong = [
-        ("of another cluster", Handshake { cluster: ClusterId(7), ..valid }, Reason::WrongCluster),
-        ("for another node", Handshake { to: other, ..valid }, Reason::WrongCluster),
-        ("of the node itself", Handshake { from: here, ..valid }, Reason::WrongCluster),
-        ("of a release that is too old", Handshake { level: 0, ..valid }, Reason::Invalid),
+        (
+            "of another cluster",
+            Handshake {
+                cluster: ClusterId(7),
+                ..valid
+            },
+            Reason::WrongCluster,
+        ),
+        (
+            "for another node",
+            Handshake { to: other, ..valid },
+            Reason::WrongCluster,
+        ),
+        (
+            "of the node itself",
+            Handshake {
+                from: here,
+                ..valid
+            },
+            Reason::WrongCluster,
+        ),
+        (
+            "of a release that is too old",
+            Handshake { level: 0, ..valid },
+            Reason::Invalid,
+        ),
     ];
     for (what, handshake, reason) in wrong {
         for (call, refused) in call_as_a_node(cluster, node, handshake).await {
@@ -266,9 +441,13 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     }
 }
 
-/// Sends each call of the peer protocol to the first node, with an empty request. Returns each call's name, and the
-/// reason if the node refused the call.
-async fn call_as_a_node(cluster: &Cluster, who: &str, handshake: Handshake) -> [(&'static str, Option<Reason>); 5] {
+/// Sends each call of the peer protocol to the first node, with an empty request. Returns each
+/// call's name, and the reason if the node refused the call.
+async fn call_as_a_node(
+    cluster: &Cluster,
+    who: &str,
+    handshake: Handshake,
+) -> [(&'static str, Option<Reason>); 5] {
     fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         handshake.write(request.metadata_mut());
@@ -276,36 +455,86 @@ async fn call_as_a_node(cluster: &Cluster, who: &str, handshake: Handshake) -> [
     }
     let mut node = PeerClient::new(connected(cluster, who));
     let answers = [
-        ("replicate", node.replicate(stamped(handshake, stream::empty())).await.err()),
-        ("control", node.control(stamped(handshake, stream::empty())).await.err()),
-        ("snapshot", node.snapshot(stamped(handshake, peer::SnapshotRequest::default())).await.err()),
-        ("fetch", node.fetch(stamped(handshake, peer::FetchRequest::default())).await.err()),
-        ("propose", node.propose(stamped(handshake, peer::ProposeRequest::default())).await.err()),
+        (
+            "replicate",
+            node.replicate(stamped(handshake, stream::empty()))
+                .await
+                .err(),
+        ),
+        (
+            "control",
+            node.control(stamped(handshake, stream::empty()))
+                .await
+                .err(),
+        ),
+        (
+            "snapshot",
+            node.snapshot(stamped(handshake, peer::SnapshotRequest::default()))
+                .await
+                .err(),
+        ),
+        (
+            "fetch",
+            node.fetch(stamped(handshake, peer::FetchRequest::default()))
+                .await
+                .err(),
+        ),
+        (
+            "propose",
+            node.propose(stamped(handshake, peer::ProposeRequest::default()))
+                .await
+                .err(),
+        ),
     ];
     let reason = |status: tonic::Status| Refusal::of_status(&status).map(|refusal| refusal.reason);
     answers.map(|(call, status)| (call, status.and_then(reason)))
 }
 
-/// The names of the journals that the user `who` sees in `/status.json`, fetched from the first node's main port.
+/// The names of the journals that the user `who` sees in `/status.json`, fetched from the first
+/// node's main port.
 async fn journals_on_the_page(cluster: &Cluster, who: &str) -> Vec<String> {
-    let request = http::Request::get("/status.json").body(tonic::body::Body::empty()).unwrap();
-    let page = connected(cluster, who).oneshot(request).await.unwrap().into_body().collect().await.unwrap();
+    let request = http::Request::get("/status.json")
+        .body(tonic::body::Body::empty())
+        .unwrap();
+    let page = connected(cluster, who)
+        .oneshot(request)
+        .await
+        .unwrap()
+        .into_body()
+        .collect()
+        .await
+        .unwrap();
     let page: serde_json::Value = serde_json::from_slice(&page.to_bytes()).unwrap();
-    let names = page["journals"].as_array().unwrap().iter().map(|journal| journal["name"].as_str().unwrap().to_owned());
+    let names = page["journals"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|journal| journal["name"].as_str().unwrap().to_owned());
     names.filter(|name| name != "system").collect()
 }
 
 /// A connection to the first node with this user's certificate.
 fn connected(cluster: &Cluster, who: &str) -> Channel {
     let CertificateFiles { ca, cert, key } = cluster.certificate_files(who).unwrap();
-    let tls = Tls { ca, identity: Some(Identity { cert, key }), server_name: None };
+    let tls = Tls {
+        ca,
+        identity: Some(Identity { cert, key }),
+        server_name: None,
+    };
     let connector = Arc::new(TcpConnector::new(Some(tls), false).unwrap());
-    channel(&cluster.node(0).endpoint().to_string(), connector, &ChannelOptions::default()).unwrap()
+    channel(
+        &cluster.node(0).endpoint().to_string(),
+        connector,
+        &ChannelOptions::default(),
+    )
+    .unwrap()
 }
 
 fn client(cluster: &Cluster, who: &str) -> journal_client::Cluster {
     let settings = Timers::Calm.client_settings();
-    cluster.client_with_certificate(cluster.certificate_files(who), settings).unwrap()
+    cluster
+        .client_with_certificate(cluster.certificate_files(who), settings)
+        .unwrap()
 }
 
 /// Replaces the file atomically, as an operator should.
@@ -328,7 +557,10 @@ async fn read_first(journal: &RemoteJournal, from: Position) -> Result<(String, 
             other => panic!("{other}"),
         })?;
         if let Some(entry) = run.entries.first() {
-            return Ok((String::from_utf8_lossy(&entry.payload).into_owned(), entry.writer.to_string()));
+            return Ok((
+                String::from_utf8_lossy(&entry.payload).into_owned(),
+                entry.writer.to_string(),
+            ));
         }
     }
     panic!("the tail ended")

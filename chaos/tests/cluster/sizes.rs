@@ -10,8 +10,16 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 
 async fn cluster(entry_max: &str) -> Cluster {
-    let flags = vec![format!("--entry-max={entry_max}"), "--inflight-max=16MiB".to_owned()];
-    Cluster::start(Options { flags, ..Options::default() }).await.unwrap()
+    let flags = vec![
+        format!("--entry-max={entry_max}"),
+        "--inflight-max=16MiB".to_owned(),
+    ];
+    Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap()
 }
 
 #[tokio::test]
@@ -22,20 +30,32 @@ async fn the_largest_configurable_entry_round_trips() {
     let payload = vec![7; 16 << 20];
     let position = journal.append(Entry::new(payload.clone())).await.unwrap();
     let refused = journal.append(Entry::new(vec![7; (16 << 20) + 1])).await;
-    assert!(matches!(&refused, Err(AppendError::Rejected(why)) if why.reason == Reason::TooLarge), "{refused:?}");
+    assert!(
+        matches!(&refused, Err(AppendError::Rejected(why)) if why.reason == Reason::TooLarge),
+        "{refused:?}"
+    );
     let entries = read_all(&journal).await.unwrap();
-    assert!(entries == [(position, payload.into())], "the entry was read differently");
+    assert!(
+        entries == [(position, payload.into())],
+        "the entry was read differently"
+    );
 }
 
 #[tokio::test]
 async fn clients_respect_a_small_message_limit() {
     let cluster = cluster("1KiB").await;
     let journal = cluster.journal("small").await.unwrap();
-    // A small `--entry-max` also lowers the node's limit on the size of a message. Together, these entries far exceed
-    // that limit, so the client must split them over many messages.
+    // A small `--entry-max` also lowers the node's limit on the size of a message. Together, these
+    // entries far exceed that limit, so the client must split them over many messages.
     let answers = join_all((0..2000).map(|_| journal.append(Entry::new(vec![7; 900])))).await;
     let failed: Vec<_> = answers.iter().filter(|answer| answer.is_err()).collect();
-    assert!(failed.is_empty(), "{} of {} failed, the first: {:?}", failed.len(), answers.len(), failed[0]);
+    assert!(
+        failed.is_empty(),
+        "{} of {} failed, the first: {:?}",
+        failed.len(),
+        answers.len(),
+        failed[0]
+    );
 }
 
 #[tokio::test]
@@ -44,14 +64,31 @@ async fn a_message_above_the_limit_ends_its_stream() {
     let journal = cluster.journal("small").await.unwrap();
     // This waits until the new leader serves, because the call below is not repeated.
     journal.check_tail().await.unwrap();
-    let leader = cluster.node(cluster.leader_of(journal.id()).await.unwrap()).endpoint();
-    let channel = Endpoint::from_shared(format!("http://{leader}")).unwrap().connect_lazy();
+    let leader = cluster
+        .node(cluster.leader_of(journal.id()).await.unwrap())
+        .endpoint();
+    let channel = Endpoint::from_shared(format!("http://{leader}"))
+        .unwrap()
+        .connect_lazy();
     let payload = vec![7; 900];
-    let entry = wire::Entry { crc: crc32fast::hash(&payload), payload: payload.into(), urgent: false, origin: None };
-    let message =
-        |count| AppendRequest { journal_id: journal.id().0, entries: vec![entry.clone(); count], mark: None, at: None };
+    let entry = wire::Entry {
+        crc: crc32fast::hash(&payload),
+        payload: payload.into(),
+        urgent: false,
+        origin: None,
+    };
+    let message = |count| AppendRequest {
+        journal_id: journal.id().0,
+        entries: vec![entry.clone(); count],
+        mark: None,
+        at: None,
+    };
     let messages = tokio_stream::iter([message(1), message(100)]);
-    let mut replies = JournalClient::new(channel).append(messages).await.unwrap().into_inner();
+    let mut replies = JournalClient::new(channel)
+        .append(messages)
+        .await
+        .unwrap()
+        .into_inner();
     let end = loop {
         match replies.message().await {
             Ok(Some(_)) => {}

@@ -7,15 +7,17 @@ use local_cluster::{Options, SlowDiskLibrary, Timers, eventually, let_pass};
 use crate::metrics::metric_value;
 use crate::support::{ClusterTest, append, skipped};
 
-/// Raises the sync time at which a disk counts as degraded to 300 ms. A busy machine may delay a sync, too.
-/// Only the injected delays should trigger the fault handling.
+/// Raises the sync time at which a disk counts as degraded to 300 ms. A busy machine may delay a
+/// sync, too. Only the injected delays should trigger the fault handling.
 const TOLERANT: [&str; 1] = ["--disk-slow=3s"];
 /// A sync time at which a disk counts as slow with `TOLERANT`.
 const SLOW: Duration = Duration::from_millis(3500);
 
 #[tokio::test]
 async fn a_leader_with_a_slow_disk_transfers_leadership() {
-    let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else { return };
+    let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else {
+        return;
+    };
     let slow = test.leader().await;
     disks.slow_down(&test, slow, SLOW);
     test.wait_for_other_leader(slow).await;
@@ -31,25 +33,44 @@ async fn a_leader_with_a_slow_disk_transfers_leadership() {
 
     // Then the disk fails completely.
     disks.fail(&test, slow);
-    append(&test.journal, "accepted by the others").await.unwrap();
+    append(&test.journal, "accepted by the others")
+        .await
+        .unwrap();
     let end = test.cluster.node(slow).wait_end().await;
     let code = end.and_then(|end| end.code());
-    assert_eq!(code, Some(4), "{end:?}; {}", test.cluster.node(slow).log_end());
+    assert_eq!(
+        code,
+        Some(4),
+        "{end:?}; {}",
+        test.cluster.node(slow).log_end()
+    );
 }
 
-/// A slow disk triggers a request to transfer leadership at most once a minute. Here the request comes while the other
-/// nodes are slow too, so it must stay pending. When they recover, leadership must move at once, and not only with the
-/// next request.
+/// A slow disk triggers a request to transfer leadership at most once a minute. Here the request
+/// comes while the other nodes are slow too, so it must stay pending. When they recover, leadership
+/// must move at once, and not only with the next request.
 #[tokio::test]
 async fn a_slow_leader_transfers_once_another_node_has_recovered() {
-    let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else { return };
+    let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else {
+        return;
+    };
     let slow = test.leader().await;
     let others = (0..3).filter(|number| *number != slow);
-    others.clone().for_each(|number| disks.slow_down(&test, number, Duration::from_millis(800)));
-    let_pass(Duration::from_secs(3), "the other nodes report their slow disks").await;
+    others
+        .clone()
+        .for_each(|number| disks.slow_down(&test, number, Duration::from_millis(800)));
+    let_pass(
+        Duration::from_secs(3),
+        "the other nodes report their slow disks",
+    )
+    .await;
     disks.slow_down(&test, slow, SLOW);
     let_pass(Duration::from_secs(6), "the leadership must stay meanwhile").await;
-    assert_eq!(test.leader().await, slow, "leadership moved to another slow node");
+    assert_eq!(
+        test.leader().await,
+        slow,
+        "leadership moved to another slow node"
+    );
     others.for_each(|number| disks.speed_up(&test, number));
     test.wait_for_other_leader(slow).await;
     disks.speed_up(&test, slow);
@@ -58,12 +79,19 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
 
 #[tokio::test]
 async fn a_node_with_a_hung_disk_exits() {
-    let Some((disks, mut test)) = with_slow_disks(&[]).await else { return };
+    let Some((disks, mut test)) = with_slow_disks(&[]).await else {
+        return;
+    };
     let hung = test.leader().await;
     disks.slow_down(&test, hung, Duration::from_secs(120));
     let end = test.cluster.node(hung).wait_end().await;
     let code = end.and_then(|end| end.code());
-    assert_eq!(code, Some(5), "{end:?}; {}", test.cluster.node(hung).log_end());
+    assert_eq!(
+        code,
+        Some(5),
+        "{end:?}; {}",
+        test.cluster.node(hung).log_end()
+    );
     test.wait_for_appends().await;
     test.end().await;
 }
@@ -71,26 +99,45 @@ async fn a_node_with_a_hung_disk_exits() {
 #[tokio::test]
 async fn when_all_disks_hang_no_node_exits() {
     // With this flag, a disk counts as failed after three seconds.
-    let Some((disks, mut test)) = with_slow_disks(&["--disk-slow=300ms"]).await else { return };
-    // A node exits because of a failed disk only if the nodes with healthy disks form a majority. A delay of eight
-    // seconds makes every disk count as failed, and gives each node time to learn that the other disks are slow, too.
+    let Some((disks, mut test)) = with_slow_disks(&["--disk-slow=300ms"]).await else {
+        return;
+    };
+    // A node exits because of a failed disk only if the nodes with healthy disks form a majority. A
+    // delay of eight seconds makes every disk count as failed, and gives each node time to learn
+    // that the other disks are slow, too.
     (0..3).for_each(|number| disks.slow_down(&test, number, Duration::from_secs(8)));
     eventually("a disk counts as failed", async || {
-        let pages = test.cluster.nodes().iter().map(|node| node.page("/readyz?verbose"));
+        let pages = test
+            .cluster
+            .nodes()
+            .iter()
+            .map(|node| node.page("/readyz?verbose"));
         let pages = futures::future::join_all(pages).await;
-        pages.into_iter().flatten().any(|page| page.body.contains("the disk hangs"))
+        pages
+            .into_iter()
+            .flatten()
+            .any(|page| page.body.contains("the disk hangs"))
     })
     .await
     .unwrap();
     let_pass(Duration::from_secs(4), "no node may exit meanwhile").await;
     for node in test.cluster.nodes() {
-        assert!(node.runs(), "{} exited: {:?}; {}", node.name(), node.end(), node.log_end());
+        assert!(
+            node.runs(),
+            "{} exited: {:?}; {}",
+            node.name(),
+            node.end(),
+            node.log_end()
+        );
     }
     (0..3).for_each(|number| disks.speed_up(&test, number));
     test.cluster.wait_ready().await.unwrap();
     test.end().await;
     append(&test.journal, "after the hang").await.unwrap();
-    assert!(test.cluster.nodes().iter().all(|node| node.runs()), "a node exited afterwards");
+    assert!(
+        test.cluster.nodes().iter().all(|node| node.runs()),
+        "a node exited afterwards"
+    );
 }
 
 /// Slows the disks of a test's nodes, by node number.

@@ -16,13 +16,22 @@ impl Undeletes {
     pub async fn begin(shell: &Shell) -> Undeletes {
         let page = DocPage::read("operations/undelete.md");
         let object = |kind: &str, namespace: &str, name: &str| {
-            let key = format!("/registry/{}s/{namespace}/{name}", kind.to_lowercase()).replace("//", "/");
-            let metadata = format!(r#"{{"namespace":"{namespace}","name":"{name}","uid":"{namespace}-{name}"}}"#);
-            format!(r#"etcdctl put {key} '{{"apiVersion":"v1","kind":"{kind}","metadata":{metadata}}}'; "#)
+            let key =
+                format!("/registry/{}s/{namespace}/{name}", kind.to_lowercase()).replace("//", "/");
+            let metadata = format!(
+                r#"{{"namespace":"{namespace}","name":"{name}","uid":"{namespace}-{name}"}}"#
+            );
+            format!(
+                r#"etcdctl put {key} '{{"apiVersion":"v1","kind":"{kind}","metadata":{metadata}}}'; "#
+            )
         };
-        let shell = shell.after("export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379 ETCDCTL_COMMAND_TIMEOUT=60s");
+        let shell = shell
+            .after("export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379 ETCDCTL_COMMAND_TIMEOUT=60s");
         for name in ["shop", "other"] {
-            shell.run(&(object("Namespace", "", name) + &object("ConfigMap", name, "settings"))).await.unwrap();
+            shell
+                .run(&(object("Namespace", "", name) + &object("ConfigMap", name, "settings")))
+                .await
+                .unwrap();
         }
         let mistakes = format!(
             "etcdctl put /acme/color red; etcdctl del {SETTINGS}; etcdctl del /registry/namespaces/shop
@@ -32,21 +41,65 @@ impl Undeletes {
 
         // A dry run has the exit code 3.
         let dry_run = |block: String| format!("{} || [ $? = 3 ]", block.trim_end());
-        let plan = shell.run(&dry_run(page.block("Someone deleted something", "history"))).await.unwrap();
-        assert!(plan.contains("To bring these back") && plan.contains("2 to create"), "{plan}");
-        let at = plan.rsplit_once("--at ").unwrap().1.split_whitespace().next().unwrap();
-        let shell = shell.replacing("88120", at).replacing("s3://backup/prod", "/mnt/backup");
+        let plan = shell
+            .run(&dry_run(page.block("Someone deleted something", "history")))
+            .await
+            .unwrap();
+        assert!(
+            plan.contains("To bring these back") && plan.contains("2 to create"),
+            "{plan}"
+        );
+        let at = plan
+            .rsplit_once("--at ")
+            .unwrap()
+            .1
+            .split_whitespace()
+            .next()
+            .unwrap();
+        let shell = shell
+            .replacing("88120", at)
+            .replacing("s3://backup/prod", "/mnt/backup");
         let archived = page.block("Go further back", "history");
-        let printed = shell.until(&format!("{} | grep 'To bring these back'", archived.trim_end())).await.unwrap();
-        let from_archive = printed.split_once("back: ").unwrap().1.lines().next().unwrap().to_owned();
-        assert!(shell.run(&dry_run(from_archive)).await.unwrap().contains(&format!("--at {at} --yes")));
-        shell.run(&page.block("Look at old versions", "--values")).await.unwrap();
+        let printed = shell
+            .until(&format!(
+                "{} | grep 'To bring these back'",
+                archived.trim_end()
+            ))
+            .await
+            .unwrap();
+        let from_archive = printed
+            .split_once("back: ")
+            .unwrap()
+            .1
+            .lines()
+            .next()
+            .unwrap()
+            .to_owned();
+        assert!(
+            shell
+                .run(&dry_run(from_archive))
+                .await
+                .unwrap()
+                .contains(&format!("--at {at} --yes"))
+        );
+        shell
+            .run(&page.block("Look at old versions", "--values"))
+            .await
+            .unwrap();
         shell.run("grep -r shop-settings versions").await.unwrap();
 
         let exact = dry_run(page.block("Take one tenant back", "--exact"));
-        let exact = shell.after(&format!("MOMENT={at}")).run(&exact).await.unwrap();
-        let exact = exact.lines().find_map(|line| line.strip_prefix("To carry this out: ")).unwrap();
-        let runs = [&page.block("Someone deleted something", "--yes")[..], exact].map(|it| shell.spawn(it).unwrap());
+        let exact = shell
+            .after(&format!("MOMENT={at}"))
+            .run(&exact)
+            .await
+            .unwrap();
+        let exact = exact
+            .lines()
+            .find_map(|line| line.strip_prefix("To carry this out: "))
+            .unwrap();
+        let runs = [&page.block("Someone deleted something", "--yes")[..], exact]
+            .map(|it| shell.spawn(it).unwrap());
         for run in &runs {
             run.wait_printed("keys are written").await.unwrap();
         }
@@ -58,7 +111,9 @@ impl Undeletes {
         for run in self.runs {
             println!("{}", run.finish().await.unwrap());
         }
-        let check = format!("etcdctl get {SETTINGS} | grep shop-settings; etcdctl get /acme/color | grep -x red");
+        let check = format!(
+            "etcdctl get {SETTINGS} | grep shop-settings; etcdctl get /acme/color | grep -x red"
+        );
         self.shell.until(&check).await.unwrap();
     }
 }

@@ -1,5 +1,5 @@
-//! Clients for the tests with prebuilt programs, which come without the driver: one of an API server, and one of its
-//! storage.
+//! Clients for the tests with prebuilt programs, which come without the driver: one of an API
+//! server, and one of its storage.
 
 use std::time::Duration;
 
@@ -23,18 +23,32 @@ pub type Refusal = (u16, String);
 
 /// A control plane of released programs.
 pub fn prebuilt_plane() -> ControlPlane {
-    ControlPlane::prepare(Programs::prebuilt(repository()).unwrap().expect("there is no kube-apiserver")).unwrap()
+    ControlPlane::prepare(
+        Programs::prebuilt(repository())
+            .unwrap()
+            .expect("there is no kube-apiserver"),
+    )
+    .unwrap()
 }
 
 /// Whether a write was refused for lack of space. Any other refusal fails the test.
 pub fn is_full(outcome: Result<Value, Refusal>) -> bool {
-    let Err((status, message)) = outcome else { return false };
-    assert!(status == 500 && message.contains("database space exceeded"), "{status}: {message}");
+    let Err((status, message)) = outcome else {
+        return false;
+    };
+    assert!(
+        status == 500 && message.contains("database space exceeded"),
+        "{status}: {message}"
+    );
     true
 }
 
 pub fn version_of(object: &Value) -> i64 {
-    object["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
+    object["metadata"]["resourceVersion"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 pub fn pod(name: &str) -> Value {
@@ -61,46 +75,96 @@ pub struct Api {
 }
 
 impl Api {
-    /// Starts an API server on the adapter with the same number, and waits until it is ready. It compacts every ten
-    /// seconds.
+    /// Starts an API server on the adapter with the same number, and waits until it is ready. It
+    /// compacts every ten seconds.
     pub async fn start(stack: &Stack, number: usize, flags: &[String]) -> (Component, Api) {
         Api::start_on(stack, number, &stack.storage(number), flags).await
     }
 
     /// Like `start`, on any storage.
-    pub async fn start_on(stack: &Stack, number: usize, storage: &Storage, flags: &[String]) -> (Component, Api) {
-        let intervals = Intervals { compaction: Duration::from_secs(10), ..Intervals::default() };
-        let server = stack.plane.api_server_with(number, storage, &intervals, flags).unwrap();
+    pub async fn start_on(
+        stack: &Stack,
+        number: usize,
+        storage: &Storage,
+        flags: &[String],
+    ) -> (Component, Api) {
+        let intervals = Intervals {
+            compaction: Duration::from_secs(10),
+            ..Intervals::default()
+        };
+        let server = stack
+            .plane
+            .api_server_with(number, storage, &intervals, flags)
+            .unwrap();
         // The call fails harmlessly if the provider is installed already.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-        let authority = Certificate::from_pem(&std::fs::read(stack.plane.authority()).unwrap()).unwrap();
-        let client = reqwest::Client::builder().no_proxy().tls_certs_only([authority]).build().unwrap();
-        let api = Api { client, url: server.url().unwrap() };
+        let authority =
+            Certificate::from_pem(&std::fs::read(stack.plane.authority()).unwrap()).unwrap();
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .tls_certs_only([authority])
+            .build()
+            .unwrap();
+        let api = Api {
+            client,
+            url: server.url().unwrap(),
+        };
         eventually("the API server is ready", async || {
             assert!(server.end().is_none(), "{}", server.log_end());
-            api.get("/readyz").await.is_ok() && api.get("/api/v1/namespaces/kube-node-lease").await.is_ok()
+            api.get("/readyz").await.is_ok()
+                && api.get("/api/v1/namespaces/kube-node-lease").await.is_ok()
         })
         .await
         .unwrap();
         (server, api)
     }
 
-    async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response, Refusal> {
-        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let mut request = self.client.request(method, format!("{}{path}", self.url)).bearer_auth(TOKEN);
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Response, Refusal> {
+        let content_type = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
+        let mut request = self
+            .client
+            .request(method, format!("{}{path}", self.url))
+            .bearer_auth(TOKEN);
         if let Some(body) = body {
-            request = request.header("content-type", content_type).body(body.to_string());
+            request = request
+                .header("content-type", content_type)
+                .body(body.to_string());
         }
-        let response = request.send().await.map_err(|error| (0, format!("{error:?}")))?;
+        let response = request
+            .send()
+            .await
+            .map_err(|error| (0, format!("{error:?}")))?;
         if response.status().is_success() {
             return Ok(response);
         }
-        Err((response.status().as_u16(), response.text().await.unwrap_or_default()))
+        Err((
+            response.status().as_u16(),
+            response.text().await.unwrap_or_default(),
+        ))
     }
 
     /// An answer that is not JSON, such as a health page, becomes `null`.
-    async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Value, Refusal> {
-        let body = self.send(method, path, body).await?.bytes().await.map_err(|error| (0, format!("{error:?}")))?;
+    async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Value, Refusal> {
+        let body = self
+            .send(method, path, body)
+            .await?
+            .bytes()
+            .await
+            .map_err(|error| (0, format!("{error:?}")))?;
         Ok(serde_json::from_slice(&body).unwrap_or_default())
     }
 
@@ -110,7 +174,10 @@ impl Api {
 
     /// Makes a call, and returns the id under which the API server audits it.
     pub async fn audited(&self, path: &str) -> String {
-        self.send(Method::GET, path, None).await.unwrap().headers()["audit-id"].to_str().unwrap().to_owned()
+        self.send(Method::GET, path, None).await.unwrap().headers()["audit-id"]
+            .to_str()
+            .unwrap()
+            .to_owned()
     }
 
     pub async fn create(&self, path: &str, object: Value) -> Result<Value, Refusal> {
@@ -136,10 +203,12 @@ impl Api {
             "involvedObject": { "kind": "Pod", "namespace": namespace, "name": "noisy" },
             "message": "x".repeat(bytes),
         });
-        self.create(&format!("/api/v1/namespaces/{namespace}/events"), event).await
+        self.create(&format!("/api/v1/namespaces/{namespace}/events"), event)
+            .await
     }
 
-    /// Watches a collection from this version on, and passes each event to `on_event`. Returns when the watch ends.
+    /// Watches a collection from this version on, and passes each event to `on_event`. Returns when
+    /// the watch ends.
     pub async fn watch(&self, path: &str, version: i64, mut on_event: impl FnMut(Value)) {
         let path = format!("{path}?watch&resourceVersion={version}");
         let mut response = self.send(Method::GET, &path, None).await.unwrap();
@@ -163,8 +232,18 @@ impl Store {
     }
 
     pub async fn put(&self, key: &str, value: Vec<u8>) -> Result<i64, tonic::Status> {
-        let put = PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
-        Ok(KvClient::new(self.0.clone()).put(put).await?.into_inner().header.unwrap().revision)
+        let put = PutRequest {
+            key: key.to_owned().into(),
+            value: value.into(),
+            ..Default::default()
+        };
+        Ok(KvClient::new(self.0.clone())
+            .put(put)
+            .await?
+            .into_inner()
+            .header
+            .unwrap()
+            .revision)
     }
 
     /// Returns the revision of the new table. Adapters read it within a tenth of a second.
@@ -172,22 +251,50 @@ impl Store {
         self.put(TABLE_KEY, table.into()).await.unwrap()
     }
 
-    /// The last part of each key under a prefix that ends with a slash, and the revision of its last change.
+    /// The last part of each key under a prefix that ends with a slash, and the revision of its
+    /// last change.
     pub async fn versions(&self, prefix: &str) -> Vec<(String, i64)> {
         let range_end = format!("{}0", prefix.strip_suffix('/').unwrap()).into();
-        let range = RangeRequest { key: prefix.to_owned().into(), range_end, keys_only: true, ..Default::default() };
-        let kvs = KvClient::new(self.0.clone()).range(range).await.unwrap().into_inner().kvs;
-        let name = |key: &[u8]| String::from_utf8_lossy(key).rsplit('/').next().unwrap().to_owned();
-        kvs.iter().map(|kv| (name(&kv.key), kv.mod_revision)).collect()
+        let range = RangeRequest {
+            key: prefix.to_owned().into(),
+            range_end,
+            keys_only: true,
+            ..Default::default()
+        };
+        let kvs = KvClient::new(self.0.clone())
+            .range(range)
+            .await
+            .unwrap()
+            .into_inner()
+            .kvs;
+        let name = |key: &[u8]| {
+            String::from_utf8_lossy(key)
+                .rsplit('/')
+                .next()
+                .unwrap()
+                .to_owned()
+        };
+        kvs.iter()
+            .map(|kv| (name(&kv.key), kv.mod_revision))
+            .collect()
     }
 
     pub async fn is_compacted(&self, revision: i64) -> bool {
-        let range = RangeRequest { key: "any".into(), revision, ..Default::default() };
-        KvClient::new(self.0.clone()).range(range).await.is_err_and(|status| status.message().contains("compacted"))
+        let range = RangeRequest {
+            key: "any".into(),
+            revision,
+            ..Default::default()
+        };
+        KvClient::new(self.0.clone())
+            .range(range)
+            .await
+            .is_err_and(|status| status.message().contains("compacted"))
     }
 
     pub async fn has_alarm(&self) -> bool {
-        let alarms = MaintenanceClient::new(self.0.clone()).alarm(AlarmRequest::default()).await;
+        let alarms = MaintenanceClient::new(self.0.clone())
+            .alarm(AlarmRequest::default())
+            .await;
         !alarms.unwrap().into_inner().alarms.is_empty()
     }
 }

@@ -1,11 +1,14 @@
-//! The audit webhook of a released kube-apiserver writes to a journal, with the setup of USING-THE-JOURNAL.md.
+//! The audit webhook of a released kube-apiserver writes to a journal, with the setup of
+//! USING-THE-JOURNAL.md.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
 use local_cluster::installed::DocPage;
 use local_cluster::kubernetes::{ControlPlane, Programs};
-use local_cluster::{Cluster, Deployment, Options, eventually, let_pass, repository, run, sibling_program};
+use local_cluster::{
+    Cluster, Deployment, Options, eventually, let_pass, repository, run, sibling_program,
+};
 use serde_json::Value;
 
 use crate::api::Api;
@@ -13,35 +16,56 @@ use crate::support::Stack;
 
 /// Calls before the leader is killed, and again after that.
 const CALLS: usize = 1000;
-const POLICY: &str =
-    "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nrules: [{level: Metadata}]";
+const POLICY: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nrules: [{level: Metadata}]";
 
-/// The host name first leads to a follower, so the webhook must follow redirects. Then it leads to a dead leader first.
+/// The host name first leads to a follower, so the webhook must follow redirects. Then it leads to
+/// a dead leader first.
 #[tokio::test]
 async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
     let Some(programs) = Programs::prebuilt(repository()).unwrap() else {
         return local_cluster::skipped("there is no kube-apiserver");
     };
-    let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), Deployment::ephemeral()).await;
+    let stack = Stack::start_under(
+        ControlPlane::prepare(programs).unwrap(),
+        Deployment::ephemeral(),
+    )
+    .await;
     let cluster = Cluster::prepare(Options::default()).await.unwrap();
     let port = stack.deployment.free_address().port();
     let pki = cluster.dir().join("pki");
     let page = DocPage::read("USING-THE-JOURNAL.md");
     let folder = pki.join("program-apiserver");
     let block = |text| {
-        let block = page.block("The audit log of Kubernetes", text).replace(":7400", &format!(":{port}"));
+        let block = page
+            .block("The audit log of Kubernetes", text)
+            .replace(":7400", &format!(":{port}"));
         let block = block.replace("/etc/kubernetes/audit", folder.to_str().unwrap());
-        ["10.0.0.1", "10.0.0.2", "10.0.0.3"].iter().fold(block, |block, host| block.replace(host, "127.0.0.1"))
+        ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+            .iter()
+            .fold(block, |block, host| block.replace(host, "127.0.0.1"))
     };
     let shell = |commands: &str| {
         let mut shell = Command::new("sh");
-        shell.args(["-ec", &format!("journal() {{ \"$TOOL\" \"$@\"; }}\n{commands}")]).current_dir(cluster.dir());
-        shell.env("TOOL", sibling_program("journal").unwrap()).env("JOURNAL_TIMEOUT", "60s");
-        shell.env("JOURNAL_ENDPOINTS", cluster.endpoints().join(",")).env("JOURNAL_CA_FILE", "pki/admin/ca.crt");
-        run(shell.env("JOURNAL_CERT_FILE", "pki/admin/tls.crt").env("JOURNAL_KEY_FILE", "pki/admin/tls.key")).unwrap()
+        shell
+            .args([
+                "-ec",
+                &format!("journal() {{ \"$TOOL\" \"$@\"; }}\n{commands}"),
+            ])
+            .current_dir(cluster.dir());
+        shell
+            .env("TOOL", sibling_program("journal").unwrap())
+            .env("JOURNAL_TIMEOUT", "60s");
+        shell
+            .env("JOURNAL_ENDPOINTS", cluster.endpoints().join(","))
+            .env("JOURNAL_CA_FILE", "pki/admin/ca.crt");
+        run(shell
+            .env("JOURNAL_CERT_FILE", "pki/admin/tls.crt")
+            .env("JOURNAL_KEY_FILE", "pki/admin/tls.key"))
+        .unwrap()
     };
 
-    // The nodes of the page have one port and three addresses. So each node gets a second address on loopback.
+    // The nodes of the page have one port and three addresses. So each node gets a second address
+    // on loopback.
     let address = |number: usize| format!("127.0.0.1{number}");
     shell(&block("--program"));
     for ((number, node), name) in cluster.nodes().iter().enumerate().zip(["a", "b", "c"]) {
@@ -56,11 +80,19 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
     }
     cluster.wait_ready().await.unwrap();
     shell(&block("--quota"));
-    let hosts: String = (0..3).map(|number| format!("{} journal.example.org\n", address(number))).collect();
-    stack.plane.set_hosts(&format!("127.0.0.1 localhost\n{hosts}")).unwrap();
+    let hosts: String = (0..3)
+        .map(|number| format!("{} journal.example.org\n", address(number)))
+        .collect();
+    stack
+        .plane
+        .set_hosts(&format!("127.0.0.1 localhost\n{hosts}"))
+        .unwrap();
     std::fs::write(folder.join("webhook.yaml"), block("kind: Config")).unwrap();
     std::fs::write(folder.join("policy.yaml"), POLICY).unwrap();
-    let flags: Vec<String> = block("--audit-policy-file").lines().map(String::from).collect();
+    let flags: Vec<String> = block("--audit-policy-file")
+        .lines()
+        .map(String::from)
+        .collect();
 
     shell("journal transfer-leader audit --to n2");
     let (server, api) = Api::start(&stack, 0, &flags).await;
@@ -77,7 +109,11 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
                     missing.remove(event["auditID"].as_str().unwrap());
                 }
             }
-            let_pass(std::time::Duration::from_millis(500), "the API server sends its events in batches").await;
+            let_pass(
+                std::time::Duration::from_millis(500),
+                "the API server sends its events in batches",
+            )
+            .await;
             missing.is_empty()
         })
         .await

@@ -8,7 +8,10 @@ use crate::support::Stack;
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_works_on_an_adapter() {
     let stack = Stack::start(1).await;
-    let server = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
+    let server = stack
+        .plane
+        .api_server(0, &stack.storage(0), &Intervals::default())
+        .unwrap();
     let ready = stack.plane.ready(&server).await.unwrap();
     println!("ready after {:.2} s", ready.as_secs_f64());
     stack.drive(&[&server], "smoke", &[]).await;

@@ -15,8 +15,8 @@ pub fn plane() -> ControlPlane {
     ControlPlane::prepare(Programs::built(repository()).unwrap()).unwrap()
 }
 
-/// Adapters with the interval that kubeadm sets for etcd. With it, the API server's watch caches get regular progress
-/// notifications, even for resources that do not change.
+/// Adapters with the interval that kubeadm sets for etcd. With it, the API server's watch caches
+/// get regular progress notifications, even for resources that do not change.
 pub fn adapters(count: usize) -> Setup {
     Deployment::separate(count).flags(["--watch-progress-notify-interval=5s"])
 }
@@ -27,14 +27,18 @@ impl Stack {
     }
 
     pub async fn start_under(plane: ControlPlane, setup: Setup) -> Stack {
-        Stack { plane, deployment: setup.start().await.unwrap() }
+        Stack {
+            plane,
+            deployment: setup.start().await.unwrap(),
+        }
     }
 
     pub fn storage(&self, number: usize) -> Storage {
         Storage::at(self.deployment[number].endpoint())
     }
 
-    /// Runs the driver (the test client in `chaos/peers/kubernetes`) against these API servers, and prints its output.
+    /// Runs the driver (the test client in `chaos/peers/kubernetes`) against these API servers, and
+    /// prints its output.
     pub async fn drive(&self, servers: &[&Component], subcommand: &str, args: &[&str]) {
         match self.plane.drive(servers, subcommand, args).await {
             Ok(output) => print!("{output}"),
@@ -49,17 +53,23 @@ impl Stack {
         panic!("{error:#}");
     }
 
-    /// Stops the Kubernetes components, then the adapters, then the nodes. Fails if an adapter or a node has to be
-    /// killed.
+    /// Stops the Kubernetes components, then the adapters, then the nodes. Fails if an adapter or a
+    /// node has to be killed.
     pub async fn stop(self, components: Vec<Component>) {
         for component in components.into_iter().rev() {
-            assert!(component.end().is_none(), "{} ended unexpectedly; {}", component.name(), component.log_end());
+            assert!(
+                component.end().is_none(),
+                "{} ended unexpectedly; {}",
+                component.name(),
+                component.log_end()
+            );
             let log = component.log();
             for bad in ["panic:", "consistency check failed"] {
                 assert!(!log.contains(bad), "{} logged {bad:?}", component.name());
             }
-            // It is no failure if a component has to be killed here. A stopping API server waits for its watchers, and
-            // that wait can last as long as the server's longest request timeout.
+            // It is no failure if a component has to be killed here. A stopping API server waits
+            // for its watchers, and that wait can last as long as the server's longest request
+            // timeout.
             component.stop(Duration::from_secs(20)).await;
         }
         self.deployment.stop().await.unwrap();

@@ -19,14 +19,23 @@ struct Server<'a> {
 impl Server<'_> {
     async fn start<'a>(plane: &'a ControlPlane, number: usize, members: &Deployment) -> Server<'a> {
         let endpoints = members.iter().map(|member| member.client_url()).collect();
-        let storage = Storage { endpoints, certificate_files: members[0].client_certificate() };
-        let server = Server { plane, process: plane.api_server(number, &storage, &Intervals::default()).unwrap() };
+        let storage = Storage {
+            endpoints,
+            certificate_files: members[0].client_certificate(),
+        };
+        let server = Server {
+            plane,
+            process: plane
+                .api_server(number, &storage, &Intervals::default())
+                .unwrap(),
+        };
         server.retry("get --raw=/readyz").await;
         server
     }
 
     fn kubectl(&self, line: &str) -> anyhow::Result<String> {
-        self.plane.kubectl(&self.process, &line.split(' ').collect::<Vec<_>>())
+        self.plane
+            .kubectl(&self.process, &line.split(' ').collect::<Vec<_>>())
     }
 
     async fn retry(&self, line: &str) -> String {
@@ -36,23 +45,28 @@ impl Server<'_> {
 
     async fn cached(&self) -> Vec<serde_json::Value> {
         let mut list: serde_json::Value = serde_json::from_str(&self.retry(CACHED).await).unwrap();
-        let mut items: Vec<serde_json::Value> = serde_json::from_value(list["items"].take()).unwrap();
+        let mut items: Vec<serde_json::Value> =
+            serde_json::from_value(list["items"].take()).unwrap();
         items.sort_by_key(|item| item["metadata"]["name"].to_string());
         items
     }
 
-    /// Creates and changes objects until `is_over`. Returns the name and resource version of each creation that was
-    /// acknowledged, and counts them in `created`.
+    /// Creates and changes objects until `is_over`. Returns the name and resource version of each
+    /// creation that was acknowledged, and counts them in `created`.
     fn load(&self, created: &AtomicUsize, is_over: &AtomicBool) -> Vec<(String, u64)> {
         let mut acknowledged = Vec::new();
         for round in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-            let create = format!("create configmap new-{round} -n shop -o jsonpath={{.metadata.resourceVersion}}");
+            let create = format!(
+                "create configmap new-{round} -n shop -o jsonpath={{.metadata.resourceVersion}}"
+            );
             if let Ok(version) = self.kubectl(&create) {
                 acknowledged.push((format!("new-{round}"), version.parse().unwrap()));
                 created.fetch_add(1, Ordering::Relaxed);
             }
             // Requests may fail during a pause.
-            let _ = self.kubectl(&format!("label configmaps -n shop -l busy --overwrite busy={round}"));
+            let _ = self.kubectl(&format!(
+                "label configmaps -n shop -l busy --overwrite busy={round}"
+            ));
         }
         acknowledged
     }
@@ -67,35 +81,56 @@ impl Drop for EndsLoad<'_> {
     }
 }
 
-/// Three members with kubeadm's TLS are changed one after the other, switch, switch back, and become stock etcd again.
+/// Three members with kubeadm's TLS are changed one after the other, switch, switch back, and
+/// become stock etcd again.
 #[test]
 #[ignore = "make test-kubernetes"]
 fn an_api_server_under_load_goes_through_the_switch_and_back() {
-    let (Some(programs), Some(stock)) =
-        (Programs::prebuilt(repository()).unwrap(), Stock::build(repository(), "3.6").unwrap())
-    else {
+    let (Some(programs), Some(stock)) = (
+        Programs::prebuilt(repository()).unwrap(),
+        Stock::build(repository(), "3.6").unwrap(),
+    ) else {
         return local_cluster::skipped("there is no kube-apiserver or no etcd");
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let flags = ["--watch-progress-notify-interval=5s"];
-    let members =
-        runtime.block_on(Deployment::members(3).stock(stock).tls().flags(flags).start_as(Program::Stock)).unwrap();
+    let members = runtime
+        .block_on(
+            Deployment::members(3)
+                .stock(stock)
+                .tls()
+                .flags(flags)
+                .start_as(Program::Stock),
+        )
+        .unwrap();
     members.set_variable("ETCD_SWITCH_AFTER", "3s");
     let plane = ControlPlane::prepare(programs).unwrap();
     let server = runtime.block_on(Server::start(&plane, 0, &members));
-    let version = runtime.block_on(server.retry("create namespace shop -o jsonpath={.metadata.resourceVersion}"));
+    let version = runtime
+        .block_on(server.retry("create namespace shop -o jsonpath={.metadata.resourceVersion}"));
     for number in 0..BUSY {
-        server.kubectl(&format!("create configmap busy-{number} -n shop")).unwrap();
+        server
+            .kubectl(&format!("create configmap busy-{number} -n shop"))
+            .unwrap();
     }
-    server.kubectl("label configmaps -n shop --all busy=0").unwrap();
+    server
+        .kubectl("label configmaps -n shop --all busy=0")
+        .unwrap();
 
     let created = AtomicUsize::new(0);
     let is_over = AtomicBool::new(false);
     // Waits for writes of the load, and leaves a secret as a mark of this stage.
     let mark = async |stage: &str| {
         let before = created.load(Ordering::Relaxed);
-        members[0].wait_until("under load", async || created.load(Ordering::Relaxed) > before + 3).await.unwrap();
-        server.kubectl(&format!("create secret generic {stage} -n shop")).unwrap();
+        members[0]
+            .wait_until("under load", async || {
+                created.load(Ordering::Relaxed) > before + 3
+            })
+            .await
+            .unwrap();
+        server
+            .kubectl(&format!("create secret generic {stage} -n shop"))
+            .unwrap();
     };
     let acknowledged = std::thread::scope(|scope| {
         let load = scope.spawn(|| server.load(&created, &is_over));
@@ -117,19 +152,41 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
     });
 
     // A watch cache that had to list again would refuse a watch from before the switch as too old.
-    let watch = format!("get --raw=/api/v1/namespaces/shop/secrets?watch&timeoutSeconds=2&resourceVersion={version}");
+    let watch = format!(
+        "get --raw=/api/v1/namespaces/shop/secrets?watch&timeoutSeconds=2&resourceVersion={version}"
+    );
     let events = server.kubectl(&watch).unwrap();
-    let name = |event| serde_json::from_str::<serde_json::Value>(event).unwrap()["object"]["metadata"]["name"].take();
-    assert_eq!(events.lines().map(name).collect::<Vec<_>>(), ["before", "journal", "back", "stock"], "{events}");
+    let name = |event| {
+        serde_json::from_str::<serde_json::Value>(event).unwrap()["object"]["metadata"]["name"]
+            .take()
+    };
+    assert_eq!(
+        events.lines().map(name).collect::<Vec<_>>(),
+        ["before", "journal", "back", "stock"],
+        "{events}"
+    );
     // The second server fills its caches now, so it shows what the storage holds.
-    let stored = runtime.block_on(async { Server::start(&plane, 1, &members).await.cached().await });
+    let stored =
+        runtime.block_on(async { Server::start(&plane, 1, &members).await.cached().await });
     assert_eq!(runtime.block_on(server.cached()), stored);
-    assert!(acknowledged.is_sorted_by(|earlier, later| earlier.1 < later.1), "{acknowledged:?}");
+    assert!(
+        acknowledged.is_sorted_by(|earlier, later| earlier.1 < later.1),
+        "{acknowledged:?}"
+    );
     for (name, version) in &acknowledged {
         let item = stored.iter().find(|item| item["metadata"]["name"] == *name);
-        let found = item.and_then(|item| item["metadata"]["resourceVersion"].as_str()?.parse().ok());
+        let found =
+            item.and_then(|item| item["metadata"]["resourceVersion"].as_str()?.parse().ok());
         assert_eq!(found, Some(*version), "{name}");
     }
-    assert!(server.process.end().is_none(), "{}", server.process.log_end());
-    println!("{} acknowledged creations, {} objects compared", acknowledged.len(), stored.len());
+    assert!(
+        server.process.end().is_none(),
+        "{}",
+        server.process.log_end()
+    );
+    println!(
+        "{} acknowledged creations, {} objects compared",
+        acknowledged.len(),
+        stored.len()
+    );
 }

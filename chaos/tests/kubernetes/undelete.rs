@@ -1,4 +1,5 @@
-//! `etcd-adapter undelete` under a released API server and controller manager, while another namespace is written to.
+//! `etcd-adapter undelete` under a released API server and controller manager, while another
+//! namespace is written to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +40,9 @@ async fn ten_namespaces_come_back_in_a_row() {
 
 /// The final check of each round runs beside the next rounds.
 async fn delete_namespaces(rounds: usize) {
-    let Some(mut cluster) = Cluster::start().await else { return };
+    let Some(mut cluster) = Cluster::start().await else {
+        return;
+    };
     // Its objects show that the encodings still work.
     cluster.furnish("other").await;
     let mut checks = Vec::new();
@@ -48,11 +51,24 @@ async fn delete_namespaces(rounds: usize) {
         cluster.furnish(&shop).await;
         let before = cluster.objects(&shop).await;
         cluster.delete(&format!("{NAMESPACES}/{shop}")).await;
-        let history = cluster.tool(&format!("history -n {shop}")).finish().await.unwrap();
-        assert!(history.contains(" deleting ") && history.contains(" kube-controller-manager "), "{history}");
+        let history = cluster
+            .tool(&format!("history -n {shop}"))
+            .finish()
+            .await
+            .unwrap();
+        assert!(
+            history.contains(" deleting ") && history.contains(" kube-controller-manager "),
+            "{history}"
+        );
         let (plan, command) = cluster.plan(&format!("-n {shop}")).await;
-        assert!(plan.contains("restart the leading kube-controller-manager") && plan.contains("2 pods"), "{plan}");
-        assert_eq!(history.rsplit_once("--at ").unwrap().1.trim(), command.rsplit(' ').nth(1).unwrap());
+        assert!(
+            plan.contains("restart the leading kube-controller-manager") && plan.contains("2 pods"),
+            "{plan}"
+        );
+        assert_eq!(
+            history.rsplit_once("--at ").unwrap().1.trim(),
+            command.rsplit(' ').nth(1).unwrap()
+        );
         cluster.restart_controllers().await;
         let undelete = cluster.tool(&command);
         undelete.wait_printed("keys are written").await.unwrap();
@@ -69,10 +85,18 @@ async fn delete_namespaces(rounds: usize) {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn a_definition_comes_back_even_if_runs_are_killed() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let Some(cluster) = Cluster::start().await else {
+        return;
+    };
     let api = &cluster.api;
     let all = path("widgets", "default");
-    let create = async |number| drop(api.create(&all, widget(&format!("w{number}"), None)).await.unwrap());
+    let create = async |number| {
+        drop(
+            api.create(&all, widget(&format!("w{number}"), None))
+                .await
+                .unwrap(),
+        )
+    };
     stream::iter(0..1000).for_each_concurrent(16, create).await;
     let before = cluster.objects("default").await;
     let store = Store::of(&cluster.stack.deployment[0]);
@@ -81,11 +105,19 @@ async fn a_definition_comes_back_even_if_runs_are_killed() {
         definitions.len() + store.versions("/registry/example.com/").await.len()
     };
     for is_killed in [false, true] {
-        cluster.delete(&format!("{DEFINITIONS}/widgets.example.com")).await;
+        cluster
+            .delete(&format!("{DEFINITIONS}/widgets.example.com"))
+            .await;
         // There is no other definition.
-        let refused = cluster.tool("undelete --definition widgets.example.com").finish().await.unwrap_err();
+        let refused = cluster
+            .tool("undelete --definition widgets.example.com")
+            .finish()
+            .await
+            .unwrap_err();
         assert!(refused.contains("add --unverified"), "{refused}");
-        let (plan, command) = cluster.plan("--definition widgets.example.com --unverified").await;
+        let (plan, command) = cluster
+            .plan("--definition widgets.example.com --unverified")
+            .await;
         assert!(plan.contains("1001 to create"), "{plan}");
         if is_killed {
             cluster.tool(&command).wait_printed("Source").await.unwrap();
@@ -97,7 +129,11 @@ async fn a_definition_comes_back_even_if_runs_are_killed() {
             }
             println!("killed a run that began with {reached} keys");
         }
-        cluster.tool(&format!("{command} --check-after=10s")).finish().await.unwrap();
+        cluster
+            .tool(&format!("{command} --check-after=10s"))
+            .finish()
+            .await
+            .unwrap();
         assert_eq!(cluster.objects("default").await, before);
     }
     cluster.stop().await;
@@ -107,7 +143,9 @@ async fn a_definition_comes_back_even_if_runs_are_killed() {
 #[ignore = "make test-kubernetes"]
 async fn a_claim_is_bound_to_its_retained_volume_again() {
     const VOLUME: &str = "/api/v1/persistentvolumes/disk";
-    let Some(cluster) = Cluster::start().await else { return };
+    let Some(cluster) = Cluster::start().await else {
+        return;
+    };
     let api = &cluster.api;
     let claims = path("persistentvolumeclaims", "default");
     let modes = json!(["ReadWriteOnce"]);
@@ -117,45 +155,80 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
         "accessModes": modes, "capacity": size, "hostPath": { "path": "/data" },
         "persistentVolumeReclaimPolicy": "Retain",
     });
-    api.create("/api/v1/persistentvolumes", json!({ "metadata": { "name": "disk" }, "spec": spec })).await.unwrap();
+    api.create(
+        "/api/v1/persistentvolumes",
+        json!({ "metadata": { "name": "disk" }, "spec": spec }),
+    )
+    .await
+    .unwrap();
     let spec = json!({ "accessModes": modes, "resources": { "requests": size } });
-    let created = api.create(&claims, json!({ "metadata": { "name": "data" }, "spec": spec })).await.unwrap();
+    let created = api
+        .create(
+            &claims,
+            json!({ "metadata": { "name": "data" }, "spec": spec }),
+        )
+        .await
+        .unwrap();
     let reaches = async |path: &str, phase: &str| {
-        eventually(phase, async || api.get(path).await.is_ok_and(|it| it["status"]["phase"] == phase)).await.unwrap();
+        eventually(phase, async || {
+            api.get(path)
+                .await
+                .is_ok_and(|it| it["status"]["phase"] == phase)
+        })
+        .await
+        .unwrap();
     };
     reaches(&claim, "Bound").await;
     cluster.delete(&claim).await;
     reaches(VOLUME, "Released").await;
-    let (plan, command) = cluster.plan("/registry/persistentvolumeclaims/default/data --unverified").await;
+    let (plan, command) = cluster
+        .plan("/registry/persistentvolumeclaims/default/data --unverified")
+        .await;
     assert!(!plan.contains("is gone"), "{plan}");
     cluster.tool(&command).finish().await.unwrap();
     reaches(VOLUME, "Bound").await;
     reaches(&claim, "Bound").await;
-    assert_eq!(api.get(VOLUME).await.unwrap()["spec"]["claimRef"]["uid"], created["metadata"]["uid"]);
+    assert_eq!(
+        api.get(VOLUME).await.unwrap()["spec"]["claimRef"]["uid"],
+        created["metadata"]["uid"]
+    );
 
     cluster.delete(&claim).await;
     cluster.delete(VOLUME).await;
-    let (plan, _) = cluster.plan("/registry/persistentvolumeclaims/default/data --unverified").await;
+    let (plan, _) = cluster
+        .plan("/registry/persistentvolumeclaims/default/data --unverified")
+        .await;
     assert!(plan.contains("is gone, and so is its data"), "{plan}");
     cluster.stop().await;
 }
 
-/// The collector examines a new dependent if its reference names another version of the owner than the one that the
-/// collector watches. It then asks its cache of absent owners, and not the API server.
+/// The collector examines a new dependent if its reference names another version of the owner than
+/// the one that the collector watches. It then asks its cache of absent owners, and not the API
+/// server.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn only_a_restart_makes_the_collector_forget_an_owner() {
-    let Some(mut cluster) = Cluster::start().await else { return };
+    let Some(mut cluster) = Cluster::start().await else {
+        return;
+    };
     cluster.restart_controllers().await;
     let api = cluster.api.clone();
     let all = path("widgets", "default");
     let mut owner = api.create(&all, widget("owner", None)).await.unwrap();
-    api.create(&all, widget("usual", Some(&owner))).await.unwrap();
+    api.create(&all, widget("usual", Some(&owner)))
+        .await
+        .unwrap();
     owner["apiVersion"] = "example.com/v1beta1".into();
-    api.create(&all, widget("examined", Some(&owner))).await.unwrap();
+    api.create(&all, widget("examined", Some(&owner)))
+        .await
+        .unwrap();
     let before = cluster.objects("default").await;
     cluster.delete(&format!("{all}/owner")).await;
-    eventually("the dependents are gone", async || api.get(&all).await.unwrap()["items"] == json!([])).await.unwrap();
+    eventually("the dependents are gone", async || {
+        api.get(&all).await.unwrap()["items"] == json!([])
+    })
+    .await
+    .unwrap();
 
     let (_, command) = cluster.plan("/registry/example.com/widgets/default/").await;
     let command = format!("{command} --check-after=15s");
@@ -163,7 +236,8 @@ async fn only_a_restart_makes_the_collector_forget_an_owner() {
     for _ in 0..2 {
         let failed = cluster.tool(&command).finish().await.unwrap_err();
         assert!(
-            failed.contains("examined: it was deleted again") && failed.contains("1 keys are not back"),
+            failed.contains("examined: it was deleted again")
+                && failed.contains("1 keys are not back"),
             "{failed}"
         );
     }
@@ -176,45 +250,90 @@ async fn only_a_restart_makes_the_collector_forget_an_owner() {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn one_tenant_goes_back_while_the_other_watches() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let Some(cluster) = Cluster::start().await else {
+        return;
+    };
     let stack = &cluster.stack;
     let events = Arc::new(AtomicUsize::new(0));
-    let start = async || Api::start_on(stack, 1, &stack.storage(0), &["--etcd-prefix=/acme".into()]).await;
+    let start =
+        async || Api::start_on(stack, 1, &stack.storage(0), &["--etcd-prefix=/acme".into()]).await;
     let (server, acme) = start().await;
     let api = cluster.api.clone();
     let seen = events.clone();
     let version = version_of(&cluster.api.get(BUSY).await.unwrap());
-    let watch =
-        tokio::spawn(async move { api.watch(BUSY, version, |_| _ = seen.fetch_add(1, Ordering::Relaxed)).await });
+    let watch = tokio::spawn(async move {
+        api.watch(BUSY, version, |_| _ = seen.fetch_add(1, Ordering::Relaxed))
+            .await
+    });
     let map = |name: &str| json!({ "metadata": { "name": name }, "data": { "color": "red" } });
     let maps = async |api: &Api| {
         let items = api.get(BUSY).await.unwrap()["items"].take();
-        items.as_array().unwrap().iter().map(|it| json!([it["metadata"]["uid"], it["data"]])).collect::<Vec<_>>()
+        items
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| json!([it["metadata"]["uid"], it["data"]]))
+            .collect::<Vec<_>>()
     };
     for name in ["changed", "deleted"] {
         acme.create(BUSY, map(name)).await.unwrap();
     }
     let before = maps(&acme).await;
-    let journal = stack.deployment.cluster().journal("kubernetes").await.unwrap();
-    let command = format!("undelete --exact /acme/ --at {} --yes", journal.check_tail().await.unwrap().tail);
-    acme.patch(&format!("{BUSY}/changed"), json!({ "data": { "color": "blue" } })).await.unwrap();
+    let journal = stack
+        .deployment
+        .cluster()
+        .journal("kubernetes")
+        .await
+        .unwrap();
+    let command = format!(
+        "undelete --exact /acme/ --at {} --yes",
+        journal.check_tail().await.unwrap().tail
+    );
+    acme.patch(
+        &format!("{BUSY}/changed"),
+        json!({ "data": { "color": "blue" } }),
+    )
+    .await
+    .unwrap();
     acme.delete(&format!("{BUSY}/deleted")).await.unwrap();
     acme.create(BUSY, map("new")).await.unwrap();
 
     let store = Store::of(&stack.deployment[0]);
-    eventually("the tenant's server has its lease", async || !store.versions("/acme/masterleases/").await.is_empty())
-        .await
-        .unwrap();
-    assert!(cluster.tool(&command).finish().await.unwrap_err().contains("an API server still uses /acme/"));
+    eventually("the tenant's server has its lease", async || {
+        !store.versions("/acme/masterleases/").await.is_empty()
+    })
+    .await
+    .unwrap();
+    assert!(
+        cluster
+            .tool(&command)
+            .finish()
+            .await
+            .unwrap_err()
+            .contains("an API server still uses /acme/")
+    );
     drop(server);
-    eventually("that lease has expired", async || store.versions("/acme/masterleases/").await.is_empty())
-        .await
-        .unwrap();
-    println!("{}", cluster.tool(&format!("{command} --check-after=1s")).finish().await.unwrap());
+    eventually("that lease has expired", async || {
+        store.versions("/acme/masterleases/").await.is_empty()
+    })
+    .await
+    .unwrap();
+    println!(
+        "{}",
+        cluster
+            .tool(&format!("{command} --check-after=1s"))
+            .finish()
+            .await
+            .unwrap()
+    );
     let (server, acme) = start().await;
     assert_eq!(maps(&acme).await, before);
     let so_far = events.load(Ordering::Relaxed);
-    eventually("the watch goes on", async || events.load(Ordering::Relaxed) > so_far).await.unwrap();
+    eventually("the watch goes on", async || {
+        events.load(Ordering::Relaxed) > so_far
+    })
+    .await
+    .unwrap();
     assert!(!watch.is_finished());
     watch.abort();
     drop(server);
@@ -239,24 +358,44 @@ impl Cluster {
         let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), adapters(1)).await;
         let encryption = stack.deployment.path("encryption.yaml");
         std::fs::write(&encryption, ENCRYPTION).unwrap();
-        let (server, api) = Api::start(&stack, 0, &[format!("--encryption-provider-config={encryption}")]).await;
+        let (server, api) = Api::start(
+            &stack,
+            0,
+            &[format!("--encryption-provider-config={encryption}")],
+        )
+        .await;
         let mut definition = widgets("example.com");
         let versions = definition["spec"]["versions"].as_array_mut().unwrap();
         versions.push(json!({ "name": "v1beta1", "served": true, "storage": false, "schema": versions[0]["schema"] }));
         api.create(DEFINITIONS, definition).await.unwrap();
-        eventually("widgets are served", async || api.get(&path("widgets", "default")).await.is_ok()).await.unwrap();
-        eventually("a write works", async || api.create(BUSY, json!({ "metadata": { "name": "busy" } })).await.is_ok())
-            .await
-            .unwrap();
+        eventually("widgets are served", async || {
+            api.get(&path("widgets", "default")).await.is_ok()
+        })
+        .await
+        .unwrap();
+        eventually("a write works", async || {
+            api.create(BUSY, json!({ "metadata": { "name": "busy" } }))
+                .await
+                .is_ok()
+        })
+        .await
+        .unwrap();
         let client = api.clone();
         let writer = tokio::spawn(async move {
             for number in 0u64.. {
-                let patch = json!({ "metadata": { "annotations": { "number": number.to_string() } } });
+                let patch =
+                    json!({ "metadata": { "annotations": { "number": number.to_string() } } });
                 client.patch(&format!("{BUSY}/busy"), patch).await.unwrap();
                 let_pass(Duration::from_millis(100), "the pace of the load").await;
             }
         });
-        let mut cluster = Cluster { writer, controllers: None, server, api, stack };
+        let mut cluster = Cluster {
+            writer,
+            controllers: None,
+            server,
+            api,
+            stack,
+        };
         cluster.start_controllers();
         Some(cluster)
     }
@@ -264,7 +403,12 @@ impl Cluster {
     fn start_controllers(&mut self) {
         self.controllers = None;
         let flags = [CONTROLLERS, "--leader-elect=false", "--kube-api-qps=200"];
-        self.controllers = Some(self.stack.plane.controller_manager_with(&self.server, &flags).unwrap());
+        self.controllers = Some(
+            self.stack
+                .plane
+                .controller_manager_with(&self.server, &flags)
+                .unwrap(),
+        );
     }
 
     /// Returns once the new garbage collector watches widgets.
@@ -272,48 +416,105 @@ impl Cluster {
         self.start_controllers();
         let absent = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "none", "uid": "none" } });
         let all = path("widgets", "kube-system");
-        self.api.create(&all, widget("garbage", Some(&absent))).await.unwrap();
-        eventually("garbage is collected", async || self.api.is_gone(&format!("{all}/garbage")).await).await.unwrap();
+        self.api
+            .create(&all, widget("garbage", Some(&absent)))
+            .await
+            .unwrap();
+        eventually("garbage is collected", async || {
+            self.api.is_gone(&format!("{all}/garbage")).await
+        })
+        .await
+        .unwrap();
     }
 
-    /// Creates a namespace with a Deployment, a Service, an encrypted Secret, and two widgets that own each other.
+    /// Creates a namespace with a Deployment, a Service, an encrypted Secret, and two widgets that
+    /// own each other.
     async fn furnish(&self, namespace: &str) {
-        let create = async |kind: &str, object| self.api.create(&path(kind, namespace), object).await.unwrap();
-        self.api.create(NAMESPACES, json!({ "metadata": { "name": namespace } })).await.unwrap();
+        let create = async |kind: &str, object| {
+            self.api
+                .create(&path(kind, namespace), object)
+                .await
+                .unwrap()
+        };
+        self.api
+            .create(NAMESPACES, json!({ "metadata": { "name": namespace } }))
+            .await
+            .unwrap();
         let metadata = json!({ "name": "web" });
         let labels = json!({ "app": "web" });
-        let pod = json!({ "metadata": { "labels": labels }, "spec": crate::api::pod("web")["spec"] });
+        let pod =
+            json!({ "metadata": { "labels": labels }, "spec": crate::api::pod("web")["spec"] });
         let spec = json!({ "replicas": 2, "selector": { "matchLabels": labels }, "template": pod });
         create("deployments", json!({ "metadata": metadata, "spec": spec })).await;
         let spec = json!({ "type": "NodePort", "selector": labels, "ports": [{ "port": 80 }] });
         create("services", json!({ "metadata": metadata, "spec": spec })).await;
-        create("secrets", json!({ "metadata": metadata, "stringData": { "password": namespace } })).await;
+        create(
+            "secrets",
+            json!({ "metadata": metadata, "stringData": { "password": namespace } }),
+        )
+        .await;
         let hen = create("widgets", widget("hen", None)).await;
         let egg = create("widgets", widget("egg", Some(&hen))).await;
-        self.api.patch(&format!("{}/hen", path("widgets", namespace)), widget("hen", Some(&egg))).await.unwrap();
+        self.api
+            .patch(
+                &format!("{}/hen", path("widgets", namespace)),
+                widget("hen", Some(&egg)),
+            )
+            .await
+            .unwrap();
         self.wait_for_pods(namespace).await;
-        for (kind, name) in [("serviceaccounts", "default"), ("configmaps", "kube-root-ca.crt")] {
-            eventually(name, async || self.api.get(&format!("{}/{name}", path(kind, namespace))).await.is_ok())
-                .await
-                .unwrap();
+        for (kind, name) in [
+            ("serviceaccounts", "default"),
+            ("configmaps", "kube-root-ca.crt"),
+        ] {
+            eventually(name, async || {
+                self.api
+                    .get(&format!("{}/{name}", path(kind, namespace)))
+                    .await
+                    .is_ok()
+            })
+            .await
+            .unwrap();
         }
     }
 
     async fn wait_for_pods(&self, namespace: &str) {
         let pods = path("pods", namespace);
-        eventually("there are two Pods", async || self.api.get(&pods).await.unwrap()["items"][1].is_object())
-            .await
-            .unwrap();
+        eventually("there are two Pods", async || {
+            self.api.get(&pods).await.unwrap()["items"][1].is_object()
+        })
+        .await
+        .unwrap();
     }
 
     /// The UID, the owners and the content of each object.
     async fn objects(&self, namespace: &str) -> BTreeMap<String, Value> {
         let mut objects = BTreeMap::new();
-        let kinds = ["widgets", "deployments", "replicasets", "services", "secrets", "serviceaccounts", "configmaps"];
+        let kinds = [
+            "widgets",
+            "deployments",
+            "replicasets",
+            "services",
+            "secrets",
+            "serviceaccounts",
+            "configmaps",
+        ];
         // The namespace `default` also has objects that appear by themselves.
-        for kind in &kinds[..if namespace == "default" { 1 } else { kinds.len() }] {
-            for it in self.api.get(&path(kind, namespace)).await.unwrap()["items"].as_array().unwrap() {
-                let content = json!([it["metadata"]["uid"], it["metadata"]["ownerReferences"], it["spec"], it["data"]]);
+        for kind in &kinds[..if namespace == "default" {
+            1
+        } else {
+            kinds.len()
+        }] {
+            for it in self.api.get(&path(kind, namespace)).await.unwrap()["items"]
+                .as_array()
+                .unwrap()
+            {
+                let content = json!([
+                    it["metadata"]["uid"],
+                    it["metadata"]["ownerReferences"],
+                    it["spec"],
+                    it["data"]
+                ]);
                 objects.insert(format!("{kind} {}", it["metadata"]["name"]), content);
             }
         }
@@ -322,7 +523,9 @@ impl Cluster {
 
     async fn delete(&self, path: &str) {
         self.api.delete(path).await.unwrap();
-        eventually("the object is gone", async || self.api.is_gone(path).await).await.unwrap();
+        eventually("the object is gone", async || self.api.is_gone(path).await)
+            .await
+            .unwrap();
     }
 
     fn tool(&self, line: &str) -> Running {
@@ -336,15 +539,27 @@ impl Cluster {
 
     /// Returns the output of a dry run, and the arguments of the command that it has printed.
     async fn plan(&self, selection: &str) -> (String, String) {
-        let plan = self.tool(&format!("undelete {selection}")).finish().await.unwrap_err();
-        let command = plan.lines().find(|line| line.starts_with("To carry this out: "));
-        let command = command.and_then(|line| line.split_once(" undelete ")).unwrap_or_else(|| panic!("{plan}")).1;
+        let plan = self
+            .tool(&format!("undelete {selection}"))
+            .finish()
+            .await
+            .unwrap_err();
+        let command = plan
+            .lines()
+            .find(|line| line.starts_with("To carry this out: "));
+        let command = command
+            .and_then(|line| line.split_once(" undelete "))
+            .unwrap_or_else(|| panic!("{plan}"))
+            .1;
         (plan.clone(), format!("undelete {command}"))
     }
 
     async fn stop(self) {
         self.writer.abort();
-        assert!(self.writer.await.unwrap_err().is_cancelled(), "a write of the other client has failed");
+        assert!(
+            self.writer.await.unwrap_err().is_cancelled(),
+            "a write of the other client has failed"
+        );
         assert!(self.server.end().is_none(), "{}", self.server.log_end());
         drop((self.controllers, self.server));
         self.stack.stop(Vec::new()).await;

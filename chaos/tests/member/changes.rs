@@ -7,7 +7,8 @@ use proto::NodeId;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
-    MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+    MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
+    RangeRequest,
 };
 
 use crate::operator::*;
@@ -19,15 +20,22 @@ async fn start(count: usize) -> Deployment {
     Deployment::members(count).start().await.unwrap()
 }
 
-/// `kubeadm reset` wipes the machine as soon as the member is not listed, whatever became of its call.
+/// `kubeadm reset` wipes the machine as soon as the member is not listed, whatever became of its
+/// call.
 async fn reset(leaving: &Member, id: u64, staying: &Member) {
     let ask = async {
         loop {
             let _ = try_remove(leaving, id).await;
-            let_pass(std::time::Duration::from_millis(100), "the pace of kubeadm's calls").await;
+            let_pass(
+                std::time::Duration::from_millis(100),
+                "the pace of kubeadm's calls",
+            )
+            .await;
         }
     };
-    let unlisted = staying.wait_until("without the member", async || is_unlisted(staying, id).await);
+    let unlisted = staying.wait_until("without the member", async || {
+        is_unlisted(staying, id).await
+    });
     tokio::select! {
         biased;
         unlisted = unlisted => unlisted.unwrap(),
@@ -54,7 +62,10 @@ async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
     writer.wait_for_write(&third).await.unwrap();
     wait_for_voters(&[&third]).await;
     let last = try_remove(&third, third_id).await.unwrap_err();
-    assert_eq!(last.message(), "etcdserver: re-configuration failed due to not enough started members");
+    assert_eq!(
+        last.message(),
+        "etcdserver: re-configuration failed due to not enough started members"
+    );
     third.kill9();
     third.start_as(Program::Ours).unwrap();
     writer.check(&[third]).await.unwrap();
@@ -74,19 +85,37 @@ pub async fn replace_the_leader(mut members: Deployment) {
     let mut writer = members.record();
     let (new, new_id) = join(&mut members, &first, &mut writer).await;
     let old_id = status(&first).await.leader;
-    let name = list(&first).await.unwrap().into_iter().find(|member| member.id == old_id).unwrap().name;
-    let (old, staying): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.name() == name);
+    let name = list(&first)
+        .await
+        .unwrap()
+        .into_iter()
+        .find(|member| member.id == old_id)
+        .unwrap()
+        .name;
+    let (old, staying): (Vec<_>, Vec<_>) = members
+        .iter()
+        .cloned()
+        .partition(|member| member.name() == name);
     let mut maintenance = MaintenanceClient::new(old[0].channel());
     // On a busy machine, the call may time out, or another adapter may take the leadership first.
-    let moved = async || match maintenance.move_leader(MoveLeaderRequest { target_id: new_id }).await {
+    let moved = async || match maintenance
+        .move_leader(MoveLeaderRequest { target_id: new_id })
+        .await
+    {
         Err(status) if status.code() == tonic::Code::Unavailable => false,
         Err(status) if status.message() == "etcdserver: not leader" => true,
         answer => answer.map(|_| true).unwrap(),
     };
-    old[0].wait_until("moving the leadership", moved).await.unwrap();
+    old[0]
+        .wait_until("moving the leadership", moved)
+        .await
+        .unwrap();
     remove(&new, old_id).await;
 
-    assert!(old[0].wait_end().await.unwrap().success(), "etcd exits with 0, so that systemd leaves it stopped");
+    assert!(
+        old[0].wait_end().await.unwrap().success(),
+        "etcd exits with 0, so that systemd leaves it stopped"
+    );
     assert!(old[0].log_text().contains(REMOVED));
     wait_for_voters(&staying.iter().collect::<Vec<_>>()).await;
     old[0].start_as(Program::Ours).unwrap();
@@ -109,19 +138,47 @@ async fn a_join_can_be_given_up_at_each_step() {
     let id = add(&first, &new, false).await;
     writer.wait_for_write(&first).await.unwrap();
     try_remove(&first, id).await.unwrap();
-    assert_eq!(try_remove(&first, id).await.unwrap_err().message(), "etcdserver: member not found");
+    assert_eq!(
+        try_remove(&first, id).await.unwrap_err().message(),
+        "etcdserver: member not found"
+    );
 
     let id = add(&first, &new, true).await;
-    let early = cluster(&first).member_promote(MemberPromoteRequest { id }).await.unwrap_err();
-    assert_eq!(early.message(), "etcdserver: can only promote a learner member which is in sync with leader");
+    let early = cluster(&first)
+        .member_promote(MemberPromoteRequest { id })
+        .await
+        .unwrap_err();
+    assert_eq!(
+        early.message(),
+        "etcdserver: can only promote a learner member which is in sync with leader"
+    );
     new.start_as(Program::Ours).unwrap();
     wait_for_id(&new, id).await;
     let mut kv = KvClient::new(new.channel());
-    kv.range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await.unwrap();
+    kv.range(RangeRequest {
+        key: "a".into(),
+        serializable: true,
+        ..Default::default()
+    })
+    .await
+    .unwrap();
     assert!(status(&new).await.is_learner);
-    let put = kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap_err();
+    let put = kv
+        .put(PutRequest {
+            key: "a".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap_err();
     assert_eq!(put.message(), "etcdserver: rpc not supported for learner");
-    assert!(node_status(&first).await.unwrap().groups.iter().all(|group| group.voters.len() == 1));
+    assert!(
+        node_status(&first)
+            .await
+            .unwrap()
+            .groups
+            .iter()
+            .all(|group| group.voters.len() == 1)
+    );
     new.wipe().unwrap();
     remove(&first, id).await;
     wait_for_voters(&[&first]).await;
@@ -131,12 +188,27 @@ async fn a_join_can_be_given_up_at_each_step() {
     wait_for_id(&new, id).await;
     // The learner's node cannot catch up while it listens at another port.
     new.stop().await.unwrap();
-    let announced = || new.log_text().matches("ready to serve client requests").count();
+    let announced = || {
+        new.log_text()
+            .matches("ready to serve client requests")
+            .count()
+    };
     let before = announced();
-    new.set_flag("listen-peer-urls", &format!("http://{}", members.free_address()));
+    new.set_flag(
+        "listen-peer-urls",
+        &format!("http://{}", members.free_address()),
+    );
     new.start().unwrap();
-    let waits = async || new.page("/readyz").await.is_ok_and(|page| page.body.contains("node has caught up"));
-    new.wait_until("waiting for its node", async || waits().await || announced() > before).await.unwrap();
+    let waits = async || {
+        new.page("/readyz")
+            .await
+            .is_ok_and(|page| page.body.contains("node has caught up"))
+    };
+    new.wait_until("waiting for its node", async || {
+        waits().await || announced() > before
+    })
+    .await
+    .unwrap();
     assert_eq!(announced(), before);
     new.stop().await.unwrap();
     new.set_flag("listen-peer-urls", &new.peer_url());
@@ -158,38 +230,65 @@ async fn an_interrupted_removal_finishes_by_itself() {
     let node = NodeId(node_status(leaving).await.unwrap().node_id);
     let admin = journal(staying);
     let asked = async || admin.change_members(Change::Remove { node }).await.is_ok();
-    staying.wait_until("removing the node", asked).await.unwrap();
-    members.iter().for_each(|member| member.kill_child("child").unwrap());
+    staying
+        .wait_until("removing the node", asked)
+        .await
+        .unwrap();
+    members
+        .iter()
+        .for_each(|member| member.kill_child("child").unwrap());
     wait_for_voters(&[staying]).await;
     leaving.wait_end().await.unwrap();
     writer.check(&members[1..]).await.unwrap();
 }
 
-/// The stopped member leads nothing, so the call reaches the journal while that member's last report is still recent.
+/// The stopped member leads nothing, so the call reaches the journal while that member's last
+/// report is still recent.
 #[tokio::test]
 async fn cl_2_3_no_member_is_removed_or_added_just_after_a_stop() {
     let members = start(3).await;
     let mut by_role = Vec::new();
     for member in members.iter() {
-        let leads = node_status(member).await.unwrap().groups.iter().any(|group| group.leads());
+        let leads = node_status(member)
+            .await
+            .unwrap()
+            .groups
+            .iter()
+            .any(|group| group.leads());
         by_role.push((leads, member, listed_id(member).await));
     }
     by_role.sort_by_key(|(leads, ..)| *leads);
-    let [(_, stopped, stopped_id), (_, other, id), (_, asked, _)] = by_role[..] else { unreachable!("three members") };
+    let [(_, stopped, stopped_id), (_, other, id), (_, asked, _)] = by_role[..] else {
+        unreachable!("three members")
+    };
     let writer = members.record();
     stopped.kill9();
     let is_refused = async || try_remove(asked, id).await.unwrap_err().message() == UNHEALTHY;
-    asked.wait_until("refusing the removal", is_refused).await.unwrap();
+    asked
+        .wait_until("refusing the removal", is_refused)
+        .await
+        .unwrap();
     assert_eq!(node_status(asked).await.unwrap().members.len(), 3);
-    let learner = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
-    assert_eq!(cluster(asked).member_add(learner).await.unwrap_err().message(), UNHEALTHY);
+    let learner = MemberAddRequest {
+        peer_ur_ls: vec!["http://127.0.0.1:1".into()],
+        is_learner: true,
+    };
+    assert_eq!(
+        cluster(asked)
+            .member_add(learner)
+            .await
+            .unwrap_err()
+            .message(),
+        UNHEALTHY
+    );
     writer.wait_for_write(other).await.unwrap();
     remove(asked, stopped_id).await;
     wait_for_voters(&[asked, other]).await;
     writer.check(&[asked.clone(), other.clone()]).await.unwrap();
 }
 
-/// etcd's procedure. While one member is stopped, each write needs both others, whose schemes may differ.
+/// etcd's procedure. While one member is stopped, each write needs both others, whose schemes may
+/// differ.
 #[tokio::test]
 async fn peer_tls_is_turned_on_one_member_after_the_other() {
     let members = Deployment::members(3).tls().prepare().await.unwrap();
@@ -199,17 +298,29 @@ async fn peer_tls_is_turned_on_one_member_after_the_other() {
     };
     for member in members.iter() {
         set_peer_url(member, &member.peer_url().replace("https", "http"));
-        member.set_flag("initial-cluster", &members.initial_cluster().replace("https", "http"));
+        member.set_flag(
+            "initial-cluster",
+            &members.initial_cluster().replace("https", "http"),
+        );
     }
     members.start().await.unwrap();
     let writer = members.record();
     for (number, member) in members.iter().enumerate() {
-        let update = MemberUpdateRequest { id: id_of(member).await, peer_ur_ls: vec![member.peer_url()] };
+        let update = MemberUpdateRequest {
+            id: id_of(member).await,
+            peer_ur_ls: vec![member.peer_url()],
+        };
         let updated = async || cluster(member).member_update(update.clone()).await.is_ok();
-        member.wait_until("updating the member", updated).await.unwrap();
+        member
+            .wait_until("updating the member", updated)
+            .await
+            .unwrap();
         member.stop().await.unwrap();
         for other in [1, 2] {
-            writer.wait_for_write(&members[(number + other) % 3]).await.unwrap();
+            writer
+                .wait_for_write(&members[(number + other) % 3])
+                .await
+                .unwrap();
         }
         set_peer_url(member, &member.peer_url());
         member.restart().await.unwrap();
@@ -228,22 +339,69 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
     let id = listed_id(wiped).await;
     let third_id = listed_id(third).await;
     wiped.wipe().unwrap();
-    for (starts, state, engine) in [(1, "new", "etcd"), (2, "new", "journal"), (3, "existing", "journal")] {
+    for (starts, state, engine) in [
+        (1, "new", "etcd"),
+        (2, "new", "journal"),
+        (3, "existing", "journal"),
+    ] {
         wiped.set_flag("initial-cluster-state", state);
         wiped.set_variable("ETCD_ENGINE", engine);
         wiped.start_as(Program::Ours).unwrap();
         assert!(!wiped.wait_end().await.unwrap().success());
-        assert_eq!(wiped.log_text().matches("has lost its data: remove it and add it again").count(), starts);
+        assert_eq!(
+            wiped
+                .log_text()
+                .matches("has lost its data: remove it and add it again")
+                .count(),
+            starts
+        );
     }
-    let is_missed = async || node_status(second).await.is_some_and(|it| it.members.iter().any(|it| !it.reachable));
-    second.wait_until("missing the wiped node", is_missed).await.unwrap();
-    let is_missed = async || node_status(third).await.is_some_and(|it| it.members.iter().any(|it| !it.reachable));
-    third.wait_until("missing the wiped node", is_missed).await.unwrap();
-    assert_eq!(try_remove(second, third_id).await.unwrap_err().message(), UNHEALTHY);
-    let fourth = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: false };
-    assert_eq!(cluster(second).member_add(fourth).await.unwrap_err().message(), UNHEALTHY);
-    let secured = MemberUpdateRequest { id: third_id, peer_ur_ls: vec![third.peer_url().replace("http", "https")] };
-    assert!(cluster(second).member_update(secured).await.unwrap_err().message().contains("--peer-cert-file"));
+    let is_missed = async || {
+        node_status(second)
+            .await
+            .is_some_and(|it| it.members.iter().any(|it| !it.reachable))
+    };
+    second
+        .wait_until("missing the wiped node", is_missed)
+        .await
+        .unwrap();
+    let is_missed = async || {
+        node_status(third)
+            .await
+            .is_some_and(|it| it.members.iter().any(|it| !it.reachable))
+    };
+    third
+        .wait_until("missing the wiped node", is_missed)
+        .await
+        .unwrap();
+    assert_eq!(
+        try_remove(second, third_id).await.unwrap_err().message(),
+        UNHEALTHY
+    );
+    let fourth = MemberAddRequest {
+        peer_ur_ls: vec!["http://127.0.0.1:1".into()],
+        is_learner: false,
+    };
+    assert_eq!(
+        cluster(second)
+            .member_add(fourth)
+            .await
+            .unwrap_err()
+            .message(),
+        UNHEALTHY
+    );
+    let secured = MemberUpdateRequest {
+        id: third_id,
+        peer_ur_ls: vec![third.peer_url().replace("http", "https")],
+    };
+    assert!(
+        cluster(second)
+            .member_update(secured)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("--peer-cert-file")
+    );
 
     remove(second, id).await;
     add(second, wiped, false).await;
@@ -263,15 +421,29 @@ async fn members_keep_their_ids_when_names_and_addresses_change() {
         member.set_flag("name", &format!("m{}", number + 1));
         member.replace(Program::Ours).await.unwrap();
         wait_for_id(member, ids[number]).await;
-        assert_eq!(record_of(member, member).await.unwrap().name, format!("m{}", number + 1));
+        assert_eq!(
+            record_of(member, member).await.unwrap().name,
+            format!("m{}", number + 1)
+        );
     }
     // The last member moves to the peer port of a member that never starts.
     let place = members.add().unwrap();
     let moved = members[2].clone();
-    let update = MemberUpdateRequest { id: ids[2], peer_ur_ls: vec![place.peer_url()] };
+    let update = MemberUpdateRequest {
+        id: ids[2],
+        peer_ur_ls: vec![place.peer_url()],
+    };
     moved.stop().await.unwrap();
-    let updated = async || cluster(&members[0]).member_update(update.clone()).await.is_ok();
-    members[0].wait_until("updating the member", updated).await.unwrap();
+    let updated = async || {
+        cluster(&members[0])
+            .member_update(update.clone())
+            .await
+            .is_ok()
+    };
+    members[0]
+        .wait_until("updating the member", updated)
+        .await
+        .unwrap();
     moved.set_flag("listen-peer-urls", &place.peer_url());
     moved.set_flag("initial-advertise-peer-urls", &place.peer_url());
     moved.start_as(Program::Ours).unwrap();

@@ -1,5 +1,5 @@
-//! The data directory under an operator who errs: stock etcd meets the guard file, files are deleted, and
-//! `--force-new-cluster` is used and forgotten.
+//! The data directory under an operator who errs: stock etcd meets the guard file, files are
+//! deleted, and `--force-new-cluster` is used and forgotten.
 
 use std::process::Command;
 
@@ -10,10 +10,14 @@ use proto::etcd::kv_client::KvClient;
 
 use crate::operator::{join, list, status, wait_for_voters};
 
-/// The name, size and time of change of each file. Stock etcd touches the directories to see whether it may write.
+/// The name, size and time of change of each file. Stock etcd touches the directories to see
+/// whether it may write.
 fn files(member: &Member) -> String {
-    let listed =
-        Command::new("find").arg(member.data_dir()).args(["-type", "f", "-printf", "%p %s %T@\n"]).output().unwrap();
+    let listed = Command::new("find")
+        .arg(member.data_dir())
+        .args(["-type", "f", "-printf", "%p %s %T@\n"])
+        .output()
+        .unwrap();
     String::from_utf8(listed.stdout).unwrap()
 }
 
@@ -35,7 +39,9 @@ async fn stock_etcd_exits(member: &Member) {
 #[tokio::test]
 async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
     for version in Stock::VERSIONS {
-        let Some(stock) = stock(version) else { continue };
+        let Some(stock) = stock(version) else {
+            continue;
+        };
         let members = Deployment::members(2).stock(stock).prepare().await.unwrap();
         let member = &members[0];
         member.start_as(Program::Ours).unwrap();
@@ -62,7 +68,10 @@ async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
     let writer = members.record();
     let guard_file = member.data_dir().join("member/snap");
     std::fs::remove_file(&guard_file).unwrap();
-    member.wait_until("guarded again", async || guard_file.is_file()).await.unwrap();
+    member
+        .wait_until("guarded again", async || guard_file.is_file())
+        .await
+        .unwrap();
     let written = writer.check(&members).await.unwrap();
 
     member.stop().await.unwrap();
@@ -70,11 +79,19 @@ async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
     member.replace(Program::Stock).await.unwrap();
     member.stop().await.unwrap();
     let before = files(member);
-    refuses(member, "holds both etcd's data and a journal that replaced it: move one away").await;
+    refuses(
+        member,
+        "holds both etcd's data and a journal that replaced it: move one away",
+    )
+    .await;
     assert_eq!(files(member), before);
 
     for name in ["snap", "wal"] {
-        std::fs::rename(member.data_dir().join("member").join(name), members.dir().join(name)).unwrap();
+        std::fs::rename(
+            member.data_dir().join("member").join(name),
+            members.dir().join(name),
+        )
+        .unwrap();
     }
     member.replace(Program::Ours).await.unwrap();
     written.check(member).await.unwrap();
@@ -99,7 +116,10 @@ async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
     for (part, why) in [
         (wal, "has lost its data: remove it and add it again"),
         (member.data_dir().join("member"), "member.json is gone"),
-        (member.data_dir().join("member/member.json"), "has the guard file, but no member.json"),
+        (
+            member.data_dir().join("member/member.json"),
+            "has the guard file, but no member.json",
+        ),
     ] {
         std::fs::rename(&part, &away).unwrap();
         refuses(member, why).await;
@@ -113,8 +133,16 @@ async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
 }
 
 async fn keys(member: &Member) -> Vec<bytes::Bytes> {
-    let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    let found = KvClient::new(member.channel()).range(all).await.unwrap().into_inner();
+    let all = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        ..Default::default()
+    };
+    let found = KvClient::new(member.channel())
+        .range(all)
+        .await
+        .unwrap()
+        .into_inner();
     found.kvs.into_iter().map(|pair| pair.key).collect()
 }
 
@@ -129,8 +157,13 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     // The service manager repeats the start while the others are down for a moment.
     members[1..].iter().for_each(Member::kill9);
     member.start_as(Program::Ours).unwrap();
-    member.wait_log("was set at the last start too").await.unwrap();
-    members[1..].iter().for_each(|other| other.start_as(Program::Ours).unwrap());
+    member
+        .wait_log("was set at the last start too")
+        .await
+        .unwrap();
+    members[1..]
+        .iter()
+        .for_each(|other| other.start_as(Program::Ours).unwrap());
     member.remove_flag("force-new-cluster");
     member.replace(Program::Ours).await.unwrap();
     members.record().check(&members).await.unwrap();
@@ -145,11 +178,20 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     member.wait_log("forcing a new cluster").await.unwrap();
     member.kill9();
     member.replace(Program::Ours).await.unwrap();
-    assert_eq!((keys(&member).await, list(&member).await.unwrap().len()), (had, 1));
+    assert_eq!(
+        (keys(&member).await, list(&member).await.unwrap().len()),
+        (had, 1)
+    );
     assert!(status(&member).await.header.unwrap().revision > revision);
-    assert!(member.data_dir().join("member/journal-before-force/node").exists());
+    assert!(
+        member
+            .data_dir()
+            .join("member/journal-before-force/node")
+            .exists()
+    );
 
-    // With two members, the other has no majority, so only the record keeps the flag from acting again.
+    // With two members, the other has no majority, so only the record keeps the flag from acting
+    // again.
     let mut writer = Recorder::start(&members[..1], Workload::default());
     let (new, _) = join(&mut members, &member, &mut writer).await;
     wait_for_voters(&[&member, &new]).await;
@@ -158,7 +200,8 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     writer.check(&[member, new]).await.unwrap();
 }
 
-/// The other members were only down. One of them has also lost its store, and so its record of the journal.
+/// The other members were only down. One of them has also lost its store, and so its record of the
+/// journal.
 #[tokio::test]
 async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
     let members = Deployment::members(3).start().await.unwrap();
@@ -166,18 +209,26 @@ async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
     let others = &members[1..];
     members.record().check(&members).await.unwrap();
     forced.stop().await.unwrap();
-    let written = Recorder::start(others, Workload::default()).check(others).await.unwrap();
+    let written = Recorder::start(others, Workload::default())
+        .check(others)
+        .await
+        .unwrap();
     others.iter().for_each(Member::kill9);
     forced.set_flag("force-new-cluster", "true");
     forced.replace(Program::Ours).await.unwrap();
 
     std::fs::remove_dir_all(others[0].data_dir().join("member/adapter")).unwrap();
-    others.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
+    others
+        .iter()
+        .for_each(|member| member.start_as(Program::Ours).unwrap());
     for member in others {
         member.wait_ready().await.unwrap();
         written.check(member).await.unwrap();
     }
-    Recorder::start(others, Workload::default()).check(others).await.unwrap();
+    Recorder::start(others, Workload::default())
+        .check(others)
+        .await
+        .unwrap();
 }
 
 /// As with etcd, the member that continues has every write that it has acknowledged.
@@ -189,7 +240,10 @@ async fn force_new_cluster_keeps_what_only_the_store_holds() {
     // The member's node hangs until it is killed. The adapter uses the other nodes.
     let node = member.child("node").unwrap();
     Signal::Stop.send_to(node);
-    let written = Recorder::start(&members[..1], Workload::default()).check(&members[..1]).await.unwrap();
+    let written = Recorder::start(&members[..1], Workload::default())
+        .check(&members[..1])
+        .await
+        .unwrap();
     // If the clients were failed over meanwhile, the adapter catches up before it takes them back.
     status(member).await;
     member.send(Signal::Terminate);
@@ -198,6 +252,10 @@ async fn force_new_cluster_keeps_what_only_the_store_holds() {
 
     member.set_flag("force-new-cluster", "true");
     member.replace(Program::Ours).await.unwrap();
-    assert!(member.log_text().contains("/member/adapter, up to position"));
+    assert!(
+        member
+            .log_text()
+            .contains("/member/adapter, up to position")
+    );
     written.check(member).await.unwrap();
 }

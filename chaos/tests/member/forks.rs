@@ -8,17 +8,31 @@ use crate::operator::*;
 
 #[tokio::test]
 async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
-    let members = Deployment::members(3).timers(Timers::Short).start().await.unwrap();
-    let [holder, others @ ..] = &members[..] else { unreachable!() };
+    let members = Deployment::members(3)
+        .timers(Timers::Short)
+        .start()
+        .await
+        .unwrap();
+    let [holder, others @ ..] = &members[..] else {
+        unreachable!()
+    };
     let put = async |number: usize, key: &str| {
         let member = &members[number];
-        member.wait_until("taking a write", async || member.client().put(key, "x").await.is_ok()).await.unwrap();
+        member
+            .wait_until("taking a write", async || {
+                member.client().put(key, "x").await.is_ok()
+            })
+            .await
+            .unwrap();
     };
     put(0, "early").await;
     members.stop().await.unwrap();
     for member in others {
-        run(Command::new("cp").arg("-a").arg(member.data_dir()).arg(members.path(&format!("{}.image", member.name()))))
-            .unwrap();
+        run(Command::new("cp")
+            .arg("-a")
+            .arg(member.data_dir())
+            .arg(members.path(&format!("{}.image", member.name()))))
+        .unwrap();
     }
     members.start().await.unwrap();
     put(0, "late").await;
@@ -27,7 +41,11 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
         member.wipe().unwrap();
     }
     for member in others {
-        std::fs::rename(members.path(&format!("{}.image", member.name())), member.data_dir()).unwrap();
+        std::fs::rename(
+            members.path(&format!("{}.image", member.name())),
+            member.data_dir(),
+        )
+        .unwrap();
         member.start().unwrap();
     }
     put(1, "second").await;
@@ -36,11 +54,18 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
         holder.kill9();
         holder.start().unwrap();
         let reports = async || {
-            let says = |page: local_cluster::Page| page.status == 503 && page.body.contains("do not wipe it");
-            node_status(holder).await.is_some_and(|status| status.fork.is_some())
+            let says = |page: local_cluster::Page| {
+                page.status == 503 && page.body.contains("do not wipe it")
+            };
+            node_status(holder)
+                .await
+                .is_some_and(|status| status.fork.is_some())
                 && holder.page("/readyz").await.is_ok_and(says)
         };
-        holder.wait_until("reporting the fork", reports).await.unwrap();
+        holder
+            .wait_until("reporting the fork", reports)
+            .await
+            .unwrap();
         holder.client().put("refused", "x").await.unwrap_err();
         holder.client().get("early").await.unwrap_err();
         put(2, "the majority works").await;
@@ -48,16 +73,38 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
 
     let id = listed_id(&members[1]).await;
     let endpoints = members.endpoints().join(",");
-    let args = ["recover", "--yes", "--continue", &holder.endpoint().to_string(), "--endpoints", &endpoints];
+    let args = [
+        "recover",
+        "--yes",
+        "--continue",
+        &holder.endpoint().to_string(),
+        "--endpoints",
+        &endpoints,
+    ];
     // The command cannot end with success, because a member's node does not join anew by itself.
-    let printed = run(members.tool("etcd-adapter", &args).args(["--work-dir", &members.path("")])).unwrap_err();
+    let printed = run(members
+        .tool("etcd-adapter", &args)
+        .args(["--work-dir", &members.path("")]))
+    .unwrap_err();
     assert!(printed.contains("replace that member"), "{printed}");
     for member in &members[..] {
-        let has_late = async || member.client().get("late").await.is_ok_and(|value| value.is_some());
-        member.wait_until("serving the first history", has_late).await.unwrap();
+        let has_late = async || {
+            member
+                .client()
+                .get("late")
+                .await
+                .is_ok_and(|value| value.is_some())
+        };
+        member
+            .wait_until("serving the first history", has_late)
+            .await
+            .unwrap();
     }
     assert_eq!(listed_id(&members[1]).await, id);
     let troubles = node_status(holder).await.unwrap().troubles.concat();
-    assert!(troubles.contains("only then replace this member"), "{troubles}");
+    assert!(
+        troubles.contains("only then replace this member"),
+        "{troubles}"
+    );
     assert!(!holder.log_text().contains("panicked"));
 }

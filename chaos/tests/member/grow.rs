@@ -1,10 +1,12 @@
-//! Runs the commands of `grow.md` as they are written, in the page's order and in the wrong ones. Only addresses and
-//! paths are replaced.
+//! Runs the commands of `grow.md` as they are written, in the page's order and in the wrong ones.
+//! Only addresses and paths are replaced.
 
 use std::process::Command;
 
 use local_cluster::members::{Member, Program};
-use local_cluster::{CertificateFiles, Deployment, Recorder, Running, certificate_files, run, sibling_program};
+use local_cluster::{
+    CertificateFiles, Deployment, Recorder, Running, certificate_files, run, sibling_program,
+};
 
 use crate::operator::{add, list, listed_id, promote, remove};
 
@@ -24,47 +26,104 @@ impl Growth {
         let tls = members.dir().join("tls");
         let CertificateFiles { ca, cert, key } = certificate_files(&tls, "m0");
         let files = [("ca.crt", ca), ("peer.crt", cert), ("peer.key", key)];
-        let mut substitutions: Vec<_> =
-            files.map(|(name, file)| (format!("/etc/kubernetes/pki/etcd/{name}"), file.display().to_string())).into();
+        let mut substitutions: Vec<_> = files
+            .map(|(name, file)| {
+                (
+                    format!("/etc/kubernetes/pki/etcd/{name}"),
+                    file.display().to_string(),
+                )
+            })
+            .into();
         let mut nodes = Vec::new();
         for (number, member) in members.iter().enumerate() {
             let name = format!("m{}", number + 7);
             let address = members.free_address().to_string();
             let CertificateFiles { ca, cert, key } = certificate_files(&tls, &name);
             let mut node = Command::new(sibling_program("journal-server").unwrap());
-            node.args(["--join", "--name", &name, "--listen", &address, "--advertise", &address]);
-            node.arg("--tls-peer-names=m*").arg("--data-dir").arg(members.dir().join(&name));
-            node.arg("--ca-file").arg(ca).arg("--cert-file").arg(cert).arg("--key-file").arg(key);
+            node.args([
+                "--join",
+                "--name",
+                &name,
+                "--listen",
+                &address,
+                "--advertise",
+                &address,
+            ]);
+            node.arg("--tls-peer-names=m*")
+                .arg("--data-dir")
+                .arg(members.dir().join(&name));
+            node.arg("--ca-file")
+                .arg(ca)
+                .arg("--cert-file")
+                .arg(cert)
+                .arg("--key-file")
+                .arg(key);
             nodes.push(members.spawn(node).unwrap());
             substitutions.push((format!("10.0.0.{}:7400", number + 1), address));
-            substitutions.push((format!("10.0.0.1{}:2380", number + 1), member.peer_endpoint().to_string()));
+            substitutions.push((
+                format!("10.0.0.1{}:2380", number + 1),
+                member.peer_endpoint().to_string(),
+            ));
         }
-        Growth { writer: members.record(), members, substitutions, _nodes: nodes }
+        Growth {
+            writer: members.record(),
+            members,
+            substitutions,
+            _nodes: nodes,
+        }
     }
 
     /// The part of the page's section that follows `after`, up to `until`.
     fn text(&self, section: &str, after: &str, until: &str) -> String {
-        let section = PAGE.split("\n## ").find(|it| it.starts_with(section)).unwrap();
-        let text = section.split(after).nth(1).unwrap().split(until).next().unwrap().to_owned();
-        self.substitutions.iter().fold(text, |text, (from, to)| text.replace(from, to))
+        let section = PAGE
+            .split("\n## ")
+            .find(|it| it.starts_with(section))
+            .unwrap();
+        let text = section
+            .split(after)
+            .nth(1)
+            .unwrap()
+            .split(until)
+            .next()
+            .unwrap()
+            .to_owned();
+        self.substitutions
+            .iter()
+            .fold(text, |text, (from, to)| text.replace(from, to))
     }
 
     /// Runs the commands of a step, and returns their output.
     async fn run(&self, step: &str) -> Result<String, String> {
-        let script = ["Set up", step].map(|section| self.text(section, "```sh", "```")).concat();
+        let script = ["Set up", step]
+            .map(|section| self.text(section, "```sh", "```"))
+            .concat();
         let tool = sibling_program("journal").unwrap();
-        let path = format!("{}:{}", tool.parent().unwrap().display(), std::env::var("PATH").unwrap());
+        let path = format!(
+            "{}:{}",
+            tool.parent().unwrap().display(),
+            std::env::var("PATH").unwrap()
+        );
         let mut shell = Command::new("sh");
-        shell.args(["-ec", &script]).env("PATH", path).env("JOURNAL_TIMEOUT", "60s");
-        tokio::task::spawn_blocking(move || run(&mut shell)).await.unwrap()
+        shell
+            .args(["-ec", &script])
+            .env("PATH", path)
+            .env("JOURNAL_TIMEOUT", "60s");
+        tokio::task::spawn_blocking(move || run(&mut shell))
+            .await
+            .unwrap()
     }
 
     fn set_endpoints(&self, member: &Member) {
-        member.set_variable("ETCD_JOURNAL_ENDPOINTS", &self.text("2.", "ETCD_JOURNAL_ENDPOINTS=", "\n"));
+        member.set_variable(
+            "ETCD_JOURNAL_ENDPOINTS",
+            &self.text("2.", "ETCD_JOURNAL_ENDPOINTS=", "\n"),
+        );
     }
 
     async fn tell_members(&self) {
-        self.members.iter().for_each(|member| self.set_endpoints(member));
+        self.members
+            .iter()
+            .for_each(|member| self.set_endpoints(member));
         self.members.replace_all(Program::Ours).await.unwrap();
     }
 
@@ -102,7 +161,10 @@ async fn the_page_on_growing_works_as_written() {
     promote(&first, id).await;
     remove(&first, listed_id(&growth.members[1]).await).await;
     growth.members[1].wait_end().await.unwrap();
-    assert!(first.data_dir().join("member/journal").exists() && !new.data_dir().join("member/journal").exists());
+    assert!(
+        first.data_dir().join("member/journal").exists()
+            && !new.data_dir().join("member/journal").exists()
+    );
     growth.members.iter().for_each(Member::kill9);
     new.start_as(Program::Ours).unwrap();
     growth.writer.add(&new);
@@ -127,7 +189,10 @@ async fn members_that_are_told_too_late_use_the_nodes_that_they_know() {
     growth.run("1.").await.unwrap();
     growth.run("3.").await.unwrap();
     growth.members[0].replace(Program::Ours).await.unwrap();
-    growth.members[0].wait_log("this member's node has left the journal").await.unwrap();
+    growth.members[0]
+        .wait_log("this member's node has left the journal")
+        .await
+        .unwrap();
     growth.all_serve().await;
     growth.tell_members().await;
     growth.end().await;
@@ -138,7 +203,10 @@ async fn members_that_are_told_too_late_use_the_nodes_that_they_know() {
 async fn no_node_of_a_member_is_removed_before_separate_nodes_vote() {
     let growth = Growth::begin().await;
     let refused = growth.run("3.").await.unwrap_err();
-    assert!(refused.contains("first add and promote separate nodes"), "{refused}");
+    assert!(
+        refused.contains("first add and promote separate nodes"),
+        "{refused}"
+    );
     growth.all_serve().await;
     growth.tell_members().await;
     growth.run("1.").await.unwrap();

@@ -8,19 +8,30 @@ use local_cluster::members::{Engine, Member, Program, Stock, stock};
 use local_cluster::{Deployment, PATIENCE};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;
-use proto::etcd::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, RangeRequest};
+use proto::etcd::{
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
+    RangeRequest,
+};
 use tonic::{Code, Request};
 
 use crate::operator::{list, listed_id, remove, wait_for_voters};
 
-const INITIAL_FLAGS: [&str; 3] = ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-state"];
+const INITIAL_FLAGS: [&str; 3] = [
+    "initial-advertise-peer-urls",
+    "initial-cluster",
+    "initial-cluster-state",
+];
 
 /// Replaces the member's flags by a file like that of RKE2, without the `initial-*` settings.
 fn use_file_like_rke2(member: &Member) {
-    let files =
-        local_cluster::certificate_files(member.client_certificate().unwrap().ca.parent().unwrap(), member.name());
+    let files = local_cluster::certificate_files(
+        member.client_certificate().unwrap().ca.parent().unwrap(),
+        member.name(),
+    );
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.display());
-    let tls = format!("\n  cert-file: {cert}\n  client-cert-auth: true\n  key-file: {key}\n  trusted-ca-file: {ca}");
+    let tls = format!(
+        "\n  cert-file: {cert}\n  client-cert-auth: true\n  key-file: {key}\n  trusted-ca-file: {ca}"
+    );
     let name = member.name();
     let data = member.data_dir();
     let metrics = member.metrics_endpoint();
@@ -44,11 +55,20 @@ fn use_file_like_rke2(member: &Member) {
 #[tokio::test]
 async fn members_with_data_need_no_initial_flags() {
     let Some(stock) = stock("3.6") else { return };
-    let setup = Deployment::members(2).stock(stock).tls().variable("ETCD_SWITCH_AFTER", "1s");
-    let members = setup.variable("ETCD_SWITCH_PAUSE_MAX", "5m").start_as(Program::Stock).await.unwrap();
+    let setup = Deployment::members(2)
+        .stock(stock)
+        .tls()
+        .variable("ETCD_SWITCH_AFTER", "1s");
+    let members = setup
+        .variable("ETCD_SWITCH_PAUSE_MAX", "5m")
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     let writer = members.record();
     for member in members.iter() {
-        INITIAL_FLAGS.iter().for_each(|flag| member.remove_flag(flag));
+        INITIAL_FLAGS
+            .iter()
+            .for_each(|flag| member.remove_flag(flag));
     }
     members.replace_all(Program::Ours).await.unwrap();
     members.wait_engine(Engine::Journal).await.unwrap();
@@ -61,7 +81,12 @@ async fn members_with_data_need_no_initial_flags() {
 #[tokio::test]
 async fn a_file_like_that_of_rke2_runs_both_engines() {
     let Some(stock) = stock("3.6") else { return };
-    let members = Deployment::members(1).stock(stock).tls().start_as(Program::Stock).await.unwrap();
+    let members = Deployment::members(1)
+        .stock(stock)
+        .tls()
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     let member = &members[0];
     let writer = members.record();
     use_file_like_rke2(member);
@@ -80,47 +105,84 @@ async fn log_in(server: &Member) -> String {
     let mut auth = AuthClient::new(server.channel());
     let name = "root".to_owned();
     let password = "secret".to_owned();
-    let user = AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
+    let user = AuthUserAddRequest {
+        name: name.clone(),
+        password: password.clone(),
+        ..Default::default()
+    };
     auth.user_add(user).await.unwrap();
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() }).await.unwrap();
+    auth.user_grant_role(AuthUserGrantRoleRequest {
+        user: name.clone(),
+        role: name.clone(),
+    })
+    .await
+    .unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    auth.authenticate(AuthenticateRequest { name, password }).await.unwrap().into_inner().token
+    auth.authenticate(AuthenticateRequest { name, password })
+        .await
+        .unwrap()
+        .into_inner()
+        .token
 }
 
-/// As after the way back, the journal's position is beyond etcd's Raft index. Only this error makes clients log in
-/// again.
+/// As after the way back, the journal's position is beyond etcd's Raft index. Only this error makes
+/// clients log in again.
 #[tokio::test]
 async fn stock_etcd_refuses_a_token_of_the_journal_at_once() {
-    let adapters = Deployment::ephemeral().flags(["--bcrypt-cost=4"]).start().await.unwrap();
+    let adapters = Deployment::ephemeral()
+        .flags(["--bcrypt-cost=4"])
+        .start()
+        .await
+        .unwrap();
     let mut client = adapters.client(0);
     for _ in 0..50 {
         client.put("key", "").await.unwrap();
     }
     let token = log_in(&adapters[0]).await;
     for version in Stock::VERSIONS {
-        let Some(stock) = stock(version) else { continue };
-        let setup = Deployment::members(1).stock(stock).flags(["--bcrypt-cost=4"]);
+        let Some(stock) = stock(version) else {
+            continue;
+        };
+        let setup = Deployment::members(1)
+            .stock(stock)
+            .flags(["--bcrypt-cost=4"]);
         let members = setup.start_as(Program::Stock).await.unwrap();
         log_in(&members[0]).await;
-        let mut read = Request::new(RangeRequest { key: "key".into(), ..Default::default() });
+        let mut read = Request::new(RangeRequest {
+            key: "key".into(),
+            ..Default::default()
+        });
         read.metadata_mut().insert("token", token.parse().unwrap());
-        let answer = tokio::time::timeout(PATIENCE, KvClient::new(members[0].channel()).range(read)).await;
+        let answer =
+            tokio::time::timeout(PATIENCE, KvClient::new(members[0].channel()).range(read)).await;
         let error = answer.expect("etcd holds the request").unwrap_err();
-        assert_eq!((error.code(), error.message()), (Code::Unauthenticated, "etcdserver: invalid auth token"));
+        assert_eq!(
+            (error.code(), error.message()),
+            (Code::Unauthenticated, "etcdserver: invalid auth token")
+        );
     }
 }
 
-/// systemd's `Restart=on-abnormal` needs the signal, and `Restart=on-failure` must leave a removed member stopped.
+/// systemd's `Restart=on-abnormal` needs the signal, and `Restart=on-failure` must leave a removed
+/// member stopped.
 #[tokio::test]
 async fn a_member_ends_as_its_stock_etcd_did() {
     let Some(stock) = stock("3.7") else { return };
-    let setup = Deployment::members(2).stock(stock).flags(["--strict-reconfig-check=false"]);
+    let setup = Deployment::members(2)
+        .stock(stock)
+        .flags(["--strict-reconfig-check=false"]);
     let members = setup.variable("ETCD_ENGINE", "etcd").start().await.unwrap();
     let member = &members[1];
     // The supervisor has a handler for the second signal, and none for the first.
     for signal in [libc::SIGKILL, libc::SIGTERM] {
         let child = member.child("stock").unwrap().to_string();
-        assert!(Command::new("kill").args([format!("-{signal}"), child]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([format!("-{signal}"), child])
+                .status()
+                .unwrap()
+                .success()
+        );
         assert_eq!(member.wait_end().await.unwrap().signal(), Some(signal));
         member.replace(Program::Ours).await.unwrap();
     }
@@ -131,7 +193,11 @@ async fn a_member_ends_as_its_stock_etcd_did() {
 #[tokio::test]
 async fn the_proxies_of_stock_etcd_run_under_the_name_etcd() {
     let Some(stock) = stock("3.7") else { return };
-    let members = Deployment::members(1).stock(stock).start_as(Program::Stock).await.unwrap();
+    let members = Deployment::members(1)
+        .stock(stock)
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     let member = &members[0];
     let etcd = members[0].bin().join("etcd");
     for word in ["gateway", "grpc-proxy"] {
@@ -146,21 +212,44 @@ async fn the_proxies_of_stock_etcd_run_under_the_name_etcd() {
         command.current_dir(members.dir());
         let _proxy = members.spawn(command).unwrap();
         let reads = async || {
-            let Ok(mut client) = KvClient::connect(format!("http://{address}")).await else { return false };
-            client.range(RangeRequest { key: "key".into(), ..Default::default() }).await.is_ok()
+            let Ok(mut client) = KvClient::connect(format!("http://{address}")).await else {
+                return false;
+            };
+            client
+                .range(RangeRequest {
+                    key: "key".into(),
+                    ..Default::default()
+                })
+                .await
+                .is_ok()
         };
-        member.wait_until(&format!("read through {word}"), reads).await.unwrap();
+        member
+            .wait_until(&format!("read through {word}"), reads)
+            .await
+            .unwrap();
     }
     std::fs::remove_file(member.bin().join("etcd.stock")).unwrap();
-    let output = Command::new(&etcd).args(["gateway", "start"]).output().unwrap();
-    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("as etcd.stock"));
+    let output = Command::new(&etcd)
+        .args(["gateway", "start"])
+        .output()
+        .unwrap();
+    assert!(
+        !output.status.success()
+            && String::from_utf8_lossy(&output.stderr).contains("as etcd.stock")
+    );
 }
 
-/// The child runs in a private directory, but a peer's socket is a file in the member's working directory.
+/// The child runs in a private directory, but a peer's socket is a file in the member's working
+/// directory.
 #[tokio::test]
 async fn stock_etcd_as_a_child_reaches_peers_at_unix_sockets() {
     let Some(stock) = stock("3.6") else { return };
-    let members = Deployment::members(2).stock(stock).variable("ETCD_ENGINE", "etcd").prepare().await.unwrap();
+    let members = Deployment::members(2)
+        .stock(stock)
+        .variable("ETCD_ENGINE", "etcd")
+        .prepare()
+        .await
+        .unwrap();
     for (member, other) in [(&members[0], &members[1]), (&members[1], &members[0])] {
         let url = format!("unix://{}:1", member.name());
         let socket = format!("{}:1", other.name());
@@ -175,19 +264,37 @@ async fn stock_etcd_as_a_child_reaches_peers_at_unix_sockets() {
 
 #[tokio::test]
 async fn a_cluster_is_built_anew_under_another_token() {
-    let members = Deployment::members(2).flags(["--initial-cluster-token=first"]).start().await.unwrap();
+    let members = Deployment::members(2)
+        .flags(["--initial-cluster-token=first"])
+        .start()
+        .await
+        .unwrap();
     members.client(0).put("old", "").await.unwrap();
     members[0].wipe().unwrap();
     members[0].start_as(Program::Ours).unwrap();
-    assert!(!members[0].wait_end().await.unwrap().success(), "with the same token, the member has lost its data");
+    assert!(
+        !members[0].wait_end().await.unwrap().success(),
+        "with the same token, the member has lost its data"
+    );
 
-    members.iter().for_each(|member| member.set_flag("initial-cluster-token", "second"));
+    members
+        .iter()
+        .for_each(|member| member.set_flag("initial-cluster-token", "second"));
     members[0].start_as(Program::Ours).unwrap();
-    members[0].wait_log("waiting for the other members to leave their cluster").await.unwrap();
+    members[0]
+        .wait_log("waiting for the other members to leave their cluster")
+        .await
+        .unwrap();
     members[1].wipe().unwrap();
     members[1].start_as(Program::Ours).unwrap();
     members.wait_ready().await.unwrap();
-    assert_eq!((members.client(0).get("old").await.unwrap(), list(&members[0]).await.unwrap().len()), (None, 2));
+    assert_eq!(
+        (
+            members.client(0).get("old").await.unwrap(),
+            list(&members[0]).await.unwrap().len()
+        ),
+        (None, 2)
+    );
 }
 
 #[tokio::test]
@@ -195,7 +302,19 @@ async fn a_members_quota_holds_for_writes_through_others() {
     let members = Deployment::members(2).prepare().await.unwrap();
     members[0].set_flag("quota-backend-bytes", "65536");
     members.start().await.unwrap();
-    members.client(1).put("large", vec![0; 70_000]).await.unwrap();
-    let has_alarm = async || members[1].page("/health").await.is_ok_and(|page| page.body.contains("NOSPACE"));
-    members[1].wait_until("showing the alarm", has_alarm).await.unwrap();
+    members
+        .client(1)
+        .put("large", vec![0; 70_000])
+        .await
+        .unwrap();
+    let has_alarm = async || {
+        members[1]
+            .page("/health")
+            .await
+            .is_ok_and(|page| page.body.contains("NOSPACE"))
+    };
+    members[1]
+        .wait_until("showing the alarm", has_alarm)
+        .await
+        .unwrap();
 }

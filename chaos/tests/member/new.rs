@@ -19,12 +19,25 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
         let members = setup.start().await.unwrap();
         let writer = members.record();
         wait_for_voters(&members.iter().collect::<Vec<_>>()).await;
-        assert!(members[0].page("/readyz?verbose").await.unwrap().body.contains("[+]engine journal\n"));
+        assert!(
+            members[0]
+                .page("/readyz?verbose")
+                .await
+                .unwrap()
+                .body
+                .contains("[+]engine journal\n")
+        );
 
-        // The adapter works through the other nodes while its own is down, and the node comes back by itself.
+        // The adapter works through the other nodes while its own is down, and the node comes back
+        // by itself.
         members[1].kill_child("node").unwrap();
         writer.wait_for_write(&members[1]).await.unwrap();
-        members[1].wait_until("running a node", async || node_status(&members[1]).await.is_some()).await.unwrap();
+        members[1]
+            .wait_until("running a node", async || {
+                node_status(&members[1]).await.is_some()
+            })
+            .await
+            .unwrap();
         members[0].kill9();
         writer.wait_for_write(&members[2]).await.unwrap();
 
@@ -43,44 +56,89 @@ async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
         let member = &members[0];
         let writer = members.record();
         writer.wait_for_write(member).await.unwrap();
-        let has_standby =
-            async || member.page("/metrics").await.is_ok_and(|it| it.body.contains("\nadapter_standby_adapters 1"));
-        member.wait_until("knowing a standby adapter", has_standby).await.unwrap();
+        let has_standby = async || {
+            member
+                .page("/metrics")
+                .await
+                .is_ok_and(|it| it.body.contains("\nadapter_standby_adapters 1"))
+        };
+        member
+            .wait_until("knowing a standby adapter", has_standby)
+            .await
+            .unwrap();
         // With a damaged record, no new adapter process can start.
-        std::fs::write(member.data_dir().join("member/adapter/record.json"), "damaged").unwrap();
+        std::fs::write(
+            member.data_dir().join("member/adapter/record.json"),
+            "damaged",
+        )
+        .unwrap();
         member.kill_child("child").unwrap();
-        member.wait_until("forwarding its clients", async || is_forwarded(member).await).await.unwrap();
-        let listed = cluster(member).member_list(MemberListRequest::default()).await.unwrap().into_inner();
-        assert_eq!(listed.header.unwrap().member_id, 0, "the id of the other member must not be shown");
+        member
+            .wait_until("forwarding its clients", async || {
+                is_forwarded(member).await
+            })
+            .await
+            .unwrap();
+        let listed = cluster(member)
+            .member_list(MemberListRequest::default())
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            listed.header.unwrap().member_id,
+            0,
+            "the id of the other member must not be shown"
+        );
         // The alarm fails `etcdctl endpoint health`.
-        let alarms = MaintenanceClient::new(member.channel()).alarm(AlarmRequest::default()).await.unwrap();
+        let alarms = MaintenanceClient::new(member.channel())
+            .alarm(AlarmRequest::default())
+            .await
+            .unwrap();
         assert_eq!(alarms.get_ref().alarms.len(), 1);
         writer.check(&members).await.unwrap();
     }
 }
 
-/// A store keeps four times its largest file free. So a huge sparse file makes the disk count as full.
+/// A store keeps four times its largest file free. So a huge sparse file makes the disk count as
+/// full.
 #[tokio::test]
 async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
     let members = Deployment::members(2).start().await.unwrap();
     let member = &members[0];
     let fill = |member: &Member| {
-        let file = std::fs::File::create(member.data_dir().join("member/adapter/store/huge")).unwrap();
+        let file =
+            std::fs::File::create(member.data_dir().join("member/adapter/store/huge")).unwrap();
         file.set_len(8 << 40).unwrap();
     };
-    let has_alarm = async || members[1].page("/health").await.is_ok_and(|page| page.body.contains("NOSPACE"));
+    let has_alarm = async || {
+        members[1]
+            .page("/health")
+            .await
+            .is_ok_and(|page| page.body.contains("NOSPACE"))
+    };
     fill(member);
-    member.wait_until("forwarding its clients", async || is_forwarded(member).await).await.unwrap();
+    member
+        .wait_until("forwarding its clients", async || {
+            is_forwarded(member).await
+        })
+        .await
+        .unwrap();
     members.record().check(&members).await.unwrap();
     assert!(!has_alarm().await);
 
     fill(&members[1]);
-    member.wait_until("raising the alarm, once no member has space", has_alarm).await.unwrap();
+    member
+        .wait_until("raising the alarm, once no member has space", has_alarm)
+        .await
+        .unwrap();
 }
 
 async fn is_forwarded(member: &Member) -> bool {
     let mut client = MaintenanceClient::new(member.channel());
-    client.status(StatusRequest {}).await.is_err_and(|status| status.message().starts_with("failed-over"))
+    client
+        .status(StatusRequest {})
+        .await
+        .is_err_and(|status| status.message().starts_with("failed-over"))
 }
 
 /// The first member is killed while it waits for the others, and was given a wrong list.
@@ -88,13 +146,20 @@ async fn is_forwarded(member: &Member) -> bool {
 async fn an_interrupted_first_start_can_be_repeated_and_corrected() {
     let members = Deployment::members(2).prepare().await.unwrap();
     members[0].set_flag("initial-cluster-token", "a mistake");
-    members.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
-    members[0].wait_log("was started with another initial-cluster").await.unwrap();
+    members
+        .iter()
+        .for_each(|member| member.start_as(Program::Ours).unwrap());
+    members[0]
+        .wait_log("was started with another initial-cluster")
+        .await
+        .unwrap();
     assert!(members[0].data_dir().join("member/snap").is_file());
     members.iter().for_each(Member::kill9);
 
     members[0].remove_flag("initial-cluster-token");
-    members.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
+    members
+        .iter()
+        .for_each(|member| member.start_as(Program::Ours).unwrap());
     members.record().check(&members).await.unwrap();
 }
 
@@ -115,23 +180,52 @@ async fn a_single_member_survives_a_changed_address() {
 
 #[tokio::test]
 async fn only_peers_reach_the_node() {
-    let members = Deployment::members(1).tls().flags(["--peer-cert-allowed-cn=m0"]).start().await.unwrap();
+    let members = Deployment::members(1)
+        .tls()
+        .flags(["--peer-cert-allowed-cn=m0"])
+        .start()
+        .await
+        .unwrap();
     let address = members[0].peer_endpoint().to_string();
     let dir = members.dir().join("tls");
     let is_answered = async |tls: Option<Tls>| {
         let connector = Arc::new(TcpConnector::new(tls, false).unwrap());
-        Cluster::new([&address], connector, Settings::default()).unwrap().admin().status(&address).await.is_ok()
+        Cluster::new([&address], connector, Settings::default())
+            .unwrap()
+            .admin()
+            .status(&address)
+            .await
+            .is_ok()
     };
-    let with =
-        |CertificateFiles { ca, cert, key }| Tls { ca, identity: Some(Identity { cert, key }), server_name: None };
+    let with = |CertificateFiles { ca, cert, key }| Tls {
+        ca,
+        identity: Some(Identity { cert, key }),
+        server_name: None,
+    };
     let own = with(certificate_files(&dir, "m0"));
-    members[0].wait_until("answering a peer", async || is_answered(Some(own.clone())).await).await.unwrap();
+    members[0]
+        .wait_until("answering a peer", async || {
+            is_answered(Some(own.clone())).await
+        })
+        .await
+        .unwrap();
     local_cluster::run(&mut members.tool("journal", &["status"])).unwrap();
     let other_dir = members.dir().join("other");
     local_cluster::issue(&other_dir, &["m0"]).unwrap();
-    let forged = Tls { ca: own.ca.clone(), ..with(certificate_files(&other_dir, "m0")) };
+    let forged = Tls {
+        ca: own.ca.clone(),
+        ..with(certificate_files(&other_dir, "m0"))
+    };
     let other_name = with(certificate_files(&dir, "m1"));
-    for stranger in [None, Some(Tls { identity: None, ..own.clone() }), Some(forged), Some(other_name)] {
+    for stranger in [
+        None,
+        Some(Tls {
+            identity: None,
+            ..own.clone()
+        }),
+        Some(forged),
+        Some(other_name),
+    ] {
         assert!(!is_answered(stranger.clone()).await, "{stranger:?}");
     }
 }
@@ -142,13 +236,20 @@ async fn self_signed_peers_form_a_cluster_with_a_warning() {
     let https = |urls: String| urls.replace("http://", "https://");
     for member in members.iter() {
         member.set_flag("peer-auto-tls", "true");
-        member.set_flag("listen-peer-urls", &https(member.peer_url()).replace("127.0.0.1", "0.0.0.0"));
+        member.set_flag(
+            "listen-peer-urls",
+            &https(member.peer_url()).replace("127.0.0.1", "0.0.0.0"),
+        );
         member.set_flag("initial-advertise-peer-urls", &https(member.peer_url()));
         member.set_flag("initial-cluster", &https(members.initial_cluster()));
         member.start_as(Program::Ours).unwrap();
     }
     members.record().check(&members).await.unwrap();
-    assert!(members[0].log_text().contains("the peer port is as open as etcd's"));
+    assert!(
+        members[0]
+            .log_text()
+            .contains("the peer port is as open as etcd's")
+    );
 }
 
 /// systemd sends SIGTERM to all processes of a unit.
@@ -171,11 +272,16 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
     member.set_variable("NOTIFY_SOCKET", path.to_str().unwrap());
     member.start_as(Program::Ours).unwrap();
     assert_eq!(next(), "READY=1");
-    // The notification means that the adapter serves. It may learn of its node's vote a moment later.
+    // The notification means that the adapter serves. It may learn of its node's vote a moment
+    // later.
     let page = member.page("/readyz?exclude=vote").await.unwrap();
     assert_eq!(page.status, 200, "{}", page.body);
 
-    let all = member.children().into_iter().chain(member.pid()).map(|pid| pid.to_string());
+    let all = member
+        .children()
+        .into_iter()
+        .chain(member.pid())
+        .map(|pid| pid.to_string());
     assert!(Command::new("kill").args(all).status().unwrap().success());
     assert_eq!(next(), "STOPPING=1");
     assert!(member.wait_end().await.unwrap().success());
@@ -188,10 +294,18 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
 async fn the_version_and_the_help_have_etcds_form() {
     let members = Deployment::members(1).prepare().await.unwrap();
     let print = |flag: &str| {
-        let output = Command::new(members[0].bin().join("etcd")).arg(flag).output().unwrap();
+        let output = Command::new(members[0].bin().join("etcd"))
+            .arg(flag)
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{flag}");
         String::from_utf8(output.stdout).unwrap()
     };
-    assert!(print("--version").starts_with("etcd Version: 3.") && print("-version").contains("Go OS/Arch: linux/"));
-    assert!(print("--help").contains("--force-new-cluster") && !print("-h").contains("--ephemeral"));
+    assert!(
+        print("--version").starts_with("etcd Version: 3.")
+            && print("-version").contains("Go OS/Arch: linux/")
+    );
+    assert!(
+        print("--help").contains("--force-new-cluster") && !print("-h").contains("--ephemeral")
+    );
 }

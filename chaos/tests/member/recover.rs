@@ -1,4 +1,5 @@
-//! The worst day of members: `recover` names the furthest copy, and `--force-new-cluster` continues it.
+//! The worst day of members: `recover` names the furthest copy, and `--force-new-cluster` continues
+//! it.
 
 use std::process::Command;
 
@@ -13,11 +14,13 @@ fn succeeds(program: &str, args: &[&str]) -> bool {
 }
 
 fn recover(members: &Deployment, args: &[&str]) -> Running {
-    members.spawn(members.tool("etcd-adapter", &[&["recover"], args].concat())).unwrap()
+    members
+        .spawn(members.tool("etcd-adapter", &[&["recover"], args].concat()))
+        .unwrap()
 }
 
-/// Repeats the command until it prints this text, because members answer only some time after their start. It must
-/// fail.
+/// Repeats the command until it prints this text, because members answer only some time after their
+/// start. It must fail.
 async fn fails_with(members: &Deployment, args: &[&str], text: &str) -> String {
     let mut printed = String::new();
     let prints = async || {
@@ -30,7 +33,10 @@ async fn fails_with(members: &Deployment, args: &[&str], text: &str) -> String {
 }
 
 async fn write(through: &[Member]) -> Written {
-    Recorder::start(through, Workload::default()).check(through).await.unwrap()
+    Recorder::start(through, Workload::default())
+        .check(through)
+        .await
+        .unwrap()
 }
 
 async fn force(member: &Member) {
@@ -41,7 +47,11 @@ async fn force(member: &Member) {
 /// Of four members, `m0` is behind, and `m2` and `m3` are lost.
 #[tokio::test]
 async fn recover_names_the_furthest_copy_and_changes_nothing() {
-    let members = Deployment::members(4).timers(Timers::Short).prepare().await.unwrap();
+    let members = Deployment::members(4)
+        .timers(Timers::Short)
+        .prepare()
+        .await
+        .unwrap();
     let archive = members.path("archive");
     let behind = &members[0];
     let furthest = &members[1];
@@ -53,33 +63,68 @@ async fn recover_names_the_furthest_copy_and_changes_nothing() {
     behind.stop().await.unwrap();
     let written = write(&members[1..]).await;
     let is_archived = async || {
-        let dry_run = members.tool("etcd-adapter", &["restore", "--from", &archive, "--replace", "--dry-run"]);
-        let printed = members.spawn(dry_run).unwrap().finish().await.unwrap_or_default();
-        let revision = printed.split("It has revision ").nth(1).and_then(|rest| rest.split(',').next()?.parse().ok());
+        let dry_run = members.tool(
+            "etcd-adapter",
+            &["restore", "--from", &archive, "--replace", "--dry-run"],
+        );
+        let printed = members
+            .spawn(dry_run)
+            .unwrap()
+            .finish()
+            .await
+            .unwrap_or_default();
+        let revision = printed
+            .split("It has revision ")
+            .nth(1)
+            .and_then(|rest| rest.split(',').next()?.parse().ok());
         revision.is_some_and(|revision: i64| revision >= written.revision())
     };
     furthest.wait_until("archived", is_archived).await.unwrap();
     recover(&members, &[]).finish().await.unwrap();
-    // A node that has led may lead again after its start, and would then bring the other one up to date.
+    // A node that has led may lead again after its start, and would then bring the other one up to
+    // date.
     let leader = NodeId(node_status(&members[2]).await.unwrap().node_id);
     for group in node_status(furthest).await.unwrap().groups {
-        let moved = async || journal(furthest).transfer_leader(group.id(), Some(leader)).await.is_ok();
+        let moved = async || {
+            journal(furthest)
+                .transfer_leader(group.id(), Some(leader))
+                .await
+                .is_ok()
+        };
         furthest.wait_until("following", moved).await.unwrap();
     }
     furthest.stop().await.unwrap();
     members[2..].iter().for_each(|lost| lost.wipe().unwrap());
 
     let place = furthest.data_dir().display().to_string();
-    fails_with(&members, &[&place, "--gone", "m0,m1,m2,m3"], &format!("The furthest copy is {place}/member/")).await;
+    fails_with(
+        &members,
+        &[&place, "--gone", "m0,m1,m2,m3"],
+        &format!("The furthest copy is {place}/member/"),
+    )
+    .await;
 
-    [behind, furthest].iter().for_each(|member| member.start().unwrap());
-    let plan = fails_with(&members, &["--gone", "m2,m3", "--yes"], "The furthest member is m1").await;
-    assert!(plan.contains("the adapter m0") && plan.contains("writes through m2, m3 from"), "{plan}");
+    [behind, furthest]
+        .iter()
+        .for_each(|member| member.start().unwrap());
+    let plan = fails_with(
+        &members,
+        &["--gone", "m2,m3", "--yes"],
+        "The furthest member is m1",
+    )
+    .await;
+    assert!(
+        plan.contains("the adapter m0") && plan.contains("writes through m2, m3 from"),
+        "{plan}"
+    );
     assert_eq!(node_status(furthest).await.unwrap().members.len(), 4);
 
     // The adapter's answer does not speak for its node, which may hold more.
     Signal::Stop.send_to(furthest.child("node").unwrap());
-    recover(&members, &["--gone", "m2,m3"]).wait_printed("the node of the member m1 is silent").await.unwrap();
+    recover(&members, &["--gone", "m2,m3"])
+        .wait_printed("the node of the member m1 is silent")
+        .await
+        .unwrap();
 
     // The archive makes up for the loss of that member, too.
     furthest.wipe().unwrap();
@@ -93,38 +138,60 @@ async fn a_deposed_leaders_write_reuses_no_revision() {
     let members = Deployment::members(3).start().await.unwrap();
     let deposed = &members[0];
     let others = &members[1..];
-    let log = deposed.data_dir().join("member/journal").display().to_string();
+    let log = deposed
+        .data_dir()
+        .join("member/journal")
+        .display()
+        .to_string();
     let leads = async || {
         let node = node_status(deposed).await.unwrap();
         for group in &node.groups {
-            let _ = journal(deposed).transfer_leader(group.id(), Some(NodeId(node.node_id))).await;
+            let _ = journal(deposed)
+                .transfer_leader(group.id(), Some(NodeId(node.node_id)))
+                .await;
         }
         node.groups.iter().all(|group| group.leads())
     };
     deposed.wait_until("leading", leads).await.unwrap();
     deposed.client().put("key", "old").await.unwrap();
-    others.iter().for_each(|other| Signal::Stop.send_to(other.child("node").unwrap()));
+    others
+        .iter()
+        .for_each(|other| Signal::Stop.send_to(other.child("node").unwrap()));
     let mut client = deposed.client();
     tokio::spawn(async move { client.put("key", "unacknowledged").await });
     let has_appended = async || succeeds("grep", &["-rqF", "unacknowledged", &log]);
-    deposed.wait_until("holding an unacknowledged put", has_appended).await.unwrap();
+    deposed
+        .wait_until("holding an unacknowledged put", has_appended)
+        .await
+        .unwrap();
     members.iter().for_each(Member::kill9);
 
     others.iter().for_each(|other| other.start().unwrap());
     let put = async || others[0].client().put("key", "acknowledged").await;
-    let acknowledged = others[0].wait_until("acknowledging a put", put).await.unwrap();
+    let acknowledged = others[0]
+        .wait_until("acknowledging a put", put)
+        .await
+        .unwrap();
     others.iter().for_each(|lost| lost.wipe().unwrap());
 
     force(deposed).await;
     let (value, revision) = deposed.client().get("key").await.unwrap().unwrap();
     assert!(value.starts_with(b"unacknowledged"), "{value:?}");
-    assert!(revision > acknowledged, "revision {revision} has two meanings");
+    assert!(
+        revision > acknowledged,
+        "revision {revision} has two meanings"
+    );
 }
 
-/// `m0` and `m1` acknowledge writes. Then `m1` returns from an earlier image, and forms a majority with `m2`.
+/// `m0` and `m1` acknowledge writes. Then `m1` returns from an earlier image, and forms a majority
+/// with `m2`.
 #[tokio::test]
 async fn a_fork_is_shown_and_the_chosen_history_continues() {
-    let members = Deployment::members(3).timers(Timers::Short).start().await.unwrap();
+    let members = Deployment::members(3)
+        .timers(Timers::Short)
+        .start()
+        .await
+        .unwrap();
     let honest = &members[0];
     let returned = &members[1];
     let others = &members[1..];
@@ -145,13 +212,28 @@ async fn a_fork_is_shown_and_the_chosen_history_continues() {
     honest.start().unwrap();
     let warns = async || {
         let page = honest.page("/readyz").await;
-        page.is_ok_and(|it| it.status == 503 && it.body.contains("forked") && it.body.contains("do not wipe"))
+        page.is_ok_and(|it| {
+            it.status == 503 && it.body.contains("forked") && it.body.contains("do not wipe")
+        })
     };
-    honest.wait_until("reporting the fork", warns).await.unwrap();
-    let has_stopped = async || node_status(honest).await.is_some_and(|node| node.fork.is_some());
-    honest.wait_until("keeping its log apart", has_stopped).await.unwrap();
+    honest
+        .wait_until("reporting the fork", warns)
+        .await
+        .unwrap();
+    let has_stopped = async || {
+        node_status(honest)
+            .await
+            .is_some_and(|node| node.fork.is_some())
+    };
+    honest
+        .wait_until("keeping its log apart", has_stopped)
+        .await
+        .unwrap();
     fails_with(&members, &[], "has two histories").await;
-    recover(&members, &["--continue", "m0", "--yes"]).wait_printed("is recovered").await.unwrap();
+    recover(&members, &["--continue", "m0", "--yes"])
+        .wait_printed("is recovered")
+        .await
+        .unwrap();
     write(others).await;
     written.check(returned).await.unwrap();
     assert!(!honest.is_ready().await, "its node cannot vote");

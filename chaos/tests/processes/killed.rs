@@ -27,10 +27,19 @@ async fn a_killed_adapter_loses_no_acknowledged_write() {
     let deployment = Deployment::separate(1).start().await.unwrap();
     let adapter = &deployment[0];
     for _ in 0..3 {
-        let recorder =
-            Recorder::start(&deployment, Workload { clients: 8, pause: Duration::ZERO, ..Workload::default() });
+        let recorder = Recorder::start(
+            &deployment,
+            Workload {
+                clients: 8,
+                pause: Duration::ZERO,
+                ..Workload::default()
+            },
+        );
         recorder.wait_for_write(adapter).await.unwrap();
-        adapter.wait_until("under load", async || recorder.acknowledged() >= 80).await.unwrap();
+        adapter
+            .wait_until("under load", async || recorder.acknowledged() >= 80)
+            .await
+            .unwrap();
         adapter.kill9();
         let written = recorder.end().await;
         adapter.restart().await.unwrap();

@@ -1,5 +1,6 @@
-//! The most telling tests with real processes, for `make test`. They need no other software and no root, and they wait
-//! for events instead of measuring times. The long ones are in `../cluster` and `../adapters`.
+//! The most telling tests with real processes, for `make test`. They need no other software and no
+//! root, and they wait for events instead of measuring times. The long ones are in `../cluster` and
+//! `../adapters`.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -7,7 +7,8 @@ use local_cluster::{Deployment, run};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::{MemberAddRequest, MemberListRequest};
 
-/// Only the supervisor is killed, so its children must end with it, or they would keep the ports and the directory.
+/// Only the supervisor is killed, so its children must end with it, or they would keep the ports
+/// and the directory.
 #[tokio::test]
 async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
     let members = Deployment::members(1).start().await.unwrap();
@@ -27,15 +28,30 @@ async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
 /// A member's machine has no file named `etcd-adapter` or `journal`.
 fn etcd(member: &Member, line: &str) -> Result<String, String> {
     let mut etcd = Command::new(member.bin().join("etcd"));
-    etcd.args(line.split(' ')).current_dir(member.home()).env_clear();
-    run(etcd.env("JOURNAL_ENDPOINTS", member.peer_endpoint().to_string()).env("JOURNAL_TIMEOUT", "60s"))
+    etcd.args(line.split(' '))
+        .current_dir(member.home())
+        .env_clear();
+    run(etcd
+        .env("JOURNAL_ENDPOINTS", member.peer_endpoint().to_string())
+        .env("JOURNAL_TIMEOUT", "60s"))
 }
 
 async fn ids(member: &Member) -> Vec<u64> {
-    let list =
-        async || ClusterClient::new(member.channel()).member_list(MemberListRequest { linearizable: true }).await;
-    let listed = member.wait_until("listing the members", list).await.unwrap();
-    listed.into_inner().members.iter().map(|member| member.id).collect()
+    let list = async || {
+        ClusterClient::new(member.channel())
+            .member_list(MemberListRequest { linearizable: true })
+            .await
+    };
+    let listed = member
+        .wait_until("listing the members", list)
+        .await
+        .unwrap();
+    listed
+        .into_inner()
+        .members
+        .iter()
+        .map(|member| member.id)
+        .collect()
 }
 
 /// The restore may be the remedy for adapters that do not answer, so it must not depend on them.
@@ -45,17 +61,35 @@ async fn a_restore_refuses_a_learner_and_needs_no_member_list() {
     let member = &members[0];
     let writer = members.record();
     let written = writer.check(&members).await.unwrap();
-    let restore = |url: &str| etcd(member, &format!("restore --from journal:kubernetes --replace --endpoint {url}"));
+    let restore = |url: &str| {
+        etcd(
+            member,
+            &format!("restore --from journal:kubernetes --replace --endpoint {url}"),
+        )
+    };
 
-    let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
-    ClusterClient::new(member.channel()).member_add(add).await.unwrap();
+    let add = MemberAddRequest {
+        peer_ur_ls: vec!["http://127.0.0.1:1".into()],
+        is_learner: true,
+    };
+    ClusterClient::new(member.channel())
+        .member_add(add)
+        .await
+        .unwrap();
     let refused = restore(&member.client_url()).unwrap_err();
-    assert!(refused.contains("is a learner: promote or remove it first"), "{refused}");
+    assert!(
+        refused.contains("is a learner: promote or remove it first"),
+        "{refused}"
+    );
     assert!(!etcd(member, "journal list").unwrap().contains("closed"));
 
     let printed = restore(&members.free_address().to_string()).unwrap();
     assert!(printed.contains("The members get new ids"), "{printed}");
-    assert!(etcd(member, "journal list").unwrap().contains("kubernetes.closed-"));
+    assert!(
+        etcd(member, "journal list")
+            .unwrap()
+            .contains("kubernetes.closed-")
+    );
     written.check(member).await.unwrap();
     assert_eq!(ids(member).await.len(), 1);
 }
@@ -75,12 +109,28 @@ async fn a_missing_archive_directory_stops_only_the_archiver() {
     assert!(!member.home().join("backup").exists());
 
     std::fs::create_dir(member.home().join("backup")).unwrap();
-    let answers = async || member.page("/metrics/archive").await.is_ok_and(|page| page.status == 200);
-    member.wait_until("serving the archiver's metrics", answers).await.unwrap();
-    let has_begun = async || etcd(member, "archive list --from backup").unwrap().contains("kubernetes");
+    let answers = async || {
+        member
+            .page("/metrics/archive")
+            .await
+            .is_ok_and(|page| page.status == 200)
+    };
+    member
+        .wait_until("serving the archiver's metrics", answers)
+        .await
+        .unwrap();
+    let has_begun = async || {
+        etcd(member, "archive list --from backup")
+            .unwrap()
+            .contains("kubernetes")
+    };
     member.wait_until("archiving", has_begun).await.unwrap();
     assert!(member.stop().await.unwrap().unwrap().success());
-    assert!(!member.log_text().contains("and is killed"), "{}", member.log_end());
+    assert!(
+        !member.log_text().contains("and is killed"),
+        "{}",
+        member.log_end()
+    );
 }
 
 /// As `kubeadm reset` leaves it. An adapter dies of its missing files sooner or later.
@@ -88,9 +138,17 @@ async fn a_missing_archive_directory_stops_only_the_archiver() {
 async fn a_data_directory_that_is_emptied_under_a_member_stays_empty() {
     let members = Deployment::members(1).start().await.unwrap();
     let member = &members[0];
-    std::fs::rename(member.data_dir().join("member"), members.dir().join("deleted")).unwrap();
+    std::fs::rename(
+        member.data_dir().join("member"),
+        members.dir().join("deleted"),
+    )
+    .unwrap();
     member.kill_child("child").unwrap();
     assert!(!member.wait_end().await.unwrap().success());
-    assert!(member.log_text().contains("the data directory was emptied"), "{}", member.log_end());
+    assert!(
+        member.log_text().contains("the data directory was emptied"),
+        "{}",
+        member.log_end()
+    );
     assert_eq!(std::fs::read_dir(member.data_dir()).unwrap().count(), 0);
 }

@@ -26,7 +26,11 @@ const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
          `--listen-metrics-urls` only.",
         &[etcd_replica::metrics::ADAPTER],
     ),
-    ("Supervisor", "These are on its adapter's page.", &[etcd_replica::metrics::SUPERVISOR]),
+    (
+        "Supervisor",
+        "These are on its adapter's page.",
+        &[etcd_replica::metrics::SUPERVISOR],
+    ),
     (
         "etcd's metrics on an adapter",
         "etcd's dashboards and [most of its alerts](alerts.md#if-you-keep-etcds-alerts) work.\n\
@@ -38,7 +42,11 @@ const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
         "Times are in Unix time, and 0 until their event happens in this process.",
         &[etcd_recovery::metrics::ARCHIVER],
     ),
-    ("Process", "Nodes, adapters and the archiver show these.", &[journal_service::metrics::PROCESS]),
+    (
+        "Process",
+        "Nodes, adapters and the archiver show these.",
+        &[journal_service::metrics::PROCESS],
+    ),
 ];
 
 const REGENERATE: &str = "UPDATE_DOCS=1 make t T=the_page_of_metrics";
@@ -51,8 +59,18 @@ fn generated() -> String {
     );
     for (title, text, lists) in SECTIONS {
         page += &format!("\n## {title}\n\n{text}\n\nMetric | Type | Meaning\n-|-|-\n");
-        for Metric { name, kind, labels, help } in lists.concat() {
-            let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        for Metric {
+            name,
+            kind,
+            labels,
+            help,
+        } in lists.concat()
+        {
+            let labels = if labels.is_empty() {
+                String::new()
+            } else {
+                format!("{{{}}}", labels.join(","))
+            };
             page += &format!("`{name}{labels}` | {} | {help}\n", kind.as_str());
         }
     }
@@ -66,7 +84,10 @@ fn the_page_of_metrics_matches_the_declarations() {
         std::fs::write(&path, generated()).unwrap();
     }
     let page = std::fs::read_to_string(&path).unwrap();
-    assert!(page == generated(), "docs/operations/metrics.md is out of date. Run: {REGENERATE}");
+    assert!(
+        page == generated(),
+        "docs/operations/metrics.md is out of date. Run: {REGENERATE}"
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The ports that ask for no certificate, and the URLs that a command has not been given by its operator.
+//! The ports that ask for no certificate, and the URLs that a command has not been given by its
+//! operator.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -8,11 +9,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 fn one_node() -> Options {
-    Options { nodes: Some(1), ..Options::default() }
+    Options {
+        nodes: Some(1),
+        ..Options::default()
+    }
 }
 
 /// Sends a request from this address, and returns the connection and the status line of the answer.
-async fn ask(from: Ipv4Addr, to: SocketAddr, request: &str) -> std::io::Result<(TcpStream, String)> {
+async fn ask(
+    from: Ipv4Addr,
+    to: SocketAddr,
+    request: &str,
+) -> std::io::Result<(TcpStream, String)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;
     let mut stream = socket.connect(to).await?;
@@ -24,15 +32,38 @@ async fn ask(from: Ipv4Addr, to: SocketAddr, request: &str) -> std::io::Result<(
 
 #[tokio::test]
 async fn metrics_ports_name_no_key() {
-    let deployment = Deployment::separate(1).nodes(one_node()).start().await.unwrap();
+    let deployment = Deployment::separate(1)
+        .nodes(one_node())
+        .start()
+        .await
+        .unwrap();
     let adapter = &deployment[0];
     let node = deployment.cluster().node(0);
-    deployment.client(0).put("/payroll/key", "value").await.unwrap();
-    assert!(get(adapter.endpoint(), "/adapter/usage", PATIENCE).await.unwrap().body.contains("payroll"));
-    for page in [adapter.page("/metrics").await, node.page("/metrics").await, node.page("/status.json").await] {
+    deployment
+        .client(0)
+        .put("/payroll/key", "value")
+        .await
+        .unwrap();
+    assert!(
+        get(adapter.endpoint(), "/adapter/usage", PATIENCE)
+            .await
+            .unwrap()
+            .body
+            .contains("payroll")
+    );
+    for page in [
+        adapter.page("/metrics").await,
+        node.page("/metrics").await,
+        node.page("/status.json").await,
+    ] {
         assert!(page.is_ok_and(|page| page.status == 200 && !page.body.contains("payroll")));
     }
-    for path in ["/adapter/usage", "/adapter/capacity", "/adapter/hash", "/debug/vars"] {
+    for path in [
+        "/adapter/usage",
+        "/adapter/capacity",
+        "/adapter/hash",
+        "/debug/vars",
+    ] {
         assert_eq!(adapter.page(path).await.unwrap().status, 404, "{path}");
     }
 }
@@ -42,25 +73,57 @@ async fn a_node_answers_no_call_that_a_browser_could_send() {
     let cluster = Cluster::start(one_node()).await.unwrap();
     let call = "POST /journal.v1.Cluster/Status HTTP/1.1\r\nHost: evil.example\r\nContent-Type: application/grpc\r\n\
         Content-Length: 5\r\n\r\n\0\0\0\0\0";
-    assert_eq!(ask(Ipv4Addr::LOCALHOST, cluster.node(0).endpoint(), call).await.unwrap().1, "HTTP/1.1 405");
+    assert_eq!(
+        ask(Ipv4Addr::LOCALHOST, cluster.node(0).endpoint(), call)
+            .await
+            .unwrap()
+            .1,
+        "HTTP/1.1 405"
+    );
 }
 
-/// Each connection is a probe itself, and then stays open. The node gets more than its main port would admit.
+/// Each connection is a probe itself, and then stays open. The node gets more than its main port
+/// would admit.
 #[tokio::test]
 async fn idle_connections_keep_no_probe_out() {
-    let deployment = Deployment::separate(1).nodes(one_node()).start().await.unwrap();
+    let deployment = Deployment::separate(1)
+        .nodes(one_node())
+        .start()
+        .await
+        .unwrap();
     let adapter = &deployment[0];
     let node = deployment.cluster().node(0);
     let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: files.maximum,
+            ..files
+        },
+    )
+    .unwrap();
     let _archiver = deployment.archiver(&[]).unwrap();
     let archiver = deployment.archiver_metrics();
-    adapter.wait_until("archived", async || get(archiver, "/metrics", PATIENCE).await.is_ok()).await.unwrap();
+    adapter
+        .wait_until("archived", async || {
+            get(archiver, "/metrics", PATIENCE).await.is_ok()
+        })
+        .await
+        .unwrap();
     for (port, count) in [(node.metrics_endpoint(), 1100), (archiver, 100)] {
         let mut held = Vec::new();
         for number in 0..count {
-            let asked = ask(Ipv4Addr::new(127, 0, 0, 2), port, "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n").await;
-            held.push(asked.unwrap_or_else(|error| panic!("probe {number}: {error}")).0);
+            let asked = ask(
+                Ipv4Addr::new(127, 0, 0, 2),
+                port,
+                "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n",
+            )
+            .await;
+            held.push(
+                asked
+                    .unwrap_or_else(|error| panic!("probe {number}: {error}"))
+                    .0,
+            );
         }
         let oldest = tokio::time::timeout(PATIENCE, held[0].read_to_end(&mut Vec::new())).await;
         assert!(oldest.is_ok(), "{port} keeps every connection");
@@ -69,15 +132,43 @@ async fn idle_connections_keep_no_probe_out() {
 
 #[tokio::test]
 async fn with_a_ca_an_advertised_url_gets_no_plain_text() {
-    let deployment = Deployment::separate(2).nodes(one_node()).tls().prepare().await.unwrap();
+    let deployment = Deployment::separate(2)
+        .nodes(one_node())
+        .tls()
+        .prepare()
+        .await
+        .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    deployment[1].set_flag("advertise-client-urls", &format!("http://{}", listener.local_addr().unwrap()));
+    deployment[1].set_flag(
+        "advertise-client-urls",
+        &format!("http://{}", listener.local_addr().unwrap()),
+    );
     deployment.start().await.unwrap();
-    let mut command =
-        deployment.tool("etcd-adapter", &["tier", "set", "small", "--endpoints", &deployment[0].client_url()]);
+    let mut command = deployment.tool(
+        "etcd-adapter",
+        &[
+            "tier",
+            "set",
+            "small",
+            "--endpoints",
+            &deployment[0].client_url(),
+        ],
+    );
     let files = deployment[0].client_certificate().unwrap();
-    command.arg("--cacert").arg(files.ca).arg("--cert").arg(files.cert).arg("--key").arg(files.key);
+    command
+        .arg("--cacert")
+        .arg(files.ca)
+        .arg("--cert")
+        .arg(files.cert)
+        .arg("--key")
+        .arg(files.key);
     let _tool = deployment.spawn(command).unwrap();
-    let (mut stream, _) = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
-    assert_eq!(stream.read_u8().await.unwrap(), etcd_server::front::connection::TLS_FIRST_BYTE);
+    let (mut stream, _) = tokio::time::timeout(PATIENCE, listener.accept())
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        stream.read_u8().await.unwrap(),
+        etcd_server::front::connection::TLS_FIRST_BYTE
+    );
 }

@@ -12,17 +12,27 @@ fn mode(path: &Path) -> u32 {
 
 /// The path, and all paths below it.
 fn tree(path: PathBuf) -> Vec<PathBuf> {
-    let below = std::fs::read_dir(&path).into_iter().flatten().flat_map(|entry| tree(entry.unwrap().path()));
+    let below = std::fs::read_dir(&path)
+        .into_iter()
+        .flatten()
+        .flat_map(|entry| tree(entry.unwrap().path()));
     below.chain([path.clone()]).collect()
 }
 
 #[tokio::test]
 async fn files_are_private_and_sockets_keep_the_usual_mode() {
-    let setup = Deployment::separate(1).nodes(Options { nodes: Some(1), ..Options::default() });
+    let setup = Deployment::separate(1).nodes(Options {
+        nodes: Some(1),
+        ..Options::default()
+    });
     let deployment = setup.prepare().await.unwrap();
     let adapter = &deployment[0];
     let [socket, usual] = ["metrics", "usual"].map(|name| deployment.dir().join(name));
-    let urls = format!("http://{},unix://{}", adapter.metrics_endpoint(), socket.display());
+    let urls = format!(
+        "http://{},unix://{}",
+        adapter.metrics_endpoint(),
+        socket.display()
+    );
     adapter.set_flag("listen-metrics-urls", &urls);
     deployment.start().await.unwrap();
     let _usual = UnixListener::bind(&usual).unwrap();
@@ -31,8 +41,16 @@ async fn files_are_private_and_sockets_keep_the_usual_mode() {
     deployment.client(0).put("secret", "value").await.unwrap();
     adapter.stop().await.unwrap();
     let paths = tree(adapter.data_dir());
-    assert!(paths.iter().any(|path| path.extension().is_some_and(|it| it == "sst")), "{paths:?}");
-    let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
+    assert!(
+        paths
+            .iter()
+            .any(|path| path.extension().is_some_and(|it| it == "sst")),
+        "{paths:?}"
+    );
+    let open: Vec<_> = paths
+        .iter()
+        .filter(|path| mode(path) & 0o077 != 0)
+        .collect();
     assert!(open.is_empty(), "{open:?}");
     deployment.stop().await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Restores that are killed, repeated, or made after the loss of a majority, and the archiver that follows them.
+//! Restores that are killed, repeated, or made after the loss of a majority, and the archiver that
+//! follows them.
 
 use std::net::TcpListener;
 use std::pin::pin;
@@ -14,7 +15,8 @@ use local_cluster::{Deployment, Options, Process, Running, eventually, run, sibl
 
 use crate::support::{lose_disks, put, serves, wait_archiver_metric};
 
-/// A dropped future sends no further request, like a killed process. Each round lets the restore go further.
+/// A dropped future sends no further request, like a killed process. Each round lets the restore go
+/// further.
 #[tokio::test]
 async fn a_killed_restore_is_invisible_and_can_be_run_again() {
     let deployment = start().await;
@@ -29,27 +31,55 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
     let mut polls = 1;
     let mut invisible = 0;
     let lines = loop {
-        let destination = Destination::new(cluster.client().unwrap(), name.clone(), FillingKind::Replacement);
+        let destination = Destination::new(
+            cluster.client().unwrap(),
+            name.clone(),
+            FillingKind::Replacement,
+        );
         let mut lines = Vec::new();
         let filling = async {
-            let published = destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
-            destination.report_loss(&content, published.closed.as_ref(), &mut |line| lines.push(line)).await;
+            let published = destination
+                .publish(&mut content, now_ms(), &mut |_, _| ())
+                .await?;
+            destination
+                .report_loss(&content, published.closed.as_ref(), &mut |line| {
+                    lines.push(line)
+                })
+                .await;
             anyhow::Ok(())
         };
         let filled = at_most(polls, filling).await;
-        let visible = cluster.client().unwrap().journal(&name).await.unwrap().describe().await.unwrap();
+        let visible = cluster
+            .client()
+            .unwrap()
+            .journal(&name)
+            .await
+            .unwrap()
+            .describe()
+            .await
+            .unwrap();
         if visible.identity() == before.identity() {
             invisible += 1;
         } else {
-            assert!(visible.checkpoints.iter().any(|it| it.registered.is_some()), "incomplete after {polls} polls");
+            assert!(
+                visible.checkpoints.iter().any(|it| it.registered.is_some()),
+                "incomplete after {polls} polls"
+            );
         }
         // A request of the previous round may arrive late, and make this round fail.
-        if filled.is_some_and(|filled| filled.inspect_err(|error| assert!(polls < 10_000, "{error:#}")).is_ok()) {
+        if filled.is_some_and(|filled| {
+            filled
+                .inspect_err(|error| assert!(polls < 10_000, "{error:#}"))
+                .is_ok()
+        }) {
             break lines;
         }
         polls += 1 + polls / 3;
     };
-    assert!(invisible >= 4 && lines[0].starts_with("Not restored: "), "{invisible} rounds, {lines:?}");
+    assert!(
+        invisible >= 4 && lines[0].starts_with("Not restored: "),
+        "{invisible} rounds, {lines:?}"
+    );
     serves(&deployment[0], &["kept"], &["undone"]).await;
 }
 
@@ -57,7 +87,9 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
 async fn at_most<T>(mut polls: u32, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let limited = std::future::poll_fn(|context| {
-        let Some(left) = polls.checked_sub(1) else { return Poll::Ready(None) };
+        let Some(left) = polls.checked_sub(1) else {
+            return Poll::Ready(None);
+        };
         polls = left;
         future.as_mut().poll(context).map(Some)
     });
@@ -76,7 +108,15 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
     let waiting = command(&["restore", &from, "--file=unused", "--dry-run", &work]);
     let waiting = Process::spawn(waiting, &logs.path().join("log")).unwrap();
     let _connection = silent.accept().unwrap();
-    let other = || run(&mut command(&["restore", "--from=http://127.0.0.1:1", "--file=unused", "--dry-run", &work]));
+    let other = || {
+        run(&mut command(&[
+            "restore",
+            "--from=http://127.0.0.1:1",
+            "--file=unused",
+            "--dry-run",
+            &work,
+        ]))
+    };
     assert!(other().unwrap_err().contains("could not be asked"));
     assert_eq!(count(), 1, "the directory of a running command stays");
     drop(waiting);
@@ -94,23 +134,34 @@ async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
     let dir = adapter.data_dir().display().to_string();
     put(&deployment[0], "flushed").await;
     adapter.stop().await.unwrap();
-    assert!(!run_restore(&deployment, &dir, &dry_run).unwrap().contains("Not in this source"));
+    assert!(
+        !run_restore(&deployment, &dir, &dry_run)
+            .unwrap()
+            .contains("Not in this source")
+    );
     adapter.start().unwrap();
     adapter.wait_ready().await.unwrap();
     put(&deployment[0], "unflushed").await;
     adapter.kill9();
     lose_all_nodes(&deployment).await;
 
-    let warns = |printed: String| printed.contains("Not in this source") || printed.contains(" 2 keys");
-    eventually("the store is read with a warning", async || run_restore(&deployment, &dir, &dry_run).is_ok_and(warns))
+    let warns =
+        |printed: String| printed.contains("Not in this source") || printed.contains(" 2 keys");
+    eventually("the store is read with a warning", async || {
+        run_restore(&deployment, &dir, &dry_run).is_ok_and(warns)
+    })
+    .await
+    .unwrap();
+    adapter.start().unwrap();
+    let answers =
+        async || run_restore(&deployment, &adapter.client_url(), &dry_run).is_ok_and(warns);
+    eventually("the adapter is read with a warning", answers)
         .await
         .unwrap();
-    adapter.start().unwrap();
-    let answers = async || run_restore(&deployment, &adapter.client_url(), &dry_run).is_ok_and(warns);
-    eventually("the adapter is read with a warning", answers).await.unwrap();
 }
 
-/// Both restores go onto new nodes, so the two journals have the same lineage, the same id and the same positions.
+/// Both restores go onto new nodes, so the two journals have the same lineage, the same id and the
+/// same positions.
 #[tokio::test]
 async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
     let deployment = start().await;
@@ -134,7 +185,12 @@ async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
     let printed = run_restore(&deployment, &deployment.archive(), &["--replace"]).unwrap();
     assert!(printed.contains(" 4 keys"), "{printed}");
     put(&deployment[0], "after").await;
-    serves(adapter, &["kept", "second", "third", "fourth"], &["abandoned"]).await;
+    serves(
+        adapter,
+        &["kept", "second", "third", "fourth"],
+        &["abandoned"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -151,26 +207,55 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
     // The archiver misses both a write and the replacement.
     archiver.stop().await.unwrap();
     put(&deployment[0], "undone").await;
-    assert!(run_restore(&deployment, &snapshot, &[]).unwrap_err().contains("add --replace"));
+    assert!(
+        run_restore(&deployment, &snapshot, &[])
+            .unwrap_err()
+            .contains("add --replace")
+    );
     assert!(
         run_restore(&deployment, &snapshot, &["--replace", "--journal=typo"])
             .unwrap_err()
             .contains("--journal kubernetes")
     );
     let node = deployment.cluster().node(0).dir().display().to_string();
-    assert!(run_restore(&deployment, &node, &["--replace"]).unwrap_err().contains("etcd-adapter recover"));
+    assert!(
+        run_restore(&deployment, &node, &["--replace"])
+            .unwrap_err()
+            .contains("etcd-adapter recover")
+    );
     let two = format!("{0},{0}", adapter.client_url());
-    assert!(run_restore(&deployment, &two, &["--replace"]).unwrap_err().contains("--from takes one source"));
+    assert!(
+        run_restore(&deployment, &two, &["--replace"])
+            .unwrap_err()
+            .contains("--from takes one source")
+    );
     for flags in [&["--replace", "--dry-run"][..], &["--replace"]] {
         serves(adapter, &["undone"], &[]).await;
         let printed = run_restore(&deployment, &snapshot, flags).unwrap();
-        assert!(printed.contains("Not restored: 1 writes beyond the source"), "{printed}");
+        assert!(
+            printed.contains("Not restored: 1 writes beyond the source"),
+            "{printed}"
+        );
     }
     serves(adapter, &["kept"], &["undone"]).await;
-    let journals = deployment.cluster().client().unwrap().admin().list().await.unwrap();
-    let closed = journals.iter().find(|journal| journal.name.contains(".closed-")).unwrap();
-    let printed =
-        run_restore(&deployment, &format!("journal:{}", closed.name), &["--file=unused", "--dry-run"]).unwrap();
+    let journals = deployment
+        .cluster()
+        .client()
+        .unwrap()
+        .admin()
+        .list()
+        .await
+        .unwrap();
+    let closed = journals
+        .iter()
+        .find(|journal| journal.name.contains(".closed-"))
+        .unwrap();
+    let printed = run_restore(
+        &deployment,
+        &format!("journal:{}", closed.name),
+        &["--file=unused", "--dry-run"],
+    )
+    .unwrap();
     assert!(printed.contains(" 2 keys"), "{printed}");
     let _archiver = start_archiver(&deployment);
     put(&deployment[0], "second").await;
@@ -179,7 +264,11 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
     archived(&deployment, 2, &["--timeline", &first]).await;
 
     lose_all_nodes(&deployment).await;
-    deployment.cluster().create_adapters_journal().await.unwrap();
+    deployment
+        .cluster()
+        .create_adapters_journal()
+        .await
+        .unwrap();
     wait_archiver_metric(&deployment, "archive_refuses_journal", |value| value == 1).await;
     assert_eq!(timelines(&deployment).len(), 2);
     run_restore(&deployment, &deployment.archive(), &["--replace"]).unwrap();
@@ -189,12 +278,30 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
 }
 
 async fn start() -> Deployment {
-    let options = Options { nodes: Some(1), ..Options::default() };
-    Deployment::separate(1).nodes(options).start().await.unwrap()
+    let options = Options {
+        nodes: Some(1),
+        ..Options::default()
+    };
+    Deployment::separate(1)
+        .nodes(options)
+        .start()
+        .await
+        .unwrap()
 }
 
 fn run_restore(deployment: &Deployment, from: &str, flags: &[&str]) -> Result<String, String> {
-    run(deployment.tool("etcd-adapter", &["restore", "--from", from, "--work-dir", &deployment.path("")]).args(flags))
+    run(deployment
+        .tool(
+            "etcd-adapter",
+            &[
+                "restore",
+                "--from",
+                from,
+                "--work-dir",
+                &deployment.path(""),
+            ],
+        )
+        .args(flags))
 }
 
 /// Starts new, empty nodes at the old addresses, and waits until they are ready.
@@ -204,7 +311,9 @@ async fn lose_all_nodes(deployment: &Deployment) {
 }
 
 fn start_archiver(deployment: &Deployment) -> Running {
-    deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap()
+    deployment
+        .archiver(&["--every=100ms", "--verify-every=0s"])
+        .unwrap()
 }
 
 /// Waits until a restore from the archive has this number of keys.
@@ -212,14 +321,18 @@ async fn archived(deployment: &Deployment, keys: usize, flags: &[&str]) {
     let flags = [&["--file=unused", "--dry-run"], flags].concat();
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
     let what = format!("the archive has {keys} keys");
-    eventually(&what, async || run_restore(deployment, &deployment.archive(), &flags).is_ok_and(has_keys))
-        .await
-        .unwrap();
+    eventually(&what, async || {
+        run_restore(deployment, &deployment.archive(), &flags).is_ok_and(has_keys)
+    })
+    .await
+    .unwrap();
 }
 
 fn timelines(deployment: &Deployment) -> Vec<String> {
     let entries = std::fs::read_dir(deployment.archive()).unwrap();
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    entries
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect()
 }
 
 fn command(args: &[&str]) -> Command {

@@ -21,7 +21,11 @@ async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
             for count in 0..ROUNDS {
                 let value = count.to_string();
                 let revision = one.put(&key, value.clone()).await.unwrap();
-                let (found, mod_revision) = other.get(&key).await.unwrap().expect("the key was just written");
+                let (found, mod_revision) = other
+                    .get(&key)
+                    .await
+                    .unwrap()
+                    .expect("the key was just written");
                 assert_eq!((found, mod_revision), (Bytes::from(value), revision));
                 std::mem::swap(&mut one, &mut other);
             }
@@ -51,7 +55,12 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
         succeeded += count.unwrap();
     }
     for number in 0..2 {
-        let (value, _) = deployment.client(number).get("counter").await.unwrap().unwrap();
+        let (value, _) = deployment
+            .client(number)
+            .get("counter")
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(std::str::from_utf8(&value).unwrap(), succeeded.to_string());
     }
     // An increment fails only if another one succeeds meanwhile.
@@ -60,20 +69,30 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
     deployment.stop().await.unwrap();
 }
 
-/// Increments the counter, unless another client changes it between this function's read and write. Returns whether the
-/// increment succeeded.
+/// Increments the counter, unless another client changes it between this function's read and write.
+/// Returns whether the increment succeeded.
 async fn increment(client: &mut Client) -> bool {
     let (value, mod_revision) = client.get("counter").await.unwrap().unwrap();
     let value: u64 = std::str::from_utf8(&value).unwrap().parse().unwrap();
     let key = Bytes::from("counter");
-    let put = PutRequest { key: key.clone(), value: (value + 1).to_string().into(), ..Default::default() };
+    let put = PutRequest {
+        key: key.clone(),
+        value: (value + 1).to_string().into(),
+        ..Default::default()
+    };
     let unchanged = Compare {
         target: CompareTarget::Mod.into(),
         key,
         target_union: Some(TargetUnion::ModRevision(mod_revision)),
         ..Default::default()
     };
-    let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-    let txn = TxnRequest { compare: vec![unchanged], success, failure: Vec::new() };
+    let success = vec![RequestOp {
+        request: Some(Request::RequestPut(put)),
+    }];
+    let txn = TxnRequest {
+        compare: vec![unchanged],
+        success,
+        failure: Vec::new(),
+    };
     client.kv.txn(txn).await.unwrap().into_inner().succeeded
 }

@@ -1,6 +1,7 @@
-//! The simulation with adapters: random worlds, scenarios and planted bugs. A world is the cluster, load and faults
-//! that one seed generates. The environment variable `SIM_ADAPTER_SEEDS` sets the number of random worlds, and
-//! `SIM_FIRST` sets the first seed. Half of the worlds have two adapters, half have three.
+//! The simulation with adapters: random worlds, scenarios and planted bugs. A world is the cluster,
+//! load and faults that one seed generates. The environment variable `SIM_ADAPTER_SEEDS` sets the
+//! number of random worlds, and `SIM_FIRST` sets the first seed. Half of the worlds have two
+//! adapters, half have three.
 
 use super::{assert_found, number, run_scenario, share_of, sim, text, trace_of};
 
@@ -10,9 +11,21 @@ fn random_worlds_with_adapters_have_no_violation() {
     let count = number("SIM_ADAPTER_SEEDS", share_of(100).max(2));
     let middle = first + count / 2;
     for (adapters, first, end) in [("2", first, middle), ("3", middle, first + count)] {
-        let output = sim(&["--adapters", adapters, "--seeds", &format!("{first}..{end}")]);
+        let output = sim(&[
+            "--adapters",
+            adapters,
+            "--seeds",
+            &format!("{first}..{end}"),
+        ]);
         let output_text = text(&output);
-        println!("{}", output_text.lines().filter(|line| !line.starts_with("    ")).collect::<Vec<_>>().join("\n"));
+        println!(
+            "{}",
+            output_text
+                .lines()
+                .filter(|line| !line.starts_with("    "))
+                .collect::<Vec<_>>()
+                .join("\n")
+        );
         assert!(output.status.success(), "{output_text}");
     }
 }
@@ -100,15 +113,34 @@ fn a_flooded_partition_fills_alone_and_reopens() {
 #[ignore = "tests the simulation itself: make test-all"]
 fn planted_bugs_of_adapters_are_found() {
     for (bug, world, worlds, expected_texts) in [
-        ("unasked-tail", ["--scenario", "ride-on-resent"], 20, &["before the call"][..]),
-        ("renumbered", ["--scenario", "ride-on-resent"], 20, &["took effect at"]),
+        (
+            "unasked-tail",
+            ["--scenario", "ride-on-resent"],
+            20,
+            &["before the call"][..],
+        ),
+        (
+            "renumbered",
+            ["--scenario", "ride-on-resent"],
+            20,
+            &["took effect at"],
+        ),
         (
             "lost-entry",
             ["--adapters", "2"],
             20,
-            &["differs from the reference", "state hashes differ", "another state"],
+            &[
+                "differs from the reference",
+                "state hashes differ",
+                "another state",
+            ],
         ),
-        ("content-unchecked", ["--scenario", "diverged-uploader"], 20, &["differs from the journal"]),
+        (
+            "content-unchecked",
+            ["--scenario", "diverged-uploader"],
+            20,
+            &["differs from the journal"],
+        ),
     ] {
         assert_found(bug, &world, worlds, expected_texts);
     }

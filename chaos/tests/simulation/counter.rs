@@ -1,4 +1,5 @@
-//! The race of conditional appends. The environment variable `SIM_COUNTER_SEEDS` sets the number of worlds.
+//! The race of conditional appends. The environment variable `SIM_COUNTER_SEEDS` sets the number of
+//! worlds.
 
 use super::recovery::{assert_happened, run};
 use super::{assert_found, number, share_of};
@@ -17,6 +18,11 @@ fn a_counter_rises_by_exactly_one_under_all_faults() {
 #[ignore = "tests the simulation itself: make test-all"]
 fn an_incomplete_check_of_the_condition_is_found() {
     for bug in ["queue-ignored", "uncommitted-ignored"] {
-        assert_found(bug, &["--scenario", "counter"], 12, &["the counter goes from", "has the condition"]);
+        assert_found(
+            bug,
+            &["--scenario", "counter"],
+            12,
+            &["the counter goes from", "has the condition"],
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Named scenarios with dangerous interleavings. Each runs many times, and the seed decides the details that the
-//! scenario leaves open; `chaos sim --scenario NAME --seed N --trace` prints a single run.
+//! Named scenarios with dangerous interleavings. Each runs many times, and the seed decides the
+//! details that the scenario leaves open; `chaos sim --scenario NAME --seed N --trace` prints a
+//! single run.
 
 use super::run_scenario;
 

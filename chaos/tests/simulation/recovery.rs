@@ -1,16 +1,24 @@
-//! The simulation of lost disks. The environment variable `SIM_DISASTER_SEEDS` sets the number of random worlds with an
-//! operator, of which a quarter are mixed. `SIM_HEALING_SEEDS` sets the number of those without, `SIM_STORY_SEEDS` the
-//! number of worlds for each story, `SIM_IMAGE_SEEDS` that of worlds with old disk images, and `SIM_FIRST` the first
-//! seed.
+//! The simulation of lost disks. The environment variable `SIM_DISASTER_SEEDS` sets the number of
+//! random worlds with an operator, of which a quarter are mixed. `SIM_HEALING_SEEDS` sets the
+//! number of those without, `SIM_STORY_SEEDS` the number of worlds for each story,
+//! `SIM_IMAGE_SEEDS` that of worlds with old disk images, and `SIM_FIRST` the first seed.
 
 use super::{assert_found, number, share_of, sim, text, trace_of};
 
 /// Runs the worlds of a scenario, and returns the output.
 pub fn run(scenario: &str, count: u64) -> String {
     let first = number("SIM_FIRST", 0);
-    let output = sim(&["--scenario", scenario, "--seeds", &format!("{first}..{}", first + count)]);
+    let output = sim(&[
+        "--scenario",
+        scenario,
+        "--seeds",
+        &format!("{first}..{}", first + count),
+    ]);
     let output_text = text(&output);
-    let summary: Vec<&str> = output_text.lines().filter(|line| !line.starts_with("    ")).collect();
+    let summary: Vec<&str> = output_text
+        .lines()
+        .filter(|line| !line.starts_with("    "))
+        .collect();
     println!("{scenario}: {}", summary.join("; "));
     assert!(output.status.success(), "{output_text}");
     output_text
@@ -19,7 +27,9 @@ pub fn run(scenario: &str, count: u64) -> String {
 /// Worlds in which these events never happened would pass without testing anything.
 pub fn assert_happened(output_text: &str, kinds: &[&str]) {
     for kind in kinds {
-        let is_counted = output_text.lines().any(|line| line.starts_with(&format!("{kind}: ")));
+        let is_counted = output_text
+            .lines()
+            .any(|line| line.starts_with(&format!("{kind}: ")));
         assert!(is_counted, "no world had an event of the kind {kind}");
     }
 }
@@ -45,7 +55,10 @@ fn a_restore_may_race_a_recovery() {
         assert_happened(&output_text, &["race"]);
     }
     if count >= 100 {
-        assert_happened(&output_text, &["race-restore-published", "race-recovery-published"]);
+        assert_happened(
+            &output_text,
+            &["race-restore-published", "race-recovery-published"],
+        );
     }
 }
 
@@ -57,7 +70,10 @@ fn no_revision_has_two_meanings_unless_a_fork_is_reported() {
         assert_happened(&output_text, &["fork", "ended-fork", "rolled"]);
     }
     if count >= 100 {
-        assert_happened(&output_text, &["healed-by-itself", "trimmed-fork", "mistyped-address"]);
+        assert_happened(
+            &output_text,
+            &["healed-by-itself", "trimmed-fork", "mistyped-address"],
+        );
     }
 }
 
@@ -73,7 +89,13 @@ fn every_world_heals_or_pages() {
 /// The long stories take a minute, so they run only if `SIM_STORY_SEEDS` is set, as in `make soak`.
 #[test]
 fn stories_end_as_designed() {
-    let short = ["missing-volumes", "broken-exchange", "zone-fails", "only-adapters", "only-archive"];
+    let short = [
+        "missing-volumes",
+        "broken-exchange",
+        "zone-fails",
+        "only-adapters",
+        "only-archive",
+    ];
     let long = [
         "voter-killed",
         "rolling-reboot",
@@ -86,7 +108,11 @@ fn stories_end_as_designed() {
         "recoverers-killed",
     ];
     let has_time = std::env::var_os("SIM_STORY_SEEDS").is_some();
-    let stories = if has_time { short.len() + long.len() } else { share_of(short.len() as u64) as usize };
+    let stories = if has_time {
+        short.len() + long.len()
+    } else {
+        share_of(short.len() as u64) as usize
+    };
     for story in short.iter().chain(&long).take(stories) {
         run(story, number("SIM_STORY_SEEDS", 1));
     }
@@ -105,13 +131,38 @@ fn a_seed_is_deterministic_with_restores_and_recoveries_too() {
 fn planted_bugs_of_recovery_are_found() {
     for (bug, scenario, worlds, expected) in [
         ("archive-spliced", "disasters", 100, "never happened"),
-        ("loss-unreported", "disasters", 100, "misses the acknowledged write"),
+        (
+            "loss-unreported",
+            "disasters",
+            100,
+            "misses the acknowledged write",
+        ),
         ("clock-stopped", "disasters", 100, "has two meanings"),
-        ("past-forgotten", "disasters", 100, "which is not a later one"),
+        (
+            "past-forgotten",
+            "disasters",
+            100,
+            "which is not a later one",
+        ),
         ("kept-deleted", "disasters", 100, "destroyed its copy"),
-        ("readers-uncompared", "images", 30, "every holder reports the fork"),
-        ("survivor-wins", "twins-fenced", 3, "a lost write is not in the report"),
-        ("silence-as-evidence", "twins-fenced", 3, "a generation answers after its successor"),
+        (
+            "readers-uncompared",
+            "images",
+            30,
+            "every holder reports the fork",
+        ),
+        (
+            "survivor-wins",
+            "twins-fenced",
+            3,
+            "a lost write is not in the report",
+        ),
+        (
+            "silence-as-evidence",
+            "twins-fenced",
+            3,
+            "a generation answers after its successor",
+        ),
     ] {
         assert_found(bug, &["--scenario", scenario], worlds, &[expected]);
     }

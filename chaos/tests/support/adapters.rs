@@ -22,32 +22,58 @@ pub fn require_certificates(adapter: &Adapter, files: &CertificateFiles) {
 /// The value of a metric on the page at this address, if it can be read.
 pub async fn metric_at(address: SocketAddr, metric: &str) -> Option<u64> {
     let page = get(address, "/metrics", PATIENCE).await.ok()?;
-    page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
+    page.body
+        .lines()
+        .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
 }
 
 /// The value of an adapter's metric, or 0 if the metric cannot be read.
 pub async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
-    metric_at(adapter.metrics_endpoint(), metric).await.unwrap_or_default()
+    metric_at(adapter.metrics_endpoint(), metric)
+        .await
+        .unwrap_or_default()
 }
 
-pub async fn wait_archiver_metric(deployment: &Deployment, metric: &str, holds: impl Fn(u64) -> bool) {
-    eventually(metric, async || metric_at(deployment.archiver_metrics(), metric).await.is_some_and(&holds))
-        .await
-        .unwrap();
+pub async fn wait_archiver_metric(
+    deployment: &Deployment,
+    metric: &str,
+    holds: impl Fn(u64) -> bool,
+) {
+    eventually(metric, async || {
+        metric_at(deployment.archiver_metrics(), metric)
+            .await
+            .is_some_and(&holds)
+    })
+    .await
+    .unwrap();
 }
 
 /// Puts a key through an adapter, which may be restarting. Returns the revision.
 pub async fn put(adapter: &Adapter, key: &str) -> i64 {
-    eventually(&format!("{key} is put"), async || adapter.client().put(key, "x").await).await.unwrap()
+    eventually(&format!("{key} is put"), async || {
+        adapter.client().put(key, "x").await
+    })
+    .await
+    .unwrap()
 }
 
 /// Waits until linearizable reads find the keys `present`, and not the keys `absent`.
 pub async fn serves(adapter: &Adapter, present: &[&str], absent: &[&str]) {
-    for (key, expected) in present.iter().map(|key| (key, true)).chain(absent.iter().map(|key| (key, false))) {
+    for (key, expected) in present
+        .iter()
+        .map(|key| (key, true))
+        .chain(absent.iter().map(|key| (key, false)))
+    {
         let what = format!("{} has {key}: {expected}", adapter.name());
-        eventually(&what, async || adapter.client().get(key).await.is_ok_and(|it| it.is_some() == expected))
-            .await
-            .unwrap();
+        eventually(&what, async || {
+            adapter
+                .client()
+                .get(key)
+                .await
+                .is_ok_and(|it| it.is_some() == expected)
+        })
+        .await
+        .unwrap();
     }
 }
 
@@ -75,18 +101,28 @@ pub struct Etcdctl {
 impl Etcdctl {
     /// Returns `None`, and reports a skipped test, if etcdctl cannot be built.
     pub fn of(adapters: &[Adapter]) -> Option<Etcdctl> {
-        let endpoints: Vec<_> = adapters.iter().map(|adapter| adapter.endpoint().to_string()).collect();
+        let endpoints: Vec<_> = adapters
+            .iter()
+            .map(|adapter| adapter.endpoint().to_string())
+            .collect();
         Etcdctl::at(endpoints.join(","))
     }
 
     /// Like `of`, for any server at these endpoints.
     pub fn at(endpoints: String) -> Option<Etcdctl> {
-        Some(Etcdctl { program: peer("etcdctl")?, endpoints, certificate_files: None })
+        Some(Etcdctl {
+            program: peer("etcdctl")?,
+            endpoints,
+            certificate_files: None,
+        })
     }
 
     /// A copy of this client that presents a client certificate.
     pub fn with_certificate(&self, files: CertificateFiles) -> Etcdctl {
-        Etcdctl { certificate_files: Some(files), ..self.clone() }
+        Etcdctl {
+            certificate_files: Some(files),
+            ..self.clone()
+        }
     }
 
     pub fn endpoints(&self) -> &str {
@@ -96,18 +132,39 @@ impl Etcdctl {
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.
-        command.args(["--endpoints", &self.endpoints, "--command-timeout", "10s", "--dial-timeout", "10s"]);
+        command.args([
+            "--endpoints",
+            &self.endpoints,
+            "--command-timeout",
+            "10s",
+            "--dial-timeout",
+            "10s",
+        ]);
         if let Some(CertificateFiles { ca, cert, key }) = &self.certificate_files {
-            command.arg("--cacert").arg(ca).arg("--cert").arg(cert).arg("--key").arg(key);
+            command
+                .arg("--cacert")
+                .arg(ca)
+                .arg("--cert")
+                .arg(cert)
+                .arg("--key")
+                .arg(key);
         }
-        command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .args(args)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         command
     }
 
     /// Runs a command that must succeed, and returns its output.
     pub fn stdout(&self, args: &[&str]) -> String {
         let output = self.command(args).output().unwrap();
-        assert!(output.status.success(), "etcdctl {args:?}: {}", error_text(&output));
+        assert!(
+            output.status.success(),
+            "etcdctl {args:?}: {}",
+            error_text(&output)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -118,8 +175,9 @@ impl Etcdctl {
         error_text(&output)
     }
 
-    /// Adds the user `root`, and the user `alice`, who may read and write the prefix `app/`. If `password` is `None`,
-    /// the users have no password, and can authenticate only with client certificates.
+    /// Adds the user `root`, and the user `alice`, who may read and write the prefix `app/`. If
+    /// `password` is `None`, the users have no password, and can authenticate only with client
+    /// certificates.
     pub fn add_users(&self, password: Option<&str>) {
         for name in ["root", "alice"] {
             match password {
@@ -129,14 +187,25 @@ impl Etcdctl {
         }
         self.stdout(&["user", "grant-role", "root", "root"]);
         self.stdout(&["role", "add", "app"]);
-        self.stdout(&["role", "grant-permission", "app", "readwrite", "app/", "--prefix"]);
+        self.stdout(&[
+            "role",
+            "grant-permission",
+            "app",
+            "readwrite",
+            "app/",
+            "--prefix",
+        ]);
         self.stdout(&["user", "grant-role", "alice", "app"]);
     }
 
     /// Like [`Etcdctl::stdout`], with standard input.
     pub fn stdout_with_input(&self, args: &[&str], input: &str) -> String {
         let output = self.outcome(args, input);
-        assert!(output.status.success(), "etcdctl {args:?}: {}", error_text(&output));
+        assert!(
+            output.status.success(),
+            "etcdctl {args:?}: {}",
+            error_text(&output)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 }
@@ -172,7 +241,9 @@ impl RunningCommand {
     }
 
     pub fn next(&self, count: usize) -> Vec<String> {
-        (0..count).map(|_| self.lines.recv_timeout(PATIENCE).expect("one more line")).collect()
+        (0..count)
+            .map(|_| self.lines.recv_timeout(PATIENCE).expect("one more line"))
+            .collect()
     }
 }
 

@@ -1,4 +1,5 @@
-//! The bucket and key names in an etcd database, and the protobuf messages that occur only in etcd's files.
+//! The bucket and key names in an etcd database, and the protobuf messages that occur only in
+//! etcd's files.
 
 use prost::Message;
 use proto::authpb::{Permission, UserAddOptions};
@@ -14,8 +15,8 @@ pub const AUTH: &[u8] = b"auth";
 pub const AUTH_USERS: &[u8] = b"authUsers";
 pub const AUTH_ROLES: &[u8] = b"authRoles";
 
-/// Keys of `meta`. The values of the two compaction keys are revisions, in the same encoding as the keys of the bucket
-/// `key`.
+/// Keys of `meta`. The values of the two compaction keys are revisions, in the same encoding as the
+/// keys of the bucket `key`.
 pub const CONF_STATE: &[u8] = b"confState";
 pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";

@@ -19,14 +19,16 @@ impl Checksum {
         Checksum(Sum::Sha256(Box::new(Context::new(&SHA256))))
     }
 
-    /// For a temporary file that only this program reads. On a processor without instructions for SHA-256, that hash
-    /// costs seven seconds for each gigabyte, both when it is written and when it is checked.
+    /// For a temporary file that only this program reads. On a processor without instructions for
+    /// SHA-256, that hash costs seven seconds for each gigabyte, both when it is written and when
+    /// it is checked.
     pub fn crc32c() -> Checksum {
         Checksum(Sum::Crc32c(0))
     }
 
-    /// The kind of checksum in a file of this length, and its bytes. A database is a multiple of 512 bytes long, so the
-    /// rest is the checksum. A database from a member's data directory has none.
+    /// The kind of checksum in a file of this length, and its bytes. A database is a multiple of
+    /// 512 bytes long, so the rest is the checksum. A database from a member's data directory has
+    /// none.
     pub(crate) fn in_file_of(length: u64) -> Option<(Checksum, usize)> {
         match (length % 512) as usize {
             SHA256_OUTPUT_LEN => Some((Checksum::sha256(), SHA256_OUTPUT_LEN)),

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::{Reader, Tail, Unreadable, wal};
 
-/// Reads arbitrary bytes as a write-ahead log, as a single request from such a log, and as a database. The request
-/// decoder is called directly, because random bytes in a log fail the checksum and would never reach it. Returns the
-/// outcome of reading the bytes as a database.
+/// Reads arbitrary bytes as a write-ahead log, as a single request from such a log, and as a
+/// database. The request decoder is called directly, because random bytes in a log fail the
+/// checksum and would never reach it. Returns the outcome of reading the bytes as a database.
 pub fn read(bytes: &[u8]) -> &'static str {
     let _ = log(bytes);
     let _ = wal::command(Bytes::copy_from_slice(bytes));

@@ -1,13 +1,15 @@
-//! etcd's files: the database that each member keeps and that `etcdctl snapshot save` writes, and the member's log.
-//! This crate owns the formats of these files. It may not know the journal, or an adapter's store.
+//! etcd's files: the database that each member keeps and that `etcdctl snapshot save` writes, and
+//! the member's log. This crate owns the formats of these files. It may not know the journal, or an
+//! adapter's store.
 //!
-//! [`Writer`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a real etcd can start
-//! from it. [`Reader`] reads a database. [`Tail`] reads a stopped member's write-ahead log, and returns the entries
-//! that the member's database still lacks. Both readers yield the types of `etcd-state`, so that the result can be
-//! imported into a journal.
+//! [`Writer`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a
+//! real etcd can start from it. [`Reader`] reads a database. [`Tail`] reads a stopped member's
+//! write-ahead log, and returns the entries that the member's database still lacks. Both readers
+//! yield the types of `etcd-state`, so that the result can be imported into a journal.
 //!
-//! A file may come from anywhere, so no number in it is trusted. A reader uses little memory, even if the file claims
-//! huge sizes. A reader refuses content that the types of `etcd-state` cannot represent exactly.
+//! A file may come from anywhere, so no number in it is trusted. A reader uses little memory, even
+//! if the file claims huge sizes. A reader refuses content that the types of `etcd-state` cannot
+//! represent exactly.
 
 mod bolt;
 mod buckets;
@@ -58,18 +60,29 @@ pub enum Unreadable {
     #[error("the directory has no write-ahead log of etcd")]
     NoLog,
     #[error("the log is damaged at byte {offset} of {file}: {why}")]
-    Log { file: String, offset: u64, why: &'static str },
+    Log {
+        file: String,
+        offset: u64,
+        why: &'static str,
+    },
     #[error("the log lacks the entries {from} to {to}: use another member's directory")]
     Gap { from: u64, to: u64 },
-    #[error("the log has a request of kind {0}, which this program does not know: upgrade this program")]
+    #[error(
+        "the log has a request of kind {0}, which this program does not know: upgrade this program"
+    )]
     UnknownRequest(u64),
-    #[error("the log has a request with fields that this program does not know: upgrade this program")]
+    #[error(
+        "the log has a request with fields that this program does not know: upgrade this program"
+    )]
     UnknownFields,
 }
 
-/// Decodes a message. Returns `None` if the message is malformed or has unknown fields. Decoding drops unknown fields,
-/// so they show as a difference between the original length and the re-encoded length.
+/// Decodes a message. Returns `None` if the message is malformed or has unknown fields. Decoding
+/// drops unknown fields, so they show as a difference between the original length and the
+/// re-encoded length.
 fn decode_lossless<M: Message + Default>(bytes: Bytes) -> Option<M> {
     let length = bytes.len();
-    M::decode(bytes).ok().filter(|message| message.encoded_len() == length)
+    M::decode(bytes)
+        .ok()
+        .filter(|message| message.encoded_len() == length)
 }

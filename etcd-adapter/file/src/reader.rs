@@ -1,12 +1,15 @@
-//! Reads an etcd database: a file that `etcdctl snapshot save` wrote, or the `member/snap/db` of a stopped member.
+//! Reads an etcd database: a file that `etcdctl snapshot save` wrote, or the `member/snap/db` of a
+//! stopped member.
 //!
 //! Two things in the file need interpretation:
 //!
-//! - etcd compacts in the background, so the file has two compaction revisions: the *scheduled* one and the *finished*
-//!   one. The reader treats the scheduled compaction as done, because etcd already refuses reads below the scheduled
-//!   revision. `etcdutl snapshot restore --bump-revision` relies on that behaviour of etcd, too.
-//! - That `etcdutl` command raises the revision by writing an empty row, with neither key nor value, at the new
-//!   revision. The reader returns this row as a version of the empty key, because etcd keeps it and hashes it.
+//! - etcd compacts in the background, so the file has two compaction revisions: the *scheduled* one
+//!   and the *finished* one. The reader treats the scheduled compaction as done, because etcd
+//!   already refuses reads below the scheduled revision. `etcdutl snapshot restore --bump-revision`
+//!   relies on that behaviour of etcd, too.
+//! - That `etcdutl` command raises the revision by writing an empty row, with neither key nor
+//!   value, at the new revision. The reader returns this row as a version of the empty key, because
+//!   etcd keeps it and hashes it.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, SeekFrom};
@@ -72,39 +75,65 @@ impl<F: Read + Seek> Reader<F> {
                 compact_revision = at.main.max(compact_revision);
             }
         }
-        let leases = all(&mut database, LEASE, |item| lease(item).ok_or(Unreadable::Malformed("lease")))?;
-        let alarms = all(&mut database, ALARM, |item| alarm(item.key).ok_or(Unreadable::Malformed("alarm")))?;
+        let leases = all(&mut database, LEASE, |item| {
+            lease(item).ok_or(Unreadable::Malformed("lease"))
+        })?;
+        let alarms = all(&mut database, ALARM, |item| {
+            alarm(item.key).ok_or(Unreadable::Malformed("alarm"))
+        })?;
         let auth = auth(&mut database)?;
         let index = match get(&mut database, META, CONSISTENT_INDEX)? {
-            Some(value) => u64::from_be_bytes(*value.first_chunk().ok_or(Unreadable::Malformed("consistent index"))?),
+            Some(value) => u64::from_be_bytes(
+                *value
+                    .first_chunk()
+                    .ok_or(Unreadable::Malformed("consistent index"))?,
+            ),
             None => 0,
         };
         let last = match database.bucket(KEY)? {
             Some(rows) => rows.last(&mut database)?,
             None => None,
         };
-        let last = last.map(|item| place(&item.key).ok_or(Unreadable::Malformed("revision"))).transpose()?;
+        let last = last
+            .map(|item| place(&item.key).ok_or(Unreadable::Malformed("revision")))
+            .transpose()?;
         let revision = last.map_or(1, |(at, _)| at.main).max(compact_revision);
         let rows = database.bucket(KEY)?.ok_or(Unreadable::NoDatabase)?;
-        let imported = Imported { revision, compact_revision, leases, alarms, auth };
+        let imported = Imported {
+            revision,
+            compact_revision,
+            leases,
+            alarms,
+            auth,
+        };
         let stamp = get(&mut database, META, STAMP)?.and_then(|value| Stamp::decode(&value));
         let stamp = stamp.filter(|stamp| stamp.revision == revision);
-        Ok(Reader { imported, stamp, index, database, rows, last: At::default(), bytes_max: u64::MAX })
+        Ok(Reader {
+            imported,
+            stamp,
+            index,
+            database,
+            rows,
+            last: At::default(),
+            bytes_max: u64::MAX,
+        })
     }
 
     /// The members of etcd's cluster, as of [`Reader::index`].
     pub fn members(&mut self) -> Result<Vec<Member>, Unreadable> {
-        all(&mut self.database, MEMBERS, |item| member(&item.value).ok_or(Unreadable::Malformed("member")))
+        all(&mut self.database, MEMBERS, |item| {
+            member(&item.value).ok_or(Unreadable::Malformed("member"))
+        })
     }
 
-    /// Makes the rows end once this many bytes of pages have been read. The result is a sample for measurements, and
-    /// not the database's state.
+    /// Makes the rows end once this many bytes of pages have been read. The result is a sample for
+    /// measurements, and not the database's state.
     pub fn end_after(&mut self, bytes: u64) {
         self.bytes_max = bytes;
     }
 
-    /// The next rows, in revision order. They may include rows that the last compaction made unreadable, but that etcd
-    /// has not deleted yet. Empty at the end of the database.
+    /// The next rows, in revision order. They may include rows that the last compaction made
+    /// unreadable, but that etcd has not deleted yet. Empty at the end of the database.
     pub fn rows(&mut self) -> Result<Vec<Row>, Unreadable> {
         let mut rows = Vec::new();
         let mut bytes = 0;
@@ -116,24 +145,43 @@ impl<F: Read + Seek> Reader<F> {
             bytes += item.value.len();
             let (at, is_tombstone) = place(&item.key).ok_or(Unreadable::Malformed("revision"))?;
             if at <= self.last || at.main > self.imported.revision {
-                return Err(Unreadable::Malformed("history (a revision is out of order)"));
+                return Err(Unreadable::Malformed(
+                    "history (a revision is out of order)",
+                ));
             }
             self.last = at;
             if item.value.is_empty() && !is_tombstone && at.main <= self.imported.compact_revision {
-                // `etcdutl snapshot restore --bump-revision` wrote this empty row to raise the revision.
+                // `etcdutl snapshot restore --bump-revision` wrote this empty row to raise the
+                // revision.
                 let key = Key::from(&b""[..]);
-                rows.push(Row { at, key, value: Bytes::new(), create: at.main, version: 1, lease: 0 });
+                rows.push(Row {
+                    at,
+                    key,
+                    value: Bytes::new(),
+                    create: at.main,
+                    version: 1,
+                    lease: 0,
+                });
                 continue;
             }
-            rows.push(row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version of a key"))?);
+            rows.push(
+                row(at, is_tombstone, item.value)
+                    .ok_or(Unreadable::Malformed("version of a key"))?,
+            );
         }
         Ok(rows)
     }
 }
 
 /// The value of a key. `None` if there is none.
-fn get<F: Read + Seek>(database: &mut Database<F>, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
-    let Some(mut cursor) = database.bucket(bucket)? else { return Ok(None) };
+fn get<F: Read + Seek>(
+    database: &mut Database<F>,
+    bucket: &[u8],
+    key: &[u8],
+) -> Result<Option<Bytes>, Unreadable> {
+    let Some(mut cursor) = database.bucket(bucket)? else {
+        return Ok(None);
+    };
     while let Some(item) = cursor.next(database)? {
         if item.key == key {
             return Ok(Some(item.value));
@@ -148,25 +196,39 @@ fn all<F: Read + Seek, T>(
     bucket: &[u8],
     read: fn(Item) -> Result<T, Unreadable>,
 ) -> Result<Vec<T>, Unreadable> {
-    let Some(mut cursor) = database.bucket(bucket)? else { return Ok(Vec::new()) };
-    std::iter::from_fn(|| cursor.next(database).transpose()).map(|item| read(item?)).collect()
+    let Some(mut cursor) = database.bucket(bucket)? else {
+        return Ok(Vec::new());
+    };
+    std::iter::from_fn(|| cursor.next(database).transpose())
+        .map(|item| read(item?))
+        .collect()
 }
 
 fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> {
     let is_enabled = get(database, AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled[..] == [1]);
     let revision = match get(database, AUTH, AUTH_REVISION)? {
-        Some(value) => u64::from_be_bytes(*value.first_chunk().ok_or(Unreadable::Malformed("auth revision"))?),
+        Some(value) => u64::from_be_bytes(
+            *value
+                .first_chunk()
+                .ok_or(Unreadable::Malformed("auth revision"))?,
+        ),
         None => 0,
     };
-    let users = all(database, AUTH_USERS, |item| user(item).ok_or(Unreadable::Malformed("user")))?;
-    let roles = all(database, AUTH_ROLES, |item| role(item).ok_or(Unreadable::Malformed("role")))?;
+    let users = all(database, AUTH_USERS, |item| {
+        user(item).ok_or(Unreadable::Malformed("user"))
+    })?;
+    let roles = all(database, AUTH_ROLES, |item| {
+        role(item).ok_or(Unreadable::Malformed("role"))
+    })?;
     Ok(Auth::new(is_enabled, revision.max(1), users, roles))
 }
 
 /// Checks the checksum at the end of the file, if it has one.
 fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     let length = file.seek(SeekFrom::End(0))?;
-    let Some((mut hash, hash_bytes)) = Checksum::in_file_of(length) else { return Ok(()) };
+    let Some((mut hash, hash_bytes)) = Checksum::in_file_of(length) else {
+        return Ok(());
+    };
     file.seek(SeekFrom::Start(0))?;
     let mut piece = vec![0; HASHED_BYTES];
     let mut left = length - hash_bytes as u64;
@@ -178,12 +240,18 @@ fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     }
     let expected = &mut piece[..hash_bytes];
     file.read_exact(expected)?;
-    if hash.finish() == expected { Ok(()) } else { Err(Unreadable::Checksum) }
+    if hash.finish() == expected {
+        Ok(())
+    } else {
+        Err(Unreadable::Checksum)
+    }
 }
 
 fn check_version(version: &[u8]) -> Result<(), Unreadable> {
     let malformed = Unreadable::Malformed("version of etcd");
-    let Ok(text) = std::str::from_utf8(version) else { return Err(malformed) };
+    let Ok(text) = std::str::from_utf8(version) else {
+        return Err(malformed);
+    };
     let mut parts = text.split('.').map(|part| part.parse::<u64>());
     match (parts.next(), parts.next()) {
         (Some(Ok(3)), Some(Ok(minor))) if minor <= MINOR_MAX => Ok(()),
@@ -192,24 +260,41 @@ fn check_version(version: &[u8]) -> Result<(), Unreadable> {
     }
 }
 
-/// Decodes a key of the bucket `key`, which holds the rows. Returns the row's place (main and sub revision), and
-/// whether the row is a tombstone.
+/// Decodes a key of the bucket `key`, which holds the rows. Returns the row's place (main and sub
+/// revision), and whether the row is a tombstone.
 fn place(key: &[u8]) -> Option<(At, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let main = Revision::from_be_bytes(*main);
-    let at = At { main, sub: u64::from_be_bytes(*sub).try_into().ok()? };
+    let at = At {
+        main,
+        sub: u64::from_be_bytes(*sub).try_into().ok()?,
+    };
     (main >= 0 && (mark.is_empty() || mark == b"t")).then_some((at, !mark.is_empty()))
 }
 
 fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
-    let KeyValue { key, create_revision: create, mod_revision, version, value, lease } = decode_lossless(value)?;
+    let KeyValue {
+        key,
+        create_revision: create,
+        mod_revision,
+        version,
+        value,
+        lease,
+    } = decode_lossless(value)?;
     let is_whole = if is_tombstone {
         (create, mod_revision, version, lease, value.len()) == (0, 0, 0, 0, 0)
     } else {
         mod_revision == at.main && (1..=at.main).contains(&create) && version > 0
     };
-    (is_whole && !key.is_empty()).then(|| Row { at, key: Key::from(&key[..]), value, create, version, lease })
+    (is_whole && !key.is_empty()).then(|| Row {
+        at,
+        key: Key::from(&key[..]),
+        value,
+        create,
+        version,
+        lease,
+    })
 }
 
 fn lease(item: Item) -> Option<(i64, i64)> {
@@ -218,16 +303,26 @@ fn lease(item: Item) -> Option<(i64, i64)> {
 }
 
 fn user(item: Item) -> Option<(String, mvcc::User)> {
-    let User { name, password, roles, options } = decode_lossless(item.value)?;
+    let User {
+        name,
+        password,
+        roles,
+        options,
+    } = decode_lossless(item.value)?;
     let has_password = !options.is_some_and(|options| options.no_password);
-    let user =
-        mvcc::User { password: has_password.then_some(PasswordHash(password)), roles: roles.into_iter().collect() };
+    let user = mvcc::User {
+        password: has_password.then_some(PasswordHash(password)),
+        roles: roles.into_iter().collect(),
+    };
     (item.key == name.as_bytes()).then_some((name, user))
 }
 
 fn role(item: Item) -> Option<(String, mvcc::Role)> {
     let Role { name, permissions } = decode_lossless(item.value)?;
-    let permissions = permissions.into_iter().map(convert::permission_of).collect::<Option<_>>()?;
+    let permissions = permissions
+        .into_iter()
+        .map(convert::permission_of)
+        .collect::<Option<_>>()?;
     (item.key == name.as_bytes()).then(|| (name, mvcc::Role::new(permissions)))
 }
 
@@ -235,7 +330,12 @@ fn member(json: &[u8]) -> Option<Member> {
     let record: serde_json::Value = serde_json::from_slice(json).ok()?;
     // etcd leaves out the fields that are empty or false.
     let urls = |field: &str| -> Option<Vec<String>> {
-        record[field].as_array().into_iter().flatten().map(|url| url.as_str().map(String::from)).collect()
+        record[field]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|url| url.as_str().map(String::from))
+            .collect()
     };
     Some(Member {
         id: record["id"].as_u64()?,
@@ -248,7 +348,10 @@ fn member(json: &[u8]) -> Option<Member> {
 }
 
 fn alarm(key: Bytes) -> Option<Alarm> {
-    let AlarmMember { member_id: member, alarm } = decode_lossless(key)?;
+    let AlarmMember {
+        member_id: member,
+        alarm,
+    } = decode_lossless(key)?;
     let kind = match AlarmType::try_from(alarm).ok()? {
         AlarmType::Nospace => AlarmKind::NoSpace,
         AlarmType::Corrupt => AlarmKind::Corrupt,
@@ -276,10 +379,20 @@ mod tests {
     fn a_snapshot_that_was_changed_or_cut_is_refused() {
         for (checksum, checksum_bytes) in [(Checksum::sha256(), 32), (Checksum::crc32c(), 4)] {
             let mut file = Vec::new();
-            let writer = Writer::new(&State::new(1), 2, None, std::iter::empty(), checksum, &mut file);
+            let writer = Writer::new(
+                &State::new(1),
+                2,
+                None,
+                std::iter::empty(),
+                checksum,
+                &mut file,
+            );
             writer.finish(&mut file).unwrap();
             assert_eq!(read(&file).unwrap().revision, 1);
-            assert!(matches!(read(&file[..file.len() - 4096 - checksum_bytes]), Err(Unreadable::Short { .. })));
+            assert!(matches!(
+                read(&file[..file.len() - 4096 - checksum_bytes]),
+                Err(Unreadable::Short { .. })
+            ));
             file[5000] ^= 1;
             assert!(matches!(read(&file), Err(Unreadable::Checksum)));
         }
@@ -289,23 +402,52 @@ mod tests {
     #[test]
     fn a_written_database_names_no_version_that_an_older_etcd_refuses() {
         let mut file = Vec::new();
-        Writer::new(&State::new(1), 2, None, std::iter::empty(), Checksum::sha256(), &mut file)
-            .finish(&mut file)
-            .unwrap();
+        Writer::new(
+            &State::new(1),
+            2,
+            None,
+            std::iter::empty(),
+            Checksum::sha256(),
+            &mut file,
+        )
+        .finish(&mut file)
+        .unwrap();
         let mut database = Database::open(Cursor::new(file)).unwrap();
-        assert_eq!(get(&mut database, META, STORAGE_VERSION).unwrap().unwrap(), "3.6.0");
-        assert_eq!(get(&mut database, CLUSTER, b"clusterVersion").unwrap(), None);
+        assert_eq!(
+            get(&mut database, META, STORAGE_VERSION).unwrap().unwrap(),
+            "3.6.0"
+        );
+        assert_eq!(
+            get(&mut database, CLUSTER, b"clusterVersion").unwrap(),
+            None
+        );
     }
 
     #[test]
     fn a_stamp_counts_only_at_its_own_revision() {
         for (revision, is_valid) in [(1, true), (7, false)] {
-            let stamp = Stamp { key: 2, lineage: 3, generation: 4, position: 5, revision };
+            let stamp = Stamp {
+                key: 2,
+                lineage: 3,
+                generation: 4,
+                position: 5,
+                revision,
+            };
             let mut file = Vec::new();
-            Writer::new(&State::new(1), 2, Some(stamp), std::iter::empty(), Checksum::sha256(), &mut file)
-                .finish(&mut file)
-                .unwrap();
-            assert_eq!(Reader::new(Cursor::new(file)).unwrap().stamp, is_valid.then_some(stamp));
+            Writer::new(
+                &State::new(1),
+                2,
+                Some(stamp),
+                std::iter::empty(),
+                Checksum::sha256(),
+                &mut file,
+            )
+            .finish(&mut file)
+            .unwrap();
+            assert_eq!(
+                Reader::new(Cursor::new(file)).unwrap().stamp,
+                is_valid.then_some(stamp)
+            );
         }
     }
 
@@ -314,12 +456,30 @@ mod tests {
         let urls = |url: &str| vec![url.to_owned()];
         let peer_urls = urls("http://a:2380");
         let client_urls = urls("http://a:2379");
-        let member = Member { id: u64::MAX, name: "a".into(), peer_urls, client_urls, ..Member::default() };
+        let member = Member {
+            id: u64::MAX,
+            name: "a".into(),
+            peer_urls,
+            client_urls,
+            ..Member::default()
+        };
         let mut state = State::new(1);
         let mut file = Vec::new();
         state.keep_members([member.clone()]);
-        Writer::new(&state, 2, None, std::iter::empty(), Checksum::sha256(), &mut file).finish(&mut file).unwrap();
-        assert_eq!(Reader::new(Cursor::new(file)).unwrap().members().unwrap(), [member]);
+        Writer::new(
+            &state,
+            2,
+            None,
+            std::iter::empty(),
+            Checksum::sha256(),
+            &mut file,
+        )
+        .finish(&mut file)
+        .unwrap();
+        assert_eq!(
+            Reader::new(Cursor::new(file)).unwrap().members().unwrap(),
+            [member]
+        );
     }
 
     /// A database with these values in `meta`.
@@ -327,7 +487,8 @@ mod tests {
         let item = |(key, value): (&[u8], &[u8])| (key.to_vec(), value.to_vec());
         let mut next = bolt::FIRST;
         let mut end = Vec::new();
-        let mut bucket = |name: &[u8], items: Items| (name.to_vec(), bolt::bucket(&items, &mut next, &mut end));
+        let mut bucket =
+            |name: &[u8], items: Items| (name.to_vec(), bolt::bucket(&items, &mut next, &mut end));
         let meta = meta.iter().copied().map(item).collect();
         let buckets = vec![bucket(KEY, Items::new()), bucket(META, meta)];
         let first = bolt::root(&buckets, &mut next, &mut end);
@@ -336,28 +497,58 @@ mod tests {
 
     #[test]
     fn a_database_of_a_newer_etcd_is_refused() {
-        assert!(matches!(read(&database(&[(STORAGE_VERSION, b"3.8.0")])), Err(Unreadable::Newer(_))));
+        assert!(matches!(
+            read(&database(&[(STORAGE_VERSION, b"3.8.0")])),
+            Err(Unreadable::Newer(_))
+        ));
     }
 
     #[test]
     fn users_and_roles_are_read_as_they_were_written() {
-        let permission = |access, key: &'static str| Permission { access, key: key.into(), range_end: "z".into() };
-        let role = mvcc::Role::new(vec![permission(Access::Read, "a"), permission(Access::ReadWrite, "b")]);
+        let permission = |access, key: &'static str| Permission {
+            access,
+            key: key.into(),
+            range_end: "z".into(),
+        };
+        let role = mvcc::Role::new(vec![
+            permission(Access::Read, "a"),
+            permission(Access::ReadWrite, "b"),
+        ]);
         let user = |password: Option<&str>, roles: &[&str]| mvcc::User {
             password: password.map(|hash| PasswordHash(hash.into())),
             roles: roles.iter().copied().map(String::from).collect(),
         };
-        let users = [("alice", user(Some("$2a$10$"), &["r"])), ("root", user(None, &["root", "r"]))];
+        let users = [
+            ("alice", user(Some("$2a$10$"), &["r"])),
+            ("root", user(None, &["root", "r"])),
+        ];
         let users = users.map(|(name, user)| (name.to_owned(), user));
         let auth = Auth::new(true, 7, users, [("r".to_owned(), role)]);
-        let imported =
-            Imported { revision: 1, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth: auth.clone() };
+        let imported = Imported {
+            revision: 1,
+            compact_revision: -1,
+            leases: Vec::new(),
+            alarms: Vec::new(),
+            auth: auth.clone(),
+        };
         let state = Restore::import(imported).finish().unwrap();
         let mut file = Vec::new();
-        Writer::new(&state, 2, None, std::iter::empty(), Checksum::sha256(), &mut file).finish(&mut file).unwrap();
+        Writer::new(
+            &state,
+            2,
+            None,
+            std::iter::empty(),
+            Checksum::sha256(),
+            &mut file,
+        )
+        .finish(&mut file)
+        .unwrap();
         let found = read(&file).unwrap().auth;
         assert!(found.is_enabled());
-        assert_eq!((found.revision(), found.users(), found.roles()), (7, auth.users(), auth.roles()));
+        assert_eq!(
+            (found.revision(), found.users(), found.roles()),
+            (7, auth.users(), auth.roles())
+        );
     }
 
     #[test]
@@ -365,7 +556,10 @@ mod tests {
         let revision = |n: u8| [&[0, 0, 0, 0, 0, 0, 0, n, b'_'][..], &[0; 8]].concat();
         let finished = revision(7);
         let scheduled = revision(9);
-        let file = database(&[(FINISHED_COMPACTION, &finished), (SCHEDULED_COMPACTION, &scheduled)]);
+        let file = database(&[
+            (FINISHED_COMPACTION, &finished),
+            (SCHEDULED_COMPACTION, &scheduled),
+        ]);
         let imported = read(&file).unwrap();
         assert_eq!((imported.compact_revision, imported.revision), (9, 9));
     }

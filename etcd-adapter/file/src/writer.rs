@@ -12,8 +12,9 @@ use crate::bolt::{self, Items, Layout, Tree};
 use crate::buckets::*;
 use crate::{Checksum, Stamp};
 
-/// The storage version of the file. It is the oldest one that exists, because etcd refuses a version above its own.
-/// etcd 3.7 has the same schema, and releases before 3.6 do not read the version.
+/// The storage version of the file. It is the oldest one that exists, because etcd refuses a
+/// version above its own. etcd 3.7 has the same schema, and releases before 3.6 do not read the
+/// version.
 const SCHEMA: &str = "3.6.0";
 
 /// An etcd database that is being written.
@@ -28,8 +29,9 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes the beginning of the file to `out`. `state` supplies everything except the rows, which the caller adds
-    /// afterwards with [`Writer::rows`]. `lengths` are the lengths of those rows ([`etcd_row::length`]), in order.
+    /// Writes the beginning of the file to `out`. `state` supplies everything except the rows,
+    /// which the caller adds afterwards with [`Writer::rows`]. `lengths` are the lengths of those
+    /// rows ([`etcd_row::length`]), in order.
     pub fn new(
         state: &State,
         term: u64,
@@ -52,7 +54,14 @@ impl Writer {
         out.extend(begin);
         let rows = Tree::new(layout, bolt::FIRST);
         let bytes = next * bolt::PAGE_BYTES as u64;
-        Writer { rows, end, bytes, hash, key: Vec::new(), value: Vec::new() }
+        Writer {
+            rows,
+            end,
+            bytes,
+            hash,
+            key: Vec::new(),
+            value: Vec::new(),
+        }
     }
 
     /// The length of the file, without the checksum at its end.
@@ -89,12 +98,33 @@ fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], It
     let item = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
     let alarm = |alarm: etcd_state::mvcc::Alarm| {
         let kind = convert::alarm_kind(alarm.kind);
-        (AlarmMember { member_id: alarm.member, alarm: kind.into() }.encode_to_vec(), Vec::new())
+        (
+            AlarmMember {
+                member_id: alarm.member,
+                alarm: kind.into(),
+            }
+            .encode_to_vec(),
+            Vec::new(),
+        )
     };
     let lease = |(id, lease): (&i64, &etcd_state::mvcc::Lease)| {
-        (id.to_be_bytes().to_vec(), Lease { id: *id, ttl: lease.ttl, remaining_ttl: 0 }.encode_to_vec())
+        (
+            id.to_be_bytes().to_vec(),
+            Lease {
+                id: *id,
+                ttl: lease.ttl,
+                remaining_ttl: 0,
+            }
+            .encode_to_vec(),
+        )
     };
-    let ids = |learner| state.members().filter(|member| member.learner == learner).map(|member| member.id).collect();
+    let ids = |learner| {
+        state
+            .members()
+            .filter(|member| member.learner == learner)
+            .map(|member| member.id)
+            .collect()
+    };
     let voters: Vec<u64> = ids(false);
     let learners: Vec<u64> = ids(true);
     let conf_state = json!({ "voters": voters, "learners": learners, "auto_leave": false });
@@ -108,7 +138,10 @@ fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], It
     if state.compact_revision() >= 0 {
         let mut revision = Vec::new();
         etcd_row::put_key(&mut revision, At::start_of(state.compact_revision()), false);
-        meta.extend([item(SCHEDULED_COMPACTION, &revision), item(FINISHED_COMPACTION, &revision)]);
+        meta.extend([
+            item(SCHEDULED_COMPACTION, &revision),
+            item(FINISHED_COMPACTION, &revision),
+        ]);
     }
     let mut auth = vec![item(AUTH_REVISION, &state.auth().revision().to_be_bytes())];
     if state.auth().is_enabled() {
@@ -119,8 +152,8 @@ fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], It
         (AUTH, auth),
         (AUTH_ROLES, state.auth().roles().iter().map(role).collect()),
         (AUTH_USERS, state.auth().users().iter().map(user).collect()),
-        // No cluster version and no downgrade job, because an older etcd refuses to start with them. The members of
-        // the new cluster agree on a version by themselves.
+        // No cluster version and no downgrade job, because an older etcd refuses to start with
+        // them. The members of the new cluster agree on a version by themselves.
         (CLUSTER, Vec::new()),
         (LEASE, state.leases().iter().map(lease).collect()),
         (MEMBERS, state.members().map(member).collect()),
@@ -130,23 +163,45 @@ fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], It
 }
 
 fn member(member: &Member) -> (Vec<u8>, Vec<u8>) {
-    let Member { id, name, peer_urls, client_urls, learner, .. } = member;
-    let record =
-        json!({ "id": id, "name": name, "peerURLs": peer_urls, "clientURLs": client_urls, "isLearner": learner });
-    (format!("{id:x}").into_bytes(), record.to_string().into_bytes())
+    let Member {
+        id,
+        name,
+        peer_urls,
+        client_urls,
+        learner,
+        ..
+    } = member;
+    let record = json!({ "id": id, "name": name, "peerURLs": peer_urls, "clientURLs": client_urls, "isLearner": learner });
+    (
+        format!("{id:x}").into_bytes(),
+        record.to_string().into_bytes(),
+    )
 }
 
 fn user((name, user): (&String, &etcd_state::mvcc::User)) -> (Vec<u8>, Vec<u8>) {
     let record = User {
         name: name.clone(),
-        password: user.password.as_ref().map(|hash| hash.0.clone()).unwrap_or_default(),
+        password: user
+            .password
+            .as_ref()
+            .map(|hash| hash.0.clone())
+            .unwrap_or_default(),
         roles: user.roles.iter().cloned().collect(),
-        options: Some(UserAddOptions { no_password: user.password.is_none() }),
+        options: Some(UserAddOptions {
+            no_password: user.password.is_none(),
+        }),
     };
     (name.as_bytes().to_vec(), record.encode_to_vec())
 }
 
 fn role((name, role): (&String, &etcd_state::mvcc::Role)) -> (Vec<u8>, Vec<u8>) {
     let permissions = role.permissions().iter().map(convert::permission).collect();
-    (name.as_bytes().to_vec(), Role { name: name.clone(), permissions }.encode_to_vec())
+    (
+        name.as_bytes().to_vec(),
+        Role {
+            name: name.clone(),
+            permissions,
+        }
+        .encode_to_vec(),
+    )
 }

@@ -1,9 +1,10 @@
 //! One HTTP/2 connection: a socket, its session, and keepalive.
 //!
-//! Everything happens in one task, in rounds: read the available input, poll the calls that can make progress, and
-//! write all output at once. The bytes of a round are limited, and so is the time for which the task runs (its time
-//! slice). If work is left over, the task yields to other tasks before it continues. So a client that sends without
-//! pause still gets its responses, and cannot starve other clients.
+//! Everything happens in one task, in rounds: read the available input, poll the calls that can
+//! make progress, and write all output at once. The bytes of a round are limited, and so is the
+//! time for which the task runs (its time slice). If work is left over, the task yields to other
+//! tasks before it continues. So a client that sends without pause still gets its responses, and
+//! cannot starve other clients.
 
 use std::future::Future;
 use std::io;
@@ -21,16 +22,20 @@ use crate::memory::Account;
 
 /// Size of the input buffer in bytes. Any frame fits.
 const INPUT_BYTES: usize = 64 << 10;
-/// Maximum number of reads before the output is written. The input of each read is processed before the next read.
+/// Maximum number of reads before the output is written. The input of each read is processed before
+/// the next read.
 const READS_MAX: usize = 2;
-/// Maximum number of rounds (reads, then a write) in one time slice. After them, the task yields to other tasks.
+/// Maximum number of rounds (reads, then a write) in one time slice. After them, the task yields to
+/// other tasks.
 const ROUNDS_MAX: usize = 2;
-/// The connection normally polls the calls that it has received before it reads more input. But the unread input may
-/// cancel some of those calls, so the connection puts off reading for at most this long.
+/// The connection normally polls the calls that it has received before it reads more input. But the
+/// unread input may cancel some of those calls, so the connection puts off reading for at most this
+/// long.
 const READ_WITHIN: Duration = Duration::from_millis(100);
-/// Keepalive interval for clients with calls whose responses have not begun: after this much silence, the client gets a
-/// ping. The ping detects a client that has vanished. Otherwise its calls would continue until the kernel times out the
-/// connection, and a call that waits for an etcd lock would keep its place in the lock's queue.
+/// Keepalive interval for clients with calls whose responses have not begun: after this much
+/// silence, the client gets a ping. The ping detects a client that has vanished. Otherwise its
+/// calls would continue until the kernel times out the connection, and a call that waits for an
+/// etcd lock would keep its place in the lock's queue.
 const CALLS_INTERVAL: Duration = Duration::from_secs(30);
 /// Once all output is written, the output buffer shrinks to at most this many bytes.
 const OUT_BYTES_KEPT: usize = 64 << 10;
@@ -42,7 +47,8 @@ const CLOSE_MAX: Duration = Duration::from_secs(5);
 pub struct Transport {
     /// Maximum number of concurrent calls on one connection.
     pub concurrent_streams: Option<u32>,
-    /// The minimum interval between a client's pings. A connection that keeps pinging more often is closed.
+    /// The minimum interval between a client's pings. A connection that keeps pinging more often is
+    /// closed.
     pub keepalive_min_time: Duration,
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
@@ -52,7 +58,8 @@ pub struct Connection<I, A: Handler> {
     io: I,
     session: Session<A>,
     input: Box<[u8]>,
-    /// Bytes of `input` that are filled: an incomplete frame, or frames for which the last round had no time left.
+    /// Bytes of `input` that are filled: an incomplete frame, or frames for which the last round
+    /// had no time left.
     filled: usize,
     /// Whether the last round ran out of time, so that `input` may still hold complete frames.
     has_unhandled_input: bool,
@@ -78,18 +85,30 @@ enum TimerPurpose {
     Silence,
     /// Waits for a reply to the ping that was sent at this time.
     Answer(Instant),
-    /// The session has ended. The rest of the output is written, and the client must read it in time.
+    /// The session has ended. The rest of the output is written, and the client must read it in
+    /// time.
     End,
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
-    /// The caller must already have read the HTTP/2 connection preface from `io`. The connection ends gracefully once
-    /// `stop` is cancelled.
-    pub fn new(io: I, handler: A, transport: Transport, memory: Account, stop: CancellationToken) -> Self {
+    /// The caller must already have read the HTTP/2 connection preface from `io`. The connection
+    /// ends gracefully once `stop` is cancelled.
+    pub fn new(
+        io: I,
+        handler: A,
+        transport: Transport,
+        memory: Account,
+        stop: CancellationToken,
+    ) -> Self {
         let now = Instant::now();
         Connection {
             io,
-            session: Session::new(handler, transport.concurrent_streams, transport.keepalive_min_time, memory),
+            session: Session::new(
+                handler,
+                transport.concurrent_streams,
+                transport.keepalive_min_time,
+                memory,
+            ),
             input: vec![0; INPUT_BYTES].into(),
             filled: 0,
             has_unhandled_input: false,
@@ -97,7 +116,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
             flushed: true,
             stopping: Box::pin(stop.cancelled_owned()),
             stopped: false,
-            timer: Box::pin(sleep_until(now + transport.keepalive_interval.min(CALLS_INTERVAL))),
+            timer: Box::pin(sleep_until(
+                now + transport.keepalive_interval.min(CALLS_INTERVAL),
+            )),
             purpose: TimerPurpose::Silence,
             answer_timer: Box::pin(sleep_until(now)),
             last_read: now,
@@ -106,8 +127,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         }
     }
 
-    /// Handles the input that is left from the last round. If there is none, reads once and handles the new input.
-    /// Returns true if there may be more input.
+    /// Handles the input that is left from the last round. If there is none, reads once and handles
+    /// the new input. Returns true if there may be more input.
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         if self.session.must_stop_reading() || self.session.is_finished() {
             return Ok(false);
@@ -155,8 +176,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         Poll::Ready(Ok(()))
     }
 
-    /// Closes our side, and waits until the client has closed its own. Meanwhile, input is still read and ignored,
-    /// because closing a socket with unread input makes the kernel reset the connection and discard the unsent output.
+    /// Closes our side, and waits until the client has closed its own. Meanwhile, input is still
+    /// read and ignored, because closing a socket with unread input makes the kernel reset the
+    /// connection and discard the unsent output.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_shutdown(context))?;
         for _ in 0..READS_MAX {
@@ -170,10 +192,17 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         Poll::Pending
     }
 
-    /// Answers a bandwidth ping once its answer is due. Not after the session has ended, because the socket may then be
-    /// closed for writing.
+    /// Answers a bandwidth ping once its answer is due. Not after the session has ended, because
+    /// the socket may then be closed for writing.
     fn poll_bandwidth_ping(&mut self, context: &mut Context<'_>) {
-        let Some(due) = self.session.bandwidth_ping.due.filter(|_| !self.session.is_finished()) else { return };
+        let Some(due) = self
+            .session
+            .bandwidth_ping
+            .due
+            .filter(|_| !self.session.is_finished())
+        else {
+            return;
+        };
         if self.answer_timer.deadline() != due {
             self.answer_timer.as_mut().reset(due);
         }
@@ -188,8 +217,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         silent >= self.interval || (silent >= CALLS_INTERVAL && self.session.has_calls())
     }
 
-    /// Keepalive: pings a silent client, and fails if it does not reply in time. The timer fires at least once in
-    /// [`CALLS_INTERVAL`], so it also enforces the deadline of incomplete messages.
+    /// Keepalive: pings a silent client, and fails if it does not reply in time. The timer fires at
+    /// least once in [`CALLS_INTERVAL`], so it also enforces the deadline of incomplete messages.
     fn poll_timer(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.session.is_finished() && self.purpose != TimerPurpose::End {
             self.purpose = TimerPurpose::End;
@@ -205,12 +234,18 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
                     self.purpose = TimerPurpose::Answer(now);
                     now + self.timeout
                 }
-                TimerPurpose::Answer(pinged) if self.last_read < pinged => return Err(io::ErrorKind::TimedOut.into()),
+                TimerPurpose::Answer(pinged) if self.last_read < pinged => {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
                 TimerPurpose::Silence | TimerPurpose::Answer(_) => {
                     self.purpose = TimerPurpose::Silence;
                     let interval = self.interval.min(CALLS_INTERVAL);
                     let next = self.last_read + interval;
-                    if next > now { next } else { (now + interval).min(self.last_read + self.interval) }
+                    if next > now {
+                        next
+                    } else {
+                        (now + interval).min(self.last_read + self.interval)
+                    }
                 }
             };
             self.timer.as_mut().reset(next);
@@ -247,8 +282,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> 
             if written && this.session.is_finished() {
                 return this.poll_end(context);
             }
-            // A full output buffer stops the session from producing responses. If it was full and is now written, the
-            // session can continue.
+            // A full output buffer stops the session from producing responses. If it was full and
+            // is now written, the session can continue.
             more |= written && full;
             if !more {
                 return Poll::Pending;

@@ -1,5 +1,5 @@
-//! Input for fuzzers of a connection, and an echo service simple enough that every response is known. Not part of the
-//! adapter: only tests and the fuzz target use it.
+//! Input for fuzzers of a connection, and an echo service simple enough that every response is
+//! known. Not part of the adapter: only tests and the fuzz target use it.
 
 pub mod frame;
 pub mod hpack;
@@ -29,7 +29,8 @@ const STREAMS_MAX: usize = 8;
 pub const PAGE_BYTES: usize = 57_000;
 /// Memory for all connections in bytes, unless a test sets another value.
 pub const MEMORY_BYTES: usize = 256 << 20;
-/// Longest response of `/Large` in bytes. Larger than the default flow-control windows, so it cannot be sent at once.
+/// Longest response of `/Large` in bytes. Larger than the default flow-control windows, so it
+/// cannot be sent at once.
 const LARGE_MAX: usize = 4 << 20;
 
 /// Answers each call with its request. A few special paths behave differently.
@@ -105,15 +106,17 @@ impl Handler for Echo {
         })
     }
 
-    /// Answers `/Page` with a page at once, without waiting for the end of the request. For any other path, echoes the
-    /// request body piece by piece.
+    /// Answers `/Page` with a page at once, without waiting for the end of the request. For any
+    /// other path, echoes the request body piece by piece.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             if request.uri().path() == "/Page" {
                 return Response::new(Body::new(Full::from(vec![b'x'; PAGE_BYTES])));
             }
             let mut response = Response::new(Body::new(request.into_body()));
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+            response
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
             response
         })
     }
@@ -129,17 +132,27 @@ impl Drop for Ended {
 
 /// A message with gRPC's length prefix.
 pub fn enveloped(message: &[u8]) -> Bytes {
-    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message]
+        .concat()
+        .into()
 }
 
-/// Runs a session on arbitrary bytes after the preface. The first byte sets the size of the pieces in which the rest
-/// arrives, and whether the client ever reads. Returns a label for the outcome, for the statistics of the fuzz test.
+/// Runs a session on arbitrary bytes after the preface. The first byte sets the size of the pieces
+/// in which the rest arrives, and whether the client ever reads. Returns a label for the outcome,
+/// for the statistics of the fuzz test.
 pub fn session(data: &[u8]) -> &'static str {
-    let Some((how, bytes)) = data.split_first() else { return "nothing" };
+    let Some((how, bytes)) = data.split_first() else {
+        return "nothing";
+    };
     let reads = how & 1 == 0;
     let step = 1 + usize::from(how >> 1) * 17;
     let echo = Echo::default();
-    let mut session = Session::new(echo.clone(), Some(STREAMS_MAX as u32), Duration::ZERO, account(MEMORY_BYTES));
+    let mut session = Session::new(
+        echo.clone(),
+        Some(STREAMS_MAX as u32),
+        Duration::ZERO,
+        account(MEMORY_BYTES),
+    );
     session.register(Waker::noop());
     let mut begin = 0;
     let mut end = 0;
@@ -148,7 +161,10 @@ pub fn session(data: &[u8]) -> &'static str {
         loop {
             session.begin_round();
             let consumed = session.receive(&bytes[begin..end]);
-            assert!(consumed <= end - begin, "the session consumed more bytes than it received");
+            assert!(
+                consumed <= end - begin,
+                "the session consumed more bytes than it received"
+            );
             begin += consumed;
             if !session.is_time_up() {
                 break;
@@ -159,8 +175,9 @@ pub fn session(data: &[u8]) -> &'static str {
             session.begin_round();
         }
         check_counts(&mut session);
-        // The output can exceed its limit only by the replies to one piece of input and by one response. The bound
-        // allows two bytes of replies for each byte of input, and two full frames for the response.
+        // The output can exceed its limit only by the replies to one piece of input and by one
+        // response. The bound allows two bytes of replies for each byte of input, and two full
+        // frames for the response.
         let most = REPLY_BYTES_MAX + 2 * (end - begin + step) + 2 * frame::PAYLOAD_MAX;
         assert!(session.out.len() <= most, "the output exceeds its limit");
         assert!(echo.in_flight() <= STREAMS_MAX, "more calls than streams");
@@ -201,7 +218,13 @@ pub fn check_counts<A: Handler>(session: &mut Session<A>) {
         parked += stream.parked();
     }
     assert_eq!(
-        (session.request_bytes, session.admitted_bytes, session.bodies, session.unsent, session.parked),
+        (
+            session.request_bytes,
+            session.admitted_bytes,
+            session.bodies,
+            session.unsent,
+            session.parked
+        ),
         (request_bytes, admitted_bytes, bodies, unsent, parked)
     );
 }
@@ -209,10 +232,19 @@ pub fn check_counts<A: Handler>(session: &mut Session<A>) {
 /// Asserts that the output consists of valid frames.
 fn check_frames(mut out: &[u8]) {
     while let Some(header) = frame::Header::read(out) {
-        assert!(header.length <= frame::PAYLOAD_MAX, "a frame of {} bytes", header.length);
+        assert!(
+            header.length <= frame::PAYLOAD_MAX,
+            "a frame of {} bytes",
+            header.length
+        );
         let of_connection = matches!(header.kind, kind::SETTINGS | kind::PING | kind::GOAWAY);
-        assert!(of_connection || header.kind == kind::WINDOW_UPDATE || header.stream != 0, "{header:?}");
-        out = out.get(frame::HEADER_BYTES + header.length..).expect("frames are written whole");
+        assert!(
+            of_connection || header.kind == kind::WINDOW_UPDATE || header.stream != 0,
+            "{header:?}"
+        );
+        out = out
+            .get(frame::HEADER_BYTES + header.length..)
+            .expect("frames are written whole");
     }
     assert!(out.is_empty());
 }
@@ -233,8 +265,20 @@ pub fn write(kind: u8, flags: u8, stream: u32, payload: &[u8], out: &mut Vec<u8>
 
 /// Appends a unary call with its message to `out`.
 pub fn write_call(stream: u32, path: &str, message: &[u8], out: &mut Vec<u8>) {
-    write(kind::HEADERS, flag::END_HEADERS, stream, &request(path), out);
-    write(kind::DATA, flag::END_STREAM, stream, &enveloped(message), out);
+    write(
+        kind::HEADERS,
+        flag::END_HEADERS,
+        stream,
+        &request(path),
+        out,
+    );
+    write(
+        kind::DATA,
+        flag::END_STREAM,
+        stream,
+        &enveloped(message),
+        out,
+    );
 }
 
 /// Seed inputs for the fuzzer, one for each kind of client behaviour.
@@ -262,7 +306,13 @@ pub fn corpus() -> Vec<Vec<u8>> {
             write(kind::DATA, 0, 1, b"", out);
             let mut trailers = Vec::new();
             hpack::write_header(b"x", b"y", &mut trailers);
-            write(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, 1, &trailers, out);
+            write(
+                kind::HEADERS,
+                flag::END_HEADERS | flag::END_STREAM,
+                1,
+                &trailers,
+                out,
+            );
         }),
         conversation(100, &|out| {
             frame::write_settings(&[(4, 0)], out);
@@ -278,15 +328,28 @@ pub fn corpus() -> Vec<Vec<u8>> {
             frame::write_ping(flag::ACK, *b"12345678", out);
             write(kind::PRIORITY, 0, 3, &[0; 5], out);
             write(0xfa, 0xff, 77, b"unknown", out);
-            // First a header that is added to the HPACK table, and later a request that refers to it by index.
+            // First a header that is added to the HPACK table, and later a request that refers to
+            // it by index.
             let mut block = vec![0x83, 0x86, 0x44];
             hpack::write_text(b"/Echo", &mut block);
             write(kind::HEADERS, flag::END_HEADERS, 1, &block, out);
             write(kind::DATA, 0, 1, &[0, 0, 0], out);
             write(kind::DATA, flag::END_STREAM, 1, &[0, 0], out);
-            write(kind::HEADERS, flag::END_HEADERS, 3, &[0x83, 0x86, 0xbe], out);
+            write(
+                kind::HEADERS,
+                flag::END_HEADERS,
+                3,
+                &[0x83, 0x86, 0xbe],
+                out,
+            );
             write(kind::DATA, flag::END_STREAM, 3, &[1, 0, 0, 0, 0], out);
-            write(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, 5, &[0x20, 0x82, 0x86, 0x84], out);
+            write(
+                kind::HEADERS,
+                flag::END_HEADERS | flag::END_STREAM,
+                5,
+                &[0x20, 0x82, 0x86, 0x84],
+                out,
+            );
             frame::write_go_away(0, Reason::NoError, "", out);
         }),
     ]

@@ -1,6 +1,7 @@
 //! The prefix with which gRPC separates the messages of a body.
 
-/// Size in bytes of the prefix of a gRPC message, which holds a compression flag and the length of the message.
+/// Size in bytes of the prefix of a gRPC message, which holds a compression flag and the length of
+/// the message.
 pub const GRPC_PREFIX_BYTES: usize = 5;
 
 /// The big-endian 32-bit integer at the beginning of these bytes.
@@ -8,7 +9,8 @@ pub fn number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
-/// The length of the message that these bytes begin, including its prefix. `None` if the prefix is incomplete.
+/// The length of the message that these bytes begin, including its prefix. `None` if the prefix is
+/// incomplete.
 pub(crate) fn announced_bytes(bytes: &[u8]) -> Option<usize> {
     let length = number(bytes.get(1..)?)?;
     Some(GRPC_PREFIX_BYTES + length as usize)

@@ -1,8 +1,9 @@
-//! The buffer that passes a request body from the connection that reads it to the handler that consumes it.
+//! The buffer that passes a request body from the connection that reads it to the handler that
+//! consumes it.
 //!
-//! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes. The bytes of all
-//! frames are copied into one buffer. The pieces that `h2` returns are not kept, because each holds on to a whole read
-//! buffer, even if it has only one byte.
+//! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes.
+//! The bytes of all frames are copied into one buffer. The pieces that `h2` returns are not kept,
+//! because each holds on to a whole read buffer, even if it has only one byte.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,11 +16,12 @@ use tonic::Status;
 
 #[derive(Default)]
 struct State {
-    /// Bytes that arrived before the inbox existed. They have already been added back to the client's flow-control
-    /// window.
+    /// Bytes that arrived before the inbox existed. They have already been added back to the
+    /// client's flow-control window.
     begun: Bytes,
     unread: BytesMut,
-    /// Bytes that the handler has consumed since [`Inbox::collect`] last took this count for a WINDOW_UPDATE.
+    /// Bytes that the handler has consumed since [`Inbox::collect`] last took this count for a
+    /// WINDOW_UPDATE.
     consumed: usize,
     end: Option<End>,
     reader: Option<Waker>,
@@ -39,18 +41,25 @@ struct Shared {
     stream_threshold: usize,
 }
 
-/// The connection's end of the buffer. If it is dropped before the end of the body, the reader gets a cancellation
-/// error.
+/// The connection's end of the buffer. If it is dropped before the end of the body, the reader gets
+/// a cancellation error.
 pub struct Inbox(Arc<Shared>);
 
 /// The handler's end of the buffer.
 pub struct RequestBody(Arc<Shared>);
 
-/// Creates both ends of the buffer. `begun` is the part of the body that has already arrived, and is read first.
-/// `stream` is woken once `stream_threshold` bytes were consumed.
+/// Creates both ends of the buffer. `begun` is the part of the body that has already arrived, and
+/// is read first. `stream` is woken once `stream_threshold` bytes were consumed.
 pub fn inbox(begun: Bytes, stream: Waker, stream_threshold: usize) -> (Inbox, RequestBody) {
-    let state = Mutex::new(State { begun, ..State::default() });
-    let shared = Arc::new(Shared { state, stream, stream_threshold });
+    let state = Mutex::new(State {
+        begun,
+        ..State::default()
+    });
+    let shared = Arc::new(Shared {
+        state,
+        stream,
+        stream_threshold,
+    });
     (Inbox(shared.clone()), RequestBody(shared))
 }
 
@@ -66,8 +75,8 @@ impl Inbox {
         is_open
     }
 
-    /// Whether the handler may still read the body. A handler that has dropped the body may already be executing the
-    /// request.
+    /// Whether the handler may still read the body. A handler that has dropped the body may already
+    /// be executing the request.
     pub fn has_reader(&self) -> bool {
         !self.0.state.lock().abandoned
     }
@@ -81,11 +90,15 @@ impl Inbox {
         self.finish(End::Whole);
     }
 
-    /// Takes the count of bytes that the handler has consumed. While the count is too small to be worth a
-    /// WINDOW_UPDATE, leaves it in place and returns 0.
+    /// Takes the count of bytes that the handler has consumed. While the count is too small to be
+    /// worth a WINDOW_UPDATE, leaves it in place and returns 0.
     pub fn collect(&self) -> usize {
         let mut state = self.0.state.lock();
-        if state.consumed >= self.0.stream_threshold { std::mem::take(&mut state.consumed) } else { 0 }
+        if state.consumed >= self.0.stream_threshold {
+            std::mem::take(&mut state.consumed)
+        } else {
+            0
+        }
     }
 
     fn finish(&self, end: End) {
@@ -113,7 +126,10 @@ impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut state = self.0.state.lock();
         if !state.begun.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut state.begun)))));
@@ -122,7 +138,8 @@ impl http_body::Body for RequestBody {
             let chunk = std::mem::take(&mut state.unread).freeze();
             let before = state.consumed;
             state.consumed += chunk.len();
-            let is_due = before < self.0.stream_threshold && state.consumed >= self.0.stream_threshold;
+            let is_due =
+                before < self.0.stream_threshold && state.consumed >= self.0.stream_threshold;
             drop(state);
             if is_due {
                 self.0.stream.wake_by_ref();
@@ -131,7 +148,9 @@ impl http_body::Body for RequestBody {
         }
         match state.end {
             Some(End::Whole) => Poll::Ready(None),
-            Some(End::Cancelled) => Poll::Ready(Some(Err(Status::cancelled("the client has gone")))),
+            Some(End::Cancelled) => {
+                Poll::Ready(Some(Err(Status::cancelled("the client has gone"))))
+            }
             None => {
                 state.reader = Some(context.waker().clone());
                 Poll::Pending

@@ -1,15 +1,17 @@
-//! The adapter's HTTP/2 server, which is built on the crate `h2`, and the [`memory`] budget that it charges. This crate
-//! owns the calls of a connection and their limits. It may not know etcd's messages, the journal, or the adapter's
-//! settings.
+//! The adapter's HTTP/2 server, which is built on the crate `h2`, and the [`memory`] budget that it
+//! charges. This crate owns the calls of a connection and their limits. It may not know etcd's
+//! messages, the journal, or the adapter's settings.
 //!
-//! Each connection has one task, which reads the input, runs the calls, and sends all finished responses in one write.
+//! Each connection has one task, which reads the input, runs the calls, and sends all finished
+//! responses in one write.
 //!
-//! `wire` runs `h2`, which implements the protocol. [`session`] passes input bytes to it, starts and polls calls, and
-//! collects output bytes. It does no I/O and reads the clock only to enforce limits. [`connection`] gives the session a
-//! socket, timers and the signal to drain. The meaning of requests is left to [`Handler`].
+//! `wire` runs `h2`, which implements the protocol. [`session`] passes input bytes to it, starts
+//! and polls calls, and collects output bytes. It does no I/O and reads the clock only to enforce
+//! limits. [`connection`] gives the session a socket, timers and the signal to drain. The meaning
+//! of requests is left to [`Handler`].
 //!
-//! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control, backpressure and rate
-//! limits keep every buffer bounded: see the constants of [`session`].
+//! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control,
+//! backpressure and rate limits keep every buffer bounded: see the constants of [`session`].
 
 pub mod connection;
 #[cfg(feature = "testing")]
@@ -43,12 +45,15 @@ pub struct Answer {
 
 impl From<Bytes> for Answer {
     fn from(message: Bytes) -> Answer {
-        Answer { message, held: None }
+        Answer {
+            message,
+            held: None,
+        }
     }
 }
 
-/// Set this as the `source` of a call's `Status` to mark that the call has had no effect and never will. The stream of
-/// such a call is reset with REFUSED_STREAM, which makes clients retry.
+/// Set this as the `source` of a call's `Status` to mark that the call has had no effect and never
+/// will. The stream of such a call is reset with REFUSED_STREAM, which makes clients retry.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was done")]
 pub struct Untouched;
@@ -59,14 +64,16 @@ fn is_untouched(status: &Status) -> bool {
 
 /// Answers the requests of a connection. Implemented by the services and, in tests, by an echo.
 pub trait Handler: Send + Unpin + 'static {
-    /// Identifies which unary gRPC call a request asks for. [`Handler::unary`] derives it from the headers.
+    /// Identifies which unary gRPC call a request asks for. [`Handler::unary`] derives it from the
+    /// headers.
     type Call: Clone + Send + Sync + Unpin;
 
-    /// Returns the unary call that these headers request. The request then goes to [`Handler::answer`]. If this returns
-    /// `None`, the request goes to [`Handler::serve`] instead.
+    /// Returns the unary call that these headers request. The request then goes to
+    /// [`Handler::answer`]. If this returns `None`, the request goes to [`Handler::serve`] instead.
     fn unary(&self, request: &Request<()>) -> Option<Self::Call>;
 
-    /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.
+    /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`],
+    /// which refuses them.
     fn message_bytes_max(&self) -> usize;
 
     /// Bytes of memory that decoding the message takes, in addition to the message itself.
@@ -74,11 +81,16 @@ pub trait Handler: Send + Unpin + 'static {
         0
     }
 
-    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response must include the
-    /// prefix.
-    fn answer(&self, call: Self::Call, message: Bytes) -> BoxFuture<'static, Result<Answer, Status>>;
+    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the
+    /// response must include the prefix.
+    fn answer(
+        &self,
+        call: Self::Call,
+        message: Bytes,
+    ) -> BoxFuture<'static, Result<Answer, Status>>;
 
-    /// Answers all other requests. The request carries its [`Charge`](crate::memory::Charge) as an HTTP extension, and
-    /// the handler must charge what it keeps of the body. The response carries its [`ResponseMemory`] in the same way.
+    /// Answers all other requests. The request carries its [`Charge`](crate::memory::Charge) as an
+    /// HTTP extension, and the handler must charge what it keeps of the body. The response carries
+    /// its [`ResponseMemory`] in the same way.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;
 }

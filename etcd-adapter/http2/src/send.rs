@@ -1,4 +1,5 @@
-//! Responses: polls the calls and passes their results to `h2`, as far as the client's flow-control windows allow.
+//! Responses: polls the calls and passes their results to `h2`, as far as the client's flow-control
+//! windows allow.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -21,7 +22,8 @@ use super::{Answer, Handler, is_untouched};
 use crate::memory::answers::PAYER;
 use crate::memory::{Charge, ResponseMemory};
 
-/// Maximum number of pieces of a streamed response that are sent in a row before other streams have their turn.
+/// Maximum number of pieces of a streamed response that are sent in a row before other streams have
+/// their turn.
 const PIECES_MAX: usize = 16;
 
 /// How far [`Stream::send_frame`] got.
@@ -37,10 +39,13 @@ enum Sent {
 }
 
 impl<C> Stream<C> {
-    /// Gives `h2` at most one frame of the pending data, and no more than the client's windows allow. `h2` would take
-    /// any amount, but the session could then no longer tell when the client has read it.
+    /// Gives `h2` at most one frame of the pending data, and no more than the client's windows
+    /// allow. `h2` would take any amount, but the session could then no longer tell when the client
+    /// has read it.
     fn send_frame(&mut self) -> Result<Sent, h2::Error> {
-        let Some(sender) = &mut self.sender else { return Ok(Sent::Piece) };
+        let Some(sender) = &mut self.sender else {
+            return Ok(Sent::Piece);
+        };
         if !self.pending.is_empty() {
             let wanted = self.pending.len().min(PAYLOAD_MAX);
             sender.reserve_capacity(wanted);
@@ -54,9 +59,14 @@ impl<C> Stream<C> {
             }
             if length < self.pending.len() {
                 sender.send_data(self.pending.split_to(length), false)?;
-                return Ok(if length == wanted { Sent::Frame } else { Sent::Window });
+                return Ok(if length == wanted {
+                    Sent::Frame
+                } else {
+                    Sent::Window
+                });
             }
-            // Take the buffer itself, so that a large one is not kept for the rest of the stream's life.
+            // Take the buffer itself, so that a large one is not kept for the rest of the stream's
+            // life.
             let end = matches!(self.last, Some(Last::Data));
             sender.send_data(std::mem::take(&mut self.pending), end)?;
             if end {
@@ -71,8 +81,8 @@ impl<C> Stream<C> {
         Ok(Sent::Stream)
     }
 
-    /// Holds the memory of the response. `eviction` is woken if the response must be dropped because other responses
-    /// need its memory.
+    /// Holds the memory of the response. `eviction` is woken if the response must be dropped
+    /// because other responses need its memory.
     fn hold(&mut self, memory: Option<ResponseMemory>, eviction: &Arc<Flag>) {
         if let Some(memory) = memory {
             memory.sending().on_lost(eviction.clone().into());
@@ -80,18 +90,24 @@ impl<C> Stream<C> {
         }
     }
 
-    /// Memory that the connection is charged for response data that waits for the client's windows: the data, plus the
-    /// stream itself. Returns 0 if the separate memory budget for responses already counts the data.
+    /// Memory that the connection is charged for response data that waits for the client's windows:
+    /// the data, plus the stream itself. Returns 0 if the separate memory budget for responses
+    /// already counts the data.
     pub fn unsent(&self) -> usize {
         let is_counted = self.held.as_ref().is_some_and(ResponseMemory::is_counted);
-        if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + STREAM_BYTES }
+        if self.pending.is_empty() || is_counted {
+            0
+        } else {
+            self.pending.len() + STREAM_BYTES
+        }
     }
 
-    /// The part of [`Stream::unsent`] that counts as "parked". When too many bytes are parked, the connection stops
-    /// polling all its calls. A client may put off reading a watch until another call is answered. If the watch's
-    /// unread bytes stopped the polling, that answer would never come. So a gRPC stream counts as 0 if the client is
-    /// still sending on it, or if it has a [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts
-    /// as one frame at most.
+    /// The part of [`Stream::unsent`] that counts as "parked". When too many bytes are parked, the
+    /// connection stops polling all its calls. A client may put off reading a watch until another
+    /// call is answered. If the watch's unread bytes stopped the polling, that answer would never
+    /// come. So a gRPC stream counts as 0 if the client is still sending on it, or if it has a
+    /// [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts as one frame at
+    /// most.
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.is_page => self.unsent(),
@@ -138,11 +154,13 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
 }
 
 impl<A: Handler> Session<A> {
-    /// Runs the stream in this slot: grows the stream's receive window by the request bytes that the handler consumed,
-    /// and polls the call.
+    /// Runs the stream in this slot: grows the stream's receive window by the request bytes that
+    /// the handler consumed, and polls the call.
     pub(super) fn poll_slot(&mut self, slot: usize) {
         for _ in 0..PIECES_MAX {
-            let Some((stream, waker)) = self.streams.prepare_poll(slot) else { return };
+            let Some((stream, waker)) = self.streams.prepare_poll(slot) else {
+                return;
+            };
             if let Some(inbox) = &stream.inbox {
                 let consumed = inbox.collect();
                 stream.grow_window(consumed);
@@ -157,8 +175,13 @@ impl<A: Handler> Session<A> {
                 return;
             }
             let mut context = Context::from_waker(waker);
-            // Catch panics, so that a call that panics does not end the other calls of its connection.
-            let polled = || PAYER.sync_scope(self.memory.payer.clone(), || poll(&mut stream.work, &mut context));
+            // Catch panics, so that a call that panics does not end the other calls of its
+            // connection.
+            let polled = || {
+                PAYER.sync_scope(self.memory.payer.clone(), || {
+                    poll(&mut stream.work, &mut context)
+                })
+            };
             let step = catch_unwind(AssertUnwindSafe(polled)).unwrap_or(Step::Broken);
             self.round.count_step();
             if matches!(step, Step::Message(_)) {
@@ -172,8 +195,12 @@ impl<A: Handler> Session<A> {
                 Step::Waits => return,
                 Step::Broken => return self.reset(slot, Reason::INTERNAL_ERROR),
                 Step::Message(Ok(answer)) => return self.send_message(slot, answer),
-                Step::Message(Err(status)) if is_untouched(&status) => return self.refuse_and_close(slot),
-                Step::Response(response) if response.extensions().get().is_some_and(is_untouched) => {
+                Step::Message(Err(status)) if is_untouched(&status) => {
+                    return self.refuse_and_close(slot);
+                }
+                Step::Response(response)
+                    if response.extensions().get().is_some_and(is_untouched) =>
+                {
                     return self.refuse_and_close(slot);
                 }
                 Step::Message(Err(status)) => self.send_head(slot, status.into_http()),
@@ -201,9 +228,9 @@ impl<A: Handler> Session<A> {
         self.ready.push_back(slot);
     }
 
-    /// Refuses a call that another adapter can answer. The client retries a refused call only once, so that retry must
-    /// not come back to this connection. Therefore this sends a GOAWAY frame first, which makes the client use another
-    /// connection.
+    /// Refuses a call that another adapter can answer. The client retries a refused call only once,
+    /// so that retry must not come back to this connection. Therefore this sends a GOAWAY frame
+    /// first, which makes the client use another connection.
     fn refuse_and_close(&mut self, slot: usize) {
         self.close();
         self.reset(slot, Reason::REFUSED_STREAM);
@@ -211,14 +238,22 @@ impl<A: Handler> Session<A> {
 
     /// Sends a complete unary response. Usually it fits into the windows and is written at once.
     fn send_message(&mut self, slot: usize, Answer { message, held }: Answer) {
-        let Some(stream) = self.streams.get(slot) else { return };
+        let Some(stream) = self.streams.get(slot) else {
+            return;
+        };
         let mut head = Response::new(());
-        head.headers_mut().insert(header::CONTENT_TYPE, const { HeaderValue::from_static("application/grpc") });
+        head.headers_mut().insert(
+            header::CONTENT_TYPE,
+            const { HeaderValue::from_static("application/grpc") },
+        );
         let Ok(sender) = stream.respond.send_response(head, false) else {
             return self.reset(slot, Reason::INTERNAL_ERROR);
         };
         let mut trailers = HeaderMap::new();
-        trailers.insert(const { HeaderName::from_static("grpc-status") }, const { HeaderValue::from_static("0") });
+        trailers.insert(
+            const { HeaderName::from_static("grpc-status") },
+            const { HeaderValue::from_static("0") },
+        );
         stream.sender = Some(sender);
         stream.work = Work::Sending;
         stream.pending = message;
@@ -229,9 +264,12 @@ impl<A: Handler> Session<A> {
         self.send(slot);
     }
 
-    /// Sends the headers of a response. If the response has no body, the headers also end the stream.
+    /// Sends the headers of a response. If the response has no body, the headers also end the
+    /// stream.
     fn send_head(&mut self, slot: usize, response: Response<Body>) {
-        let Some(stream) = self.streams.get(slot) else { return };
+        let Some(stream) = self.streams.get(slot) else {
+            return;
+        };
         let (mut head, body) = response.into_parts();
         stream.hold(head.extensions.remove(), &self.eviction);
         let kind = head.headers.get(header::CONTENT_TYPE);
@@ -240,10 +278,15 @@ impl<A: Handler> Session<A> {
         if let Some(length) = body.size_hint().exact()
             && length > 0
         {
-            head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| length.into());
+            head.headers
+                .entry(header::CONTENT_LENGTH)
+                .or_insert_with(|| length.into());
         }
         self.pings.has_sent = true;
-        let Ok(sender) = stream.respond.send_response(Response::from_parts(head, ()), end) else {
+        let Ok(sender) = stream
+            .respond
+            .send_response(Response::from_parts(head, ()), end)
+        else {
             return self.reset(slot, Reason::INTERNAL_ERROR);
         };
         if end {
@@ -256,7 +299,9 @@ impl<A: Handler> Session<A> {
 
     /// Sends one frame of the pending data, and the end of the stream if no data is left.
     fn send(&mut self, slot: usize) {
-        let Some(stream) = self.streams.get(slot) else { return };
+        let Some(stream) = self.streams.get(slot) else {
+            return;
+        };
         self.pings.has_sent = true;
         self.unsent -= stream.unsent();
         self.parked -= stream.parked();
@@ -284,21 +329,28 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Sends one frame for each stream in turn, as far as the output buffer and the time slice allow.
+    /// Sends one frame for each stream in turn, as far as the output buffer and the time slice
+    /// allow.
     pub(super) fn send_waiting(&mut self) {
         while !self.is_output_full()
             && let Some(slot) = self.sendable.pop_front()
         {
             // The stream may have ended, and left its slot to another one.
-            let Some(stream) = self.streams.get(slot).filter(|stream| stream.is_sendable) else { continue };
+            let Some(stream) = self.streams.get(slot).filter(|stream| stream.is_sendable) else {
+                continue;
+            };
             stream.is_sendable = false;
             self.round.count_step();
             self.send(slot);
-            if self.streams.get(slot).is_some_and(|stream| stream.pending.is_empty()) {
+            if self
+                .streams
+                .get(slot)
+                .is_some_and(|stream| stream.pending.is_empty())
+            {
                 self.ready.push_back(slot);
             }
-            // Check the time only after sending, so that each time slice sends at least one frame, even if receiving
-            // has used up the slice.
+            // Check the time only after sending, so that each time slice sends at least one frame,
+            // even if receiving has used up the slice.
             if self.is_time_up() {
                 break;
             }
@@ -310,7 +362,12 @@ impl<A: Handler> Session<A> {
         if self.paused.is_empty() || !self.memory.allows(self.unsent) {
             return;
         }
-        let next = self.paused.range(self.resume_at..).next().or(self.paused.first()).copied();
+        let next = self
+            .paused
+            .range(self.resume_at..)
+            .next()
+            .or(self.paused.first())
+            .copied();
         if let Some(slot) = next {
             self.paused.remove(&slot);
             self.resume_at = slot + 1;
@@ -318,38 +375,57 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Resets the streams whose responses or requests were dropped for lack of memory. This is separate from polling
-    /// the calls, because they get dropped while the client does not read, and no call is polled then.
+    /// Resets the streams whose responses or requests were dropped for lack of memory. This is
+    /// separate from polling the calls, because they get dropped while the client does not read,
+    /// and no call is polled then.
     pub(super) fn reset_evicted(&mut self) {
         if !self.eviction.take() {
             return;
         }
-        let is_evicted = |stream: &Stream<_>| stream.charge.as_ref().is_some_and(Charge::is_evicted);
+        let is_evicted =
+            |stream: &Stream<_>| stream.charge.as_ref().is_some_and(Charge::is_evicted);
         let evicted = self.streams.iter().filter(|(_, stream)| is_evicted(stream));
         // Only a call whose message is still being gathered is certain to have had no effect.
         let reason = |work: &Work<_>| match work {
             Work::Gathering { .. } => Reason::REFUSED_STREAM,
             _ => Reason::INTERNAL_ERROR,
         };
-        let evicted: Vec<_> = evicted.map(|(slot, stream)| (slot, reason(&stream.work))).collect();
+        let evicted: Vec<_> = evicted
+            .map(|(slot, stream)| (slot, reason(&stream.work)))
+            .collect();
         for (slot, reason) in evicted {
             self.reset(slot, reason);
         }
-        let lost = |stream: &Stream<_>| stream.held.as_ref().is_some_and(|held| held.sending().is_lost());
+        let lost = |stream: &Stream<_>| {
+            stream
+                .held
+                .as_ref()
+                .is_some_and(|held| held.sending().is_lost())
+        };
         let lost = self.streams.iter().filter(|(_, stream)| lost(stream));
-        let lost: Vec<_> = lost.map(|(slot, stream)| (slot, stream.is_receiving())).collect();
+        let lost: Vec<_> = lost
+            .map(|(slot, stream)| (slot, stream.is_receiving()))
+            .collect();
         for (slot, receiving) in lost {
             tracing::warn!(
                 trouble = %Trouble::ANSWERS_DROPPED,
                 "ended a call whose client does not read, because others need the memory"
             );
-            // A stream on which the client is still sending may be a watch. It gets an internal error, because etcd's
-            // clients resume a watch after that error.
-            self.reset(slot, if receiving { Reason::INTERNAL_ERROR } else { Reason::ENHANCE_YOUR_CALM });
+            // A stream on which the client is still sending may be a watch. It gets an internal
+            // error, because etcd's clients resume a watch after that error.
+            self.reset(
+                slot,
+                if receiving {
+                    Reason::INTERNAL_ERROR
+                } else {
+                    Reason::ENHANCE_YOUR_CALM
+                },
+            );
         }
     }
 
-    /// Removes a stream whose response is complete. If the client is still sending, `h2` stops it with a reset.
+    /// Removes a stream whose response is complete. If the client is still sending, `h2` stops it
+    /// with a reset.
     fn finish(&mut self, slot: usize) {
         self.remove(slot);
         self.wire.flush(&mut self.out);

@@ -1,5 +1,5 @@
-//! The open streams of a connection. Each stream occupies a slot of a table. Later streams reuse the slot's number and
-//! waker.
+//! The open streams of a connection. Each stream occupies a slot of a table. Later streams reuse
+//! the slot's number and waker.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -33,14 +33,15 @@ pub struct Stream<C> {
     pub respond: SendResponse<Bytes>,
     /// The sink of the response body. `None` until the headers of the response are sent.
     pub sender: Option<SendStream<Bytes>>,
-    /// Bytes of the request that count against the connection's memory, apart from those in `charge`. A unary request
-    /// counts until it is answered. The headers of any other request count until its stream ends.
+    /// Bytes of the request that count against the connection's memory, apart from those in
+    /// `charge`. A unary request counts until it is answered. The headers of any other request
+    /// count until its stream ends.
     pub request_bytes: usize,
     /// Bytes in the inbox when [`Stream::count_body`] last ran.
     pub body: usize,
-    /// A request message that is longer than the initial window must be admitted, that is, granted memory for its
-    /// whole length. This is that memory once the message is admitted, and otherwise 0. Reset to 0 together
-    /// with `request_bytes`.
+    /// A request message that is longer than the initial window must be admitted, that is, granted
+    /// memory for its whole length. This is that memory once the message is admitted, and
+    /// otherwise 0. Reset to 0 together with `request_bytes`.
     pub admitted_bytes: usize,
     /// The memory of an admitted message, or of a request that a handler reads piece by piece.
     pub charge: Option<Charge>,
@@ -66,8 +67,8 @@ impl<C> Stream<C> {
         self.receiver.is_some()
     }
 
-    /// Whether the client has cancelled the stream, or has broken the protocol on it. Otherwise `h2` wakes `context`
-    /// when that happens, and also when the stream may send more.
+    /// Whether the client has cancelled the stream, or has broken the protocol on it. Otherwise
+    /// `h2` wakes `context` when that happens, and also when the stream may send more.
     pub fn is_reset(&mut self, context: &mut Context<'_>) -> bool {
         match &mut self.sender {
             Some(sender) => sender.poll_reset(context).is_ready(),
@@ -77,7 +78,10 @@ impl<C> Stream<C> {
 }
 
 /// The state of a call.
-#[expect(clippy::large_enum_variant, reason = "most calls begin as `Gathering`, so a box would cost an allocation")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most calls begin as `Gathering`, so a box would cost an allocation"
+)]
 pub enum Work<C> {
     /// The request message of a unary call has not arrived completely yet.
     Gathering {
@@ -117,7 +121,10 @@ struct SlotWaker {
 impl SlotWaker {
     fn new(wakes: &Arc<Wakes>, slot: usize) -> SlotWaker {
         let wake = SlotWake::new(wakes, slot);
-        SlotWaker { waker: wake.clone().into(), wake }
+        SlotWaker {
+            waker: wake.clone().into(),
+            wake,
+        }
     }
 }
 
@@ -127,14 +134,19 @@ pub struct Streams<C> {
     free: Vec<usize>,
     /// The slots whose calls can continue.
     pub calls: Arc<Wakes>,
-    /// The slots for which `h2` has request data, a reset, or a larger window. These wake no task, because `h2` acts
-    /// only when the session calls it.
+    /// The slots for which `h2` has request data, a reset, or a larger window. These wake no task,
+    /// because `h2` acts only when the session calls it.
     pub events: Arc<Wakes>,
 }
 
 impl<C> Streams<C> {
     pub fn new() -> Self {
-        Streams { slots: Vec::new(), free: Vec::new(), calls: Arc::default(), events: Arc::default() }
+        Streams {
+            slots: Vec::new(),
+            free: Vec::new(),
+            calls: Arc::default(),
+            events: Arc::default(),
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -151,7 +163,11 @@ impl<C> Streams<C> {
             let slot = self.slots.len();
             let call = SlotWaker::new(&self.calls, slot);
             let event = SlotWaker::new(&self.events, slot);
-            self.slots.push(Slot { stream: None, call, event });
+            self.slots.push(Slot {
+                stream: None,
+                call,
+                event,
+            });
             slot
         });
         self.slots[slot].stream = Some(stream);
@@ -180,7 +196,10 @@ impl<C> Streams<C> {
     pub fn prepare_event(&mut self, slot: usize) -> Option<(&mut Stream<C>, Context<'_>)> {
         let slot = self.slots.get_mut(slot)?;
         slot.event.wake.rearm();
-        Some((slot.stream.as_mut()?, Context::from_waker(&slot.event.waker)))
+        Some((
+            slot.stream.as_mut()?,
+            Context::from_waker(&slot.event.waker),
+        ))
     }
 
     /// The waker of the call in this slot.
@@ -190,7 +209,10 @@ impl<C> Streams<C> {
 
     /// All streams with their slots, in the order of the slots.
     pub fn iter(&self) -> impl Iterator<Item = (usize, &Stream<C>)> {
-        self.slots.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.stream.as_ref()?)))
+        self.slots
+            .iter()
+            .enumerate()
+            .filter_map(|(at, slot)| Some((at, slot.stream.as_ref()?)))
     }
 
     /// Cancels all calls, and frees the table.

@@ -1,5 +1,5 @@
-//! Tracks which calls of a connection are ready. Each call occupies a numbered slot, which has its own waker. The
-//! connection's task polls a call only after its slot was woken.
+//! Tracks which calls of a connection are ready. Each call occupies a numbered slot, which has its
+//! own waker. The connection's task polls a call only after its slot was woken.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,12 +21,17 @@ impl Wakes {
     /// Sets the task that is woken whenever a slot is woken.
     pub fn register(&self, task: &Waker) {
         let mut state = self.0.lock();
-        if !state.task.as_ref().is_some_and(|known| known.will_wake(task)) {
+        if !state
+            .task
+            .as_ref()
+            .is_some_and(|known| known.will_wake(task))
+        {
             state.task = Some(task.clone());
         }
     }
 
-    /// Moves the woken slots to `into`. No slot appears twice, because a slot is not queued again before it is polled.
+    /// Moves the woken slots to `into`. No slot appears twice, because a slot is not queued again
+    /// before it is polled.
     pub fn drain(&self, into: &mut impl Extend<usize>) {
         into.extend(self.0.lock().woken.drain(..));
     }
@@ -34,8 +39,13 @@ impl Wakes {
     fn push(&self, slot: usize) {
         let mut state = self.0.lock();
         state.woken.push(slot);
-        // Only the first slot in the list needs to wake the task, because the task then drains the whole list.
-        let task = if state.woken.len() == 1 { state.task.clone() } else { None };
+        // Only the first slot in the list needs to wake the task, because the task then drains the
+        // whole list.
+        let task = if state.woken.len() == 1 {
+            state.task.clone()
+        } else {
+            None
+        };
         drop(state);
         if let Some(task) = task {
             task.wake();
@@ -43,8 +53,8 @@ impl Wakes {
     }
 }
 
-/// The waker of one slot. Slots are reused, so a call that has ended may still wake its former slot. That is harmless:
-/// it only causes a spurious poll of the call that now occupies the slot.
+/// The waker of one slot. Slots are reused, so a call that has ended may still wake its former
+/// slot. That is harmless: it only causes a spurious poll of the call that now occupies the slot.
 pub struct SlotWake {
     wakes: Arc<Wakes>,
     slot: usize,
@@ -53,12 +63,17 @@ pub struct SlotWake {
 
 impl SlotWake {
     pub fn new(wakes: &Arc<Wakes>, slot: usize) -> Arc<SlotWake> {
-        Arc::new(SlotWake { wakes: wakes.clone(), slot, queued: AtomicBool::new(false) })
+        Arc::new(SlotWake {
+            wakes: wakes.clone(),
+            slot,
+            queued: AtomicBool::new(false),
+        })
     }
 
-    /// Allows further wakes, because the slot is about to be polled. This uses a swap instead of a store, because a
-    /// swap synchronizes with a concurrent wake. Either that wake comes later, sees `false` and queues the slot again,
-    /// or it came earlier, and the coming poll sees its effects.
+    /// Allows further wakes, because the slot is about to be polled. This uses a swap instead of a
+    /// store, because a swap synchronizes with a concurrent wake. Either that wake comes later,
+    /// sees `false` and queues the slot again, or it came earlier, and the coming poll sees its
+    /// effects.
     pub fn rearm(&self) {
         self.queued.swap(false, Ordering::AcqRel);
     }
@@ -72,7 +87,10 @@ pub struct Flag {
 
 impl Flag {
     pub fn new(wake: Arc<SlotWake>) -> Arc<Flag> {
-        Arc::new(Flag { raised: AtomicBool::new(false), wake })
+        Arc::new(Flag {
+            raised: AtomicBool::new(false),
+            wake,
+        })
     }
 
     /// Whether the flag was raised since the last call. Lowers it.

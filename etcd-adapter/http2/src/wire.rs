@@ -1,8 +1,9 @@
 //! The crate `h2`, which implements framing, HPACK, flow control and the states of streams.
 //!
-//! `h2` reads and writes a [`Pipe`] in memory instead of the socket. On a socket, it would read for as long as the
-//! client sends, and keep all requests that it finds. It would also make a system call for each response of more than
-//! a kilobyte. Here it gets one [`Input`] at a time, and its output is collected, so it never holds a queue of frames.
+//! `h2` reads and writes a [`Pipe`] in memory instead of the socket. On a socket, it would read for
+//! as long as the client sends, and keep all requests that it finds. It would also make a system
+//! call for each response of more than a kilobyte. Here it gets one [`Input`] at a time, and its
+//! output is collected, so it never holds a queue of frames.
 
 use std::io;
 use std::pin::Pin;
@@ -21,18 +22,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Longest payload of a frame in either direction, in bytes. This is the protocol's default.
 pub const PAYLOAD_MAX: usize = 16 << 10;
-/// Receive window of a stream, in bytes. It stays at the protocol's small default, because a client may open very many
-/// streams and fill all their windows, and a granted window cannot be revoked.
+/// Receive window of a stream, in bytes. It stays at the protocol's small default, because a client
+/// may open very many streams and fill all their windows, and a granted window cannot be revoked.
 pub const STREAM_WINDOW: usize = 65_535;
-/// Receive window of a connection, in bytes. The memory budget is the real limit. A smaller window could deadlock,
-/// because the messages that wait for admission keep their part of it.
+/// Receive window of a connection, in bytes. The memory budget is the real limit. A smaller window
+/// could deadlock, because the messages that wait for admission keep their part of it.
 const CONNECTION_WINDOW: u32 = 1 << 30;
-/// Limit on the total size of the headers of a request, in bytes as RFC 9113 counts them. Some clients send 80 KiB of
-/// metadata.
+/// Limit on the total size of the headers of a request, in bytes as RFC 9113 counts them. Some
+/// clients send 80 KiB of metadata.
 const LIST_BYTES_MAX: u32 = 128 << 10;
-/// Size in bytes of the header of a frame: three bytes of length, the type, the flags, and four bytes of stream id.
+/// Size in bytes of the header of a frame: three bytes of length, the type, the flags, and four
+/// bytes of stream id.
 const HEADER_BYTES: usize = 9;
-/// An [`Input`] takes no further frame once it has this many bytes. That limits it to about a hundred frames.
+/// An [`Input`] takes no further frame once it has this many bytes. That limits it to about a
+/// hundred frames.
 const INPUT_BYTES: usize = 1 << 10;
 
 const HEADERS: u8 = 1;
@@ -72,11 +75,15 @@ impl Input<'_> {
         {
             length += more;
         }
-        Some(Input { kind, bytes: &bytes[..length] })
+        Some(Input {
+            kind,
+            bytes: &bytes[..length],
+        })
     }
 }
 
-/// The kind and the size in bytes of the first frame, if it is complete. `h2` checks whether the frame is valid.
+/// The kind and the size in bytes of the first frame, if it is complete. `h2` checks whether the
+/// frame is valid.
 fn first_frame(bytes: &[u8]) -> Option<(Kind, usize)> {
     let [high, middle, low, kind, flags, ..] = *bytes.first_chunk::<HEADER_BYTES>()?;
     let length = u32::from_be_bytes([0, high, middle, low]) as usize;
@@ -112,21 +119,31 @@ impl Wire {
         let mut builder = Builder::new();
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         builder.max_header_list_size(LIST_BYTES_MAX);
-        // This limit counts for the life of a connection, and includes late frames of refused streams. So it would end
-        // the connections of well-behaved clients. The session has a rate limit instead.
+        // This limit counts for the life of a connection, and includes late frames of refused
+        // streams. So it would end the connections of well-behaved clients. The session has a rate
+        // limit instead.
         builder.max_local_error_reset_streams(None);
-        // If there is no limit, omit the setting instead of sending the largest value. grpc-java reads 2^32 - 1 as -1,
-        // and then never begins a call.
+        // If there is no limit, omit the setting instead of sending the largest value. grpc-java
+        // reads 2^32 - 1 as -1, and then never begins a call.
         if let Some(most) = concurrent_max {
             builder.max_concurrent_streams(most);
         }
         let pipe = Pipe::default();
         pipe.0.lock().input.extend_from_slice(PREFACE);
         // The handshake needs only the preface, so it neither waits nor fails.
-        let mut connection = builder.handshake(pipe.clone()).now_or_never().and_then(Result::ok);
+        let mut connection = builder
+            .handshake(pipe.clone())
+            .now_or_never()
+            .and_then(Result::ok);
         out.append(&mut pipe.0.lock().output);
         let pings = connection.as_mut().and_then(Connection::ping_pong);
-        let mut wire = Wire { connection, pipe, pings, is_closing: false, unanswered: 0 };
+        let mut wire = Wire {
+            connection,
+            pipe,
+            pings,
+            is_closing: false,
+            unanswered: 0,
+        };
         wire.flush(out);
         wire
     }
@@ -136,15 +153,20 @@ impl Wire {
         self.connection.is_none()
     }
 
-    /// Lets `h2` handle the bytes of one [`Input`], and appends all frames that it can send to `out`. Returns the
-    /// request that the input begins.
-    pub fn exchange(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<(Request<RecvStream>, SendResponse<Bytes>)> {
+    /// Lets `h2` handle the bytes of one [`Input`], and appends all frames that it can send to
+    /// `out`. Returns the request that the input begins.
+    pub fn exchange(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Option<(Request<RecvStream>, SendResponse<Bytes>)> {
         let connection = self.connection.as_mut()?;
         let mut buffers = self.pipe.0.lock();
         buffers.input.extend_from_slice(input);
         buffers.output = std::mem::take(out);
         drop(buffers);
-        // The connection needs no waker, because only the session gives it work, and the pipe never blocks a write.
+        // The connection needs no waker, because only the session gives it work, and the pipe never
+        // blocks a write.
         let accepted = connection.accept().now_or_never();
         *out = std::mem::take(&mut self.pipe.0.lock().output);
         match accepted? {
@@ -161,8 +183,8 @@ impl Wire {
         self.exchange(&[], out);
     }
 
-    /// Begins a graceful close: a GOAWAY frame, a ping, and a second GOAWAY frame once the ping is answered. The
-    /// connection ends with its last stream.
+    /// Begins a graceful close: a GOAWAY frame, a ping, and a second GOAWAY frame once the ping is
+    /// answered. The connection ends with its last stream.
     pub fn close(&mut self, out: &mut Vec<u8>) {
         if let Some(connection) = &mut self.connection
             && !self.is_closing
@@ -174,10 +196,13 @@ impl Wire {
         }
     }
 
-    /// Ends the connection with the error ENHANCE_YOUR_CALM, and `text` as the debug data of its GOAWAY frame.
+    /// Ends the connection with the error ENHANCE_YOUR_CALM, and `text` as the debug data of its
+    /// GOAWAY frame.
     pub fn abort(&mut self, text: &str, out: &mut Vec<u8>) {
         const GOAWAY_PAYLOAD_BYTES: usize = 8;
-        let Some(connection) = &mut self.connection else { return };
+        let Some(connection) = &mut self.connection else {
+            return;
+        };
         tracing::debug!("a client exceeded a limit of HTTP/2: {text}");
         connection.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
         self.flush(out);
@@ -221,7 +246,11 @@ struct Buffers {
 }
 
 impl AsyncRead for Pipe {
-    fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let input = &mut self.0.lock().input;
         if input.is_empty() {
             return Poll::Pending;
@@ -234,7 +263,11 @@ impl AsyncRead for Pipe {
 }
 
 impl AsyncWrite for Pipe {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.lock().output.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }

@@ -1,9 +1,11 @@
-//! The archiver of a member with `ETCD_ARCHIVE`: a third child, which does the work of `etcd-adapter archive run` with
-//! the member's own connections to the nodes. It never recovers, because only an operator changes the members.
+//! The archiver of a member with `ETCD_ARCHIVE`: a third child, which does the work of
+//! `etcd-adapter archive run` with the member's own connections to the nodes. It never recovers,
+//! because only an operator changes the members.
 //!
-//! Any number of members may write to one archive, because its readers accept parts that overlap. So the members need
-//! no election, and the archive has no gap while one of them runs. The archiver is a process of its own, and its
-//! failure never stops the member, because neither an object store nor a trial restore may disturb the clients.
+//! Any number of members may write to one archive, because its readers accept parts that overlap.
+//! So the members need no election, and the archive has no gap while one of them runs. The archiver
+//! is a process of its own, and its failure never stops the member, because neither an object store
+//! nor a trial restore may disturb the clients.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -37,7 +39,8 @@ use super::ports::Ports;
 use super::settings::Settings;
 use super::switch::space;
 
-/// Longest pause between two starts. It is long, because a start may run a trial restore beside the clients.
+/// Longest pause between two starts. It is long, because a start may run a trial restore beside the
+/// clients.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How long the archiver may take to stop before it is killed.
 const STOP_MAX: Duration = LAST_WRITE_MAX.saturating_add(Duration::from_secs(2));
@@ -53,17 +56,31 @@ pub struct Archiver {
 
 impl Archiver {
     pub fn new(settings: Arc<Settings>, ports: Arc<Ports>) -> Archiver {
-        Archiver { settings, ports, handle: Handle::default() }
+        Archiver {
+            settings,
+            ports,
+            handle: Handle::default(),
+        }
     }
 
-    /// Starts the archiver on these nodes, and restarts it whenever it exits. Does nothing if it runs, or if the member
-    /// has no archive.
+    /// Starts the archiver on these nodes, and restarts it whenever it exits. Does nothing if it
+    /// runs, or if the member has no archive.
     pub fn start(&self, endpoints: Vec<String>) -> io::Result<()> {
         if self.settings.archive.is_some() {
             let command = commands(&self.settings, Role::Archiver(endpoints))?;
             let ports = self.ports.clone();
-            let processes = |stops| ArchiverProcesses { command: Box::new(command), ports, stops };
-            self.handle.start(|stops| keep_running("archiver", Backoff::RESTART.up_to(PAUSE_MAX), processes(stops)));
+            let processes = |stops| ArchiverProcesses {
+                command: Box::new(command),
+                ports,
+                stops,
+            };
+            self.handle.start(|stops| {
+                keep_running(
+                    "archiver",
+                    Backoff::RESTART.up_to(PAUSE_MAX),
+                    processes(stops),
+                )
+            });
         }
         Ok(())
     }
@@ -85,11 +102,13 @@ impl Supervised for ArchiverProcesses {
     type Error = anyhow::Error;
 
     async fn run_process(&mut self) -> anyhow::Result<Next<String>> {
-        Ok(match run_archiver((self.command)(), &self.ports, &mut self.stops).await {
-            Ok(None) => Next::Stop,
-            Ok(Some(status)) => Next::After(status.to_string()),
-            Err(error) => Next::After(error.to_string()),
-        })
+        Ok(
+            match run_archiver((self.command)(), &self.ports, &mut self.stops).await {
+                Ok(None) => Next::Stop,
+                Ok(Some(status)) => Next::After(status.to_string()),
+                Err(error) => Next::After(error.to_string()),
+            },
+        )
     }
 
     async fn pause(&mut self, pause: Duration) -> bool {
@@ -106,13 +125,20 @@ async fn run_archiver(
     let (ours, theirs) = UnixStream::pair()?;
     passed::send(&ours, &ports.to_node, PLAIN)?;
     passed::send(&ours, &ports.of_archiver, PLAIN)?;
-    let process = command.arg("archiver").stdin(OwnedFd::from(theirs)).spawn()?;
+    let process = command
+        .arg("archiver")
+        .stdin(OwnedFd::from(theirs))
+        .spawn()?;
     wait_or_stop("archiver", process, stops, STOP_MAX).await
 }
 
 pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {
-    let place = settings.archive.as_deref().context("ETCD_ARCHIVE is not set")?;
-    // In a container without a volume there, a new directory would take the archive, and vanish with the container.
+    let place = settings
+        .archive
+        .as_deref()
+        .context("ETCD_ARCHIVE is not set")?;
+    // In a container without a volume there, a new directory would take the archive, and vanish
+    // with the container.
     ensure!(
         place.contains("://") || Path::new(place).is_dir(),
         "ETCD_ARCHIVE: {place} is no directory: create it, and in a pod, mount a volume there"
@@ -121,13 +147,24 @@ pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {
 }
 
 /// The work of the archiver's process, until `stop`.
-pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) -> anyhow::Result<()> {
+pub async fn work(
+    settings: Settings,
+    endpoints: Vec<String>,
+    mut stop: Signal,
+) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin())?;
     let (scrapes, _) = passed::receive(io::stdin())?;
-    let Source::Cluster(journal) = &settings.config.source else { anyhow::bail!("a member has no ephemeral journal") };
+    let Source::Cluster(journal) = &settings.config.source else {
+        anyhow::bail!("a member has no ephemeral journal")
+    };
     let peers = Peers::new(&settings)?;
     let directory = Directory::of(&settings);
-    let nodes = Nodes { peers, own, address: settings.address.clone(), directory };
+    let nodes = Nodes {
+        peers,
+        own,
+        address: settings.address.clone(),
+        directory,
+    };
     let cluster = Cluster::new(endpoints, Arc::new(nodes), Default::default())?;
     let admin = cluster.fresh().admin();
     let archive = match open_archive(&settings) {
@@ -138,15 +175,29 @@ pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) 
             return Err(error);
         }
     };
-    let copier = Copier::in_cluster(cluster, own_cluster(&settings), journal.name.clone(), archive);
-    let copier = Copier { every: settings.archive_every, keep: settings.archive_keep, ..copier };
-    tokio::spawn(serve_metrics(passed::Receiver::new(scrapes)?, copier.metrics.clone()));
+    let copier = Copier::in_cluster(
+        cluster,
+        own_cluster(&settings),
+        journal.name.clone(),
+        archive,
+    );
+    let copier = Copier {
+        every: settings.archive_every,
+        keep: settings.archive_keep,
+        ..copier
+    };
+    tokio::spawn(serve_metrics(
+        passed::Receiver::new(scrapes)?,
+        copier.metrics.clone(),
+    ));
 
-    // A trial restore blocks its thread for short periods. This thread keeps the connections running meanwhile.
+    // A trial restore blocks its thread for short periods. This thread keeps the connections
+    // running meanwhile.
     let runtime = tokio::runtime::Handle::current();
     let archive = move || {
         let work = || {
-            // In a pod, this directory is usually on the member's disk, where a lack of space stops all writes.
+            // In a pod, this directory is usually on the member's disk, where a lack of space stops
+            // all writes.
             space::check_copy(&settings, &std::env::temp_dir())?;
             WorkDir::below(&std::env::temp_dir()).context("cannot write to the directory of TMPDIR")
         };

@@ -1,7 +1,8 @@
 //! The main functions of a member's children.
 //!
-//! The node knows nothing of members. It runs as a node without TLS whose network is replaced: its listener takes the
-//! connections that the supervisor passes, and hands them on only once the peer is admitted. It binds no socket.
+//! The node knows nothing of members. It runs as a node without TLS whose network is replaced: its
+//! listener takes the connections that the supervisor passes, and hands them on only once the peer
+//! is admitted. It binds no socket.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,15 +40,25 @@ use super::{archiver, metrics, switch};
 
 /// Admitted connections that may wait for the node.
 const WAITING_MAX: usize = 64;
-/// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
-/// preallocated segment with zeros, which takes time in the pause of a switch, and space on a small volume.
+/// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and
+/// checkpoint first fills a preallocated segment with zeros, which takes time in the pause of a
+/// switch, and space on a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// The variables of `journal-server` that a member's node reads, too. They say how soon a slow machine counts as failed.
-const NODE_VARIABLES: [&str; 3] = ["JOURNAL_ELECTION_MIN", "JOURNAL_ELECTION_MAX", "JOURNAL_DISK_SLOW"];
+/// The variables of `journal-server` that a member's node reads, too. They say how soon a slow
+/// machine counts as failed.
+const NODE_VARIABLES: [&str; 3] = [
+    "JOURNAL_ELECTION_MIN",
+    "JOURNAL_ELECTION_MAX",
+    "JOURNAL_DISK_SLOW",
+];
 
 pub fn main(assignment: &str) -> ExitCode {
     let read = || {
-        let Assignment { given, role, supervisor } = serde_json::from_str(assignment)?;
+        let Assignment {
+            given,
+            role,
+            supervisor,
+        } = serde_json::from_str(assignment)?;
         anyhow::Ok((Settings::of(given)?, role, supervisor))
     };
     let (settings, role, supervisor) = match read() {
@@ -69,12 +80,34 @@ pub fn main(assignment: &str) -> ExitCode {
     // openraft logs dozens of warnings a second while another node is down.
     log.level = format!("openraft=off,{}", log.level);
     match role {
-        Role::Node(plan) => program::run(name, log, true, run_node(settings, plan, supervisor), code_of_node),
-        Role::Adapter(plan) => program::run(name, log, true, run_adapter(settings, plan), code_of_adapter),
-        Role::Archiver(nodes) => {
-            program::run(name, log, true, run_archiver(settings, nodes, supervisor), code_of_archiver)
-        }
-        Role::Job(order) => program::run(name, log, true, run_job(settings, order, supervisor), |_| ExitCode::FAILURE),
+        Role::Node(plan) => program::run(
+            name,
+            log,
+            true,
+            run_node(settings, plan, supervisor),
+            code_of_node,
+        ),
+        Role::Adapter(plan) => program::run(
+            name,
+            log,
+            true,
+            run_adapter(settings, plan),
+            code_of_adapter,
+        ),
+        Role::Archiver(nodes) => program::run(
+            name,
+            log,
+            true,
+            run_archiver(settings, nodes, supervisor),
+            code_of_archiver,
+        ),
+        Role::Job(order) => program::run(
+            name,
+            log,
+            true,
+            run_job(settings, order, supervisor),
+            |_| ExitCode::FAILURE,
+        ),
     }
 }
 
@@ -83,29 +116,48 @@ async fn run_adapter(settings: Settings, plan: AdapterPlan) -> Result<(), End> {
     let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let peers = Peers::new(&settings)?;
     let directory = Directory::of(&settings);
-    // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs it to stay empty.
+    // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs
+    // it to stay empty.
     if !directory.member.exists() {
         return Err(End::Emptied);
     }
-    let mut other_metrics = BTreeMap::from([(metrics::NODE_PATH, metrics::reader(own.try_clone()?))]);
+    let mut other_metrics =
+        BTreeMap::from([(metrics::NODE_PATH, metrics::reader(own.try_clone()?))]);
     if settings.archive.is_some() {
         other_metrics.insert(metrics::ARCHIVER_PATH, metrics::reader(archiver));
     }
-    let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() });
+    let nodes = Arc::new(Nodes {
+        peers,
+        own,
+        address: settings.address.clone(),
+        directory: directory.clone(),
+    });
     let keep_peer_urls: Option<KeepPeerUrls> = Some(Arc::new(move |urls, has_users| {
-        if let Err(error) = directory.keep_peer_tls(&urls).and_then(|()| directory.keep_has_users(has_users)) {
+        if let Err(error) = directory
+            .keep_peer_tls(&urls)
+            .and_then(|()| directory.keep_has_users(has_users))
+        {
             tracing::warn!("cannot record what the peer port needs to know: {error:#}");
         }
     }));
     let own_cluster = own_cluster(&settings);
-    let env = AdapterEnv { connector: Some(nodes), own_cluster, other_metrics, keep_peer_urls, ..Default::default() };
+    let env = AdapterEnv {
+        connector: Some(nodes),
+        own_cluster,
+        other_metrics,
+        keep_peer_urls,
+        ..Default::default()
+    };
     adapter_process::run(plan.config(&settings), env).await
 }
 
 /// Lets the kernel kill this process when the supervisor dies.
 fn end_with(supervisor: u32) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    ensure!(std::os::unix::process::parent_id() == supervisor, "the supervisor is gone");
+    ensure!(
+        std::os::unix::process::parent_id() == supervisor,
+        "the supervisor is gone"
+    );
     Ok(())
 }
 
@@ -114,15 +166,32 @@ fn end_first_without_memory() {
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
 }
 
-async fn run_archiver(settings: Settings, nodes: Vec<String>, supervisor: u32) -> anyhow::Result<()> {
+async fn run_archiver(
+    settings: Settings,
+    nodes: Vec<String>,
+    supervisor: u32,
+) -> anyhow::Result<()> {
     end_with(supervisor)?;
     end_first_without_memory();
     // Handlers that are never read make this process ignore the signals.
-    let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
-    archiver::work(settings, nodes, signal(SignalKind::from_raw(STOP.as_raw()))?).await
+    let _signals = [
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::hangup())?,
+    ];
+    archiver::work(
+        settings,
+        nodes,
+        signal(SignalKind::from_raw(STOP.as_raw()))?,
+    )
+    .await
 }
 
-async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> anyhow::Result<()> {
+async fn run_job(
+    settings: Settings,
+    order: serde_json::Value,
+    supervisor: u32,
+) -> anyhow::Result<()> {
     end_with(supervisor)?;
     end_first_without_memory();
     switch::work(serde_json::from_value(order)?, &settings).await
@@ -131,12 +200,25 @@ async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) 
 async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {
     end_with(supervisor)?;
     // Handlers that are never read make this process ignore the signals.
-    let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
+    let _signals = [
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::hangup())?,
+    ];
     let mut stop = signal(SignalKind::from_raw(STOP.as_raw()))?;
     fatal::exit_on_panic();
     let peers = Peers::new(&settings)?;
-    let env = Env { net: Arc::new(PeerPort(peers.clone())), ..Env::production(Arc::new(RealFs)) };
-    let server = Server::start(node_config(&settings, &plan)?, env, peers, FatalError::with_watchdog()).await?;
+    let env = Env {
+        net: Arc::new(PeerPort(peers.clone())),
+        ..Env::production(Arc::new(RealFs))
+    };
+    let server = Server::start(
+        node_config(&settings, &plan)?,
+        env,
+        peers,
+        FatalError::with_watchdog(),
+    )
+    .await?;
     tracing::info!(node = %server.node_id, address = settings.address, "the node has started");
     tokio::select! {
         biased;
@@ -148,13 +230,21 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
             tracing::info!("the node has stopped");
             Ok(())
         }
-        exit => Err(Failure { exit, why: "a fatal error, see above".into() }.into()),
+        exit => Err(Failure {
+            exit,
+            why: "a fatal error, see above".into(),
+        }
+        .into()),
     }
 }
 
 fn code_of_adapter(end: &End) -> ExitCode {
     let code = program::code_of(end);
-    if matches!(end, End::Removed) { ExitCode::from(supervisor::REMOVED) } else { code }
+    if matches!(end, End::Removed) {
+        ExitCode::from(supervisor::REMOVED)
+    } else {
+        code
+    }
 }
 
 fn code_of_archiver(error: &anyhow::Error) -> ExitCode {
@@ -164,11 +254,15 @@ fn code_of_archiver(error: &anyhow::Error) -> ExitCode {
 
 fn code_of_node(error: &anyhow::Error) -> ExitCode {
     tracing::error!("the node exits with an error: {error:#}");
-    ExitCode::from(error.downcast_ref::<Failure>().map_or(ExitReason::Start, |failure| failure.exit) as u8)
+    ExitCode::from(
+        error
+            .downcast_ref::<Failure>()
+            .map_or(ExitReason::Start, |failure| failure.exit) as u8,
+    )
 }
 
-/// Translates etcd's settings into a node's. The lists are set directly, because `journal-server` refuses the even
-/// sizes that etcd allows.
+/// Translates etcd's settings into a node's. The lists are set directly, because `journal-server`
+/// refuses the even sizes that etcd allows.
 fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
     let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
@@ -183,20 +277,33 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     config.start = if plan.forms_with.is_empty() {
         Start::Join
     } else {
-        let members = plan.forms_with.iter().map(|address| (address.clone(), address.clone())).collect();
-        Start::Form(InitialCluster { members, token: plan.token.clone() })
+        let members = plan
+            .forms_with
+            .iter()
+            .map(|address| (address.clone(), address.clone()))
+            .collect();
+        Start::Form(InitialCluster {
+            members,
+            token: plan.token.clone(),
+        })
     };
     let limits = settings.config.limits;
     if limits.request_bytes as u64 > request_bytes_max(config.limits.entry_bytes) {
-        (config.limits.entry_bytes, config.limits.inflight_bytes) = (ENTRY_BYTES_CEILING, 2 * ENTRY_BYTES_CEILING);
+        (config.limits.entry_bytes, config.limits.inflight_bytes) =
+            (ENTRY_BYTES_CEILING, 2 * ENTRY_BYTES_CEILING);
     }
     config.limits.segment_bytes = SEGMENT_BYTES.max(2 * config.limits.entry_bytes);
     // Operators raise etcd's election timeout for slow disks or long distances.
     if limits.election_timeout > config.raft.election_max {
-        (config.raft.election_min, config.raft.election_max) = (limits.election_timeout / 2, limits.election_timeout);
+        (config.raft.election_min, config.raft.election_max) =
+            (limits.election_timeout / 2, limits.election_timeout);
     }
     let space = create_dir(&config.data_dir).and_then(|()| store_space::measure(&config.data_dir));
-    config.space_low = space_low(space.with_context(|| format!("cannot use {}", config.data_dir.display()))?.total);
+    config.space_low = space_low(
+        space
+            .with_context(|| format!("cannot use {}", config.data_dir.display()))?
+            .total,
+    );
     Ok(config)
 }
 
@@ -215,11 +322,16 @@ impl Net for PeerPort {
         let queue = passed::Receiver::new(io::stdin().as_fd().try_clone_to_owned()?)?;
         let (sender, connections) = mpsc::channel(WAITING_MAX);
         tokio::spawn(admit(queue, self.0.clone(), sender));
-        Ok(Box::new(Admitted { connections, address }))
+        Ok(Box::new(Admitted {
+            connections,
+            address,
+        }))
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxedIo> {
-        Ok(Box::new(journal_client::Connector::connect(&*self.0, address).await?))
+        Ok(Box::new(
+            journal_client::Connector::connect(&*self.0, address).await?,
+        ))
     }
 }
 
@@ -236,10 +348,15 @@ async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sende
         let peers = peers.clone();
         let admitted = admitted.clone();
         tokio::spawn(async move {
-            let address = SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
+            let address =
+                SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
             if let Ok(io) = peers.admit(stream, tag == TLS).await {
                 // The connection is closed if the node has stopped, or accepts no more.
-                let _ = admitted.try_send(Accepted { io: Box::new(io), address, has_tls: tag == TLS });
+                let _ = admitted.try_send(Accepted {
+                    io: Box::new(io),
+                    address,
+                    has_tls: tag == TLS,
+                });
             }
         });
     }
@@ -253,7 +370,10 @@ struct Admitted {
 #[async_trait]
 impl Listener for Admitted {
     async fn accept(&mut self) -> io::Result<Accepted> {
-        self.connections.recv().await.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+        self.connections
+            .recv()
+            .await
+            .ok_or_else(|| io::ErrorKind::BrokenPipe.into())
     }
 
     fn local_address(&self) -> io::Result<SocketAddr> {

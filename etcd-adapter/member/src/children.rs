@@ -1,9 +1,9 @@
-//! The node and the adapter of a member on the journal: how they are started, and the handles that the supervisor
-//! keeps. They are processes and not threads, because a node exits when its disk hangs, and an adapter is killed when it
-//! is stuck, and each must leave the other running.
+//! The node and the adapter of a member on the journal: how they are started, and the handles that
+//! the supervisor keeps. They are processes and not threads, because a node exits when its disk
+//! hangs, and an adapter is killed when it is stuck, and each must leave the other running.
 //!
-//! Both ignore SIGTERM, which systemd sends to all processes of a unit, because the adapter must stop before the node.
-//! The kernel kills both when the supervisor dies.
+//! Both ignore SIGTERM, which systemd sends to all processes of a unit, because the adapter must
+//! stop before the node. The kernel kills both when the supervisor dies.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -35,12 +35,15 @@ pub const ASSIGNMENT: &str = "MEMBER_CHILD";
 /// The signal that stops the node or the archiver.
 pub const STOP: Signal = Signal::USR1;
 
-/// How long the node may take to stop before it is killed. This is longer than the node's own limit.
+/// How long the node may take to stop before it is killed. This is longer than the node's own
+/// limit.
 const STOP_MAX: Duration = Duration::from_secs(12);
-/// Starts in a row at which the node may refuse its settings or its directory before the member exits. One refusal is
-/// not enough, because the node of a killed supervisor may hold the directory's lock for a moment.
+/// Starts in a row at which the node may refuse its settings or its directory before the member
+/// exits. One refusal is not enough, because the node of a killed supervisor may hold the
+/// directory's lock for a moment.
 const REFUSALS_MAX: u32 = 4;
-/// jemalloc's settings for the node, as in `journal-server`: return freed memory to the system even while idle.
+/// jemalloc's settings for the node, as in `journal-server`: return freed memory to the system even
+/// while idle.
 const NODE_ALLOCATOR: &str = "background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
 
 /// Everything that a child needs to know.
@@ -81,8 +84,15 @@ impl AdapterPlan {
         let mut config = settings.config.clone();
         config.joins_existing = self.joins_existing;
         let is_retiring = !settings.journal_endpoints.is_empty();
-        config.node = self.node_id.map(|id| OwnNode { id: NodeId(id), is_retiring });
-        config.peers.known = self.peers.iter().filter_map(|url| config::url(url).ok()).collect();
+        config.node = self.node_id.map(|id| OwnNode {
+            id: NodeId(id),
+            is_retiring,
+        });
+        config.peers.known = self
+            .peers
+            .iter()
+            .filter_map(|url| config::url(url).ok())
+            .collect();
         if let Source::Cluster(journal) = &mut config.source {
             journal.endpoints.clone_from(&self.endpoints);
         }
@@ -90,14 +100,25 @@ impl AdapterPlan {
     }
 }
 
-/// Makes the commands that start a child. They run the supervisor's own file, even if it was replaced on disk, because
-/// the next program may be stock etcd.
-pub fn commands(settings: &Settings, role: Role) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
-    let assignment = Assignment { given: settings.given.clone(), role, supervisor: std::process::id() };
+/// Makes the commands that start a child. They run the supervisor's own file, even if it was
+/// replaced on disk, because the next program may be stock etcd.
+pub fn commands(
+    settings: &Settings,
+    role: Role,
+) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
+    let assignment = Assignment {
+        given: settings.given.clone(),
+        role,
+        supervisor: std::process::id(),
+    };
     let assignment = serde_json::to_string(&assignment)?;
     Ok(move || {
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("etcd").env(ASSIGNMENT, &assignment).env_remove("NOTIFY_SOCKET").kill_on_drop(true);
+        command
+            .arg0("etcd")
+            .env(ASSIGNMENT, &assignment)
+            .env_remove("NOTIFY_SOCKET")
+            .kill_on_drop(true);
         command
     })
 }
@@ -125,7 +146,10 @@ impl Handle {
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
         let mut running = self.running.lock();
-        if running.as_ref().is_some_and(|running| !running.ended.is_cancelled()) {
+        if running
+            .as_ref()
+            .is_some_and(|running| !running.ended.is_cancelled())
+        {
             return;
         }
         self.failure.send_replace(None);
@@ -138,11 +162,19 @@ impl Handle {
             failure.send_replace(task.await.err().map(|error| format!("{error:#}")));
             drop(guard);
         });
-        *running = Some(Running { stop, ended, _task: AbortOnDropHandle::new(task) });
+        *running = Some(Running {
+            stop,
+            ended,
+            _task: AbortOnDropHandle::new(task),
+        });
     }
 
     pub async fn stop(&self) {
-        let running = self.running.lock().as_ref().map(|running| (running.stop.clone(), running.ended.clone()));
+        let running = self
+            .running
+            .lock()
+            .as_ref()
+            .map(|running| (running.stop.clone(), running.ended.clone()));
         if let Some((stop, ended)) = running {
             // An error means that the task has ended, or has a request already.
             let _ = stop.try_send(());
@@ -153,7 +185,11 @@ impl Handle {
 
     async fn failed(&self) -> anyhow::Error {
         let mut failure = self.failure.subscribe();
-        let why = failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        let why = failure
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|why| why.clone());
         anyhow!(why.unwrap_or_default())
     }
 }
@@ -167,7 +203,11 @@ pub struct Node {
 
 impl Node {
     pub fn new(settings: Arc<Settings>, ports: Arc<Ports>) -> Node {
-        Node { settings, ports, handle: Handle::default() }
+        Node {
+            settings,
+            ports,
+            handle: Handle::default(),
+        }
     }
 
     /// Starts the node, and restarts it whenever it exits. Does nothing if it runs.
@@ -176,8 +216,14 @@ impl Node {
         // Connections wait for the node from now on.
         self.ports.node_runs.send_replace(true);
         let ports = self.ports.clone();
-        let processes = |stops| NodeProcesses { command: Box::new(command), ports, stops, refusals: 0 };
-        self.handle.start(|stops| keep_running("node", Backoff::RESTART, processes(stops)));
+        let processes = |stops| NodeProcesses {
+            command: Box::new(command),
+            ports,
+            stops,
+            refusals: 0,
+        };
+        self.handle
+            .start(|stops| keep_running("node", Backoff::RESTART, processes(stops)));
         Ok(())
     }
 
@@ -209,15 +255,22 @@ impl Supervised for NodeProcesses {
         self.ports.node_runs.send_replace(true);
         let ended = run_node((self.command)(), &self.ports, &mut self.stops).await;
         self.ports.node_runs.send_replace(false);
-        let Some(ended) = ended.transpose() else { return Ok(Next::Stop) };
+        let Some(ended) = ended.transpose() else {
+            return Ok(Next::Stop);
+        };
         if began.elapsed() >= Backoff::RESTART.longest() {
             self.refusals = 0;
         }
         let code = ended.as_ref().ok().and_then(ExitStatus::code);
-        let is_refusal = [ExitReason::Config, ExitReason::DataDir].iter().any(|exit| code == Some(*exit as i32));
+        let is_refusal = [ExitReason::Config, ExitReason::DataDir]
+            .iter()
+            .any(|exit| code == Some(*exit as i32));
         let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
         self.refusals = if is_refusal { self.refusals + 1 } else { 0 };
-        anyhow::ensure!(self.refusals < REFUSALS_MAX, "the node cannot start ({why}): see its error above");
+        anyhow::ensure!(
+            self.refusals < REFUSALS_MAX,
+            "the node cannot start ({why}): see its error above"
+        );
         Ok(Next::After(why))
     }
 
@@ -232,12 +285,15 @@ async fn run_node(
     ports: &Ports,
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
-    command.arg("node").env("_RJEM_MALLOC_CONF", NODE_ALLOCATOR).stdin(Stdio::from(ports.of_node.try_clone()?));
+    command
+        .arg("node")
+        .env("_RJEM_MALLOC_CONF", NODE_ALLOCATOR)
+        .stdin(Stdio::from(ports.of_node.try_clone()?));
     wait_or_stop("node", command.spawn()?, stops, STOP_MAX).await
 }
 
-/// Waits for the end of a process, or stops it on request. Returns `None` in that case. A process that does not stop
-/// within `stop_max` is killed.
+/// Waits for the end of a process, or stops it on request. Returns `None` in that case. A process
+/// that does not stop within `stop_max` is killed.
 pub async fn wait_or_stop(
     name: &str,
     mut process: Child,
@@ -249,7 +305,10 @@ pub async fn wait_or_stop(
         _ = stops.recv() => {}
         status = process.wait() => return status.map(Some),
     }
-    if let Some(id) = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+    if let Some(id) = process
+        .id()
+        .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+    {
         // An error means that the process has ended by itself.
         let _ = kill_process(id, STOP);
     }
@@ -281,11 +340,18 @@ impl Adapter {
         notes: watch::Receiver<String>,
         stop_member: CancellationToken,
     ) -> Adapter {
-        Adapter { settings, ports, notes, has_users: watch::Sender::new(false), stop_member, handle: Handle::default() }
+        Adapter {
+            settings,
+            ports,
+            notes,
+            has_users: watch::Sender::new(false),
+            stop_member,
+            handle: Handle::default(),
+        }
     }
 
-    /// Starts the adapter, which accepts clients and tunnels as soon as it can, and restarts it as any supervisor does.
-    /// Does nothing if it runs.
+    /// Starts the adapter, which accepts clients and tunnels as soon as it can, and restarts it as
+    /// any supervisor does. Does nothing if it runs.
     pub fn start(&self, plan: &AdapterPlan) -> io::Result<()> {
         let ports = self.ports.clone();
         let command = Box::new(commands(&self.settings, Role::Adapter(plan.clone()))?);
@@ -296,15 +362,23 @@ impl Adapter {
         let has_users = self.has_users.clone();
         let config = plan.config(&self.settings);
         let stop_member = self.stop_member.clone();
-        let hooks = MemberHooks { notes: self.notes.clone(), is_ready, has_users, stopping: stop_member.clone() };
+        let hooks = MemberHooks {
+            notes: self.notes.clone(),
+            is_ready,
+            has_users,
+            stopping: stop_member.clone(),
+        };
         self.handle.start(|stops| async move {
             let ended = supervisor::run_in_member(config, launch, listeners, stops, hooks).await;
             let has_served = ports.adapter_serves.send_replace(false);
             let is_removed = match &ended {
-                Err(SupervisorError::AdapterExited(status)) => status.code() == Some(supervisor::REMOVED.into()),
+                Err(SupervisorError::AdapterExited(status)) => {
+                    status.code() == Some(supervisor::REMOVED.into())
+                }
                 Err(SupervisorError::Failed(_)) | Ok(()) => false,
             };
-            // As in etcd, a member that is removed while it runs exits with 0, so that systemd leaves it stopped.
+            // As in etcd, a member that is removed while it runs exits with 0, so that systemd
+            // leaves it stopped.
             if has_served && is_removed {
                 stop_member.cancel();
                 return Ok(());
@@ -317,10 +391,16 @@ impl Adapter {
     /// Waits until the adapter has accepted clients since it was started.
     pub async fn ready(&self) {
         // This cannot fail, because the ports hold the sender.
-        let _ = self.ports.adapter_serves.subscribe().wait_for(|serves| *serves).await;
+        let _ = self
+            .ports
+            .adapter_serves
+            .subscribe()
+            .wait_for(|serves| *serves)
+            .await;
     }
 
-    /// Stops the adapter gracefully, and waits for its end. New clients then wait in the accept queue.
+    /// Stops the adapter gracefully, and waits for its end. New clients then wait in the accept
+    /// queue.
     pub async fn stop(&self) {
         self.handle.stop().await;
     }

@@ -31,7 +31,8 @@ pub struct Member {
     pub node: Node,
     pub adapter: Adapter,
     pub archiver: Archiver,
-    /// Cancelled when the member must stop. An engine then returns soon, and leaves node and adapter to its caller.
+    /// Cancelled when the member must stop. An engine then returns soon, and leaves node and
+    /// adapter to its caller.
     pub stop: CancellationToken,
     /// Cancelled when an engine has served for the first time.
     pub was_ready: CancellationToken,
@@ -52,7 +53,12 @@ impl Member {
         let peers = Peers::new(&settings)?;
         let ports = Ports::open(&settings, peers.clone()).await?;
         let is_open = |url: &&Url| !settings.config.peers.authenticates(url);
-        for url in settings.listen_peer.iter().filter(is_open).filter(|url| url.reach() == Reach::Network) {
+        for url in settings
+            .listen_peer
+            .iter()
+            .filter(is_open)
+            .filter(|url| url.reach() == Reach::Network)
+        {
             tracing::warn!(
                 url = url.text.as_str(),
                 "the peer port is as open as etcd's: a program that reaches it can read and change all data"
@@ -62,7 +68,12 @@ impl Member {
         let stop = CancellationToken::new();
         Ok(Arc::new(Member {
             node: Node::new(settings.clone(), ports.clone()),
-            adapter: Adapter::new(settings.clone(), ports.clone(), notes.subscribe(), stop.clone()),
+            adapter: Adapter::new(
+                settings.clone(),
+                ports.clone(),
+                notes.subscribe(),
+                stop.clone(),
+            ),
             archiver: Archiver::new(settings.clone(), ports.clone()),
             stop,
             was_ready: CancellationToken::new(),
@@ -77,12 +88,19 @@ impl Member {
         }))
     }
 
-    /// A client of the nodes at these addresses. The member's own node has the address `settings.address`.
+    /// A client of the nodes at these addresses. The member's own node has the address
+    /// `settings.address`.
     pub fn cluster(&self, endpoints: Vec<String>) -> anyhow::Result<Cluster> {
         let peers = self.peers.clone();
         let own = self.ports.to_node.try_clone()?;
-        let nodes = Nodes { peers, own, address: self.settings.address.clone(), directory: self.directory.clone() };
-        Cluster::new(endpoints, Arc::new(nodes), Default::default()).context("a node's address cannot be used")
+        let nodes = Nodes {
+            peers,
+            own,
+            address: self.settings.address.clone(),
+            directory: self.directory.clone(),
+        };
+        Cluster::new(endpoints, Arc::new(nodes), Default::default())
+            .context("a node's address cannot be used")
     }
 
     /// The name of the adapters' journal.
@@ -101,9 +119,11 @@ impl Member {
         self.show();
     }
 
-    /// Says in the log and in `/readyz?verbose` what a switch waits for. An empty text says nothing.
+    /// Says in the log and in `/readyz?verbose` what a switch waits for. An empty text says
+    /// nothing.
     pub fn set_switch_status(&self, text: &str) {
-        if std::mem::replace(&mut self.status.lock().1, text.to_owned()) != text && !text.is_empty() {
+        if std::mem::replace(&mut self.status.lock().1, text.to_owned()) != text && !text.is_empty()
+        {
             tracing::info!("switch: {text}");
         }
         self.show();
@@ -111,7 +131,9 @@ impl Member {
 
     fn show(&self) {
         let (engine, switch) = self.status.lock().clone();
-        let mut notes = engine.map(|engine| format!("[+]engine {engine}\n")).unwrap_or_default();
+        let mut notes = engine
+            .map(|engine| format!("[+]engine {engine}\n"))
+            .unwrap_or_default();
         if !switch.is_empty() {
             notes.push_str(&format!("[+]switch {switch}\n"));
         }

@@ -1,6 +1,7 @@
 //! A member's data directory: its layout, its lock, its state, and the guard file.
 //!
-//! All files are below `member/`, because operators and kubeadm wipe, copy and replace that directory:
+//! All files are below `member/`, because operators and kubeadm wipe, copy and replace that
+//! directory:
 //!
 //! ```text
 //! member/snap            the guard file: a regular file where etcd needs a directory, so that stock etcd exits
@@ -49,8 +50,8 @@ To go back to stock etcd, run the program that wrote this file on all members, w
 /// How often the lock is tried, because the previous process may be about to exit.
 const LOCK_TRIES: u32 = 30;
 const LOCK_RETRY_EVERY: Duration = Duration::from_millis(100);
-/// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk, because etcd often
-/// runs on volumes of a few GiB.
+/// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk,
+/// because etcd often runs on volumes of a few GiB.
 const SMALL_DISK_BYTES: u64 = 10 << 30;
 
 /// What a directory holds.
@@ -59,7 +60,8 @@ pub enum State {
     Empty,
     /// The files of a stock etcd member.
     Etcd,
-    /// The guard file without a record: a switch to the journal was interrupted, and may have been decided either way.
+    /// The guard file without a record: a switch to the journal was interrupted, and may have been
+    /// decided either way.
     Guarded,
     /// The member belongs to a journal, or is about to form one. The guard file may be missing.
     Journal(Record),
@@ -71,7 +73,8 @@ pub struct Record {
     pub origin: Origin,
     /// `None` for a member without a node.
     pub node: Option<NodePlan>,
-    /// The node's id, once the member relies on that node. Another id, or none, then means that data is lost.
+    /// The node's id, once the member relies on that node. Another id, or none, then means that
+    /// data is lost.
     pub node_id: Option<u64>,
     /// The peer URLs of the other members at the beginning.
     pub peers: Vec<String>,
@@ -86,7 +89,8 @@ pub enum Origin {
     Formed,
     /// The member came to a cluster that existed: by joining it, or by a switch.
     Joined,
-    /// `--force-new-cluster` is under way. The old node's directory is kept under this name, beside the new one.
+    /// `--force-new-cluster` is under way. The old node's directory is kept under this name, beside
+    /// the new one.
     Forcing(String),
 }
 
@@ -95,7 +99,8 @@ pub enum Origin {
 pub struct NodePlan {
     /// The node's first address (`host:port`), after which it is named.
     pub address: String,
-    /// The addresses of all nodes that form the cluster, with this one. If empty, the node waits until it is added.
+    /// The addresses of all nodes that form the cluster, with this one. If empty, the node waits
+    /// until it is added.
     pub forms_with: Vec<String>,
     /// Only nodes with the same token form a cluster.
     pub token: String,
@@ -103,7 +108,13 @@ pub struct NodePlan {
 
 impl Record {
     pub fn new(origin: Origin, node: Option<NodePlan>, peers: Vec<String>) -> Record {
-        Record { origin, node, node_id: None, peers, was_forced: false }
+        Record {
+            origin,
+            node,
+            node_id: None,
+            peers,
+            was_forced: false,
+        }
     }
 }
 
@@ -124,17 +135,22 @@ impl Directory {
         let member = settings.data_dir.join("member");
         Directory {
             root: settings.data_dir.clone(),
-            wal: settings.wal_dir.clone().unwrap_or_else(|| member.join("wal")),
+            wal: settings
+                .wal_dir
+                .clone()
+                .unwrap_or_else(|| member.join("wal")),
             node: settings.wal_dir.as_ref().unwrap_or(&member).join("journal"),
             member,
         }
     }
 
-    /// Creates the directory if needed, and locks it until the returned file is closed. The lock is on the directory
-    /// itself, so it leaves no file, and still holds if `member/` is replaced.
+    /// Creates the directory if needed, and locks it until the returned file is closed. The lock is
+    /// on the directory itself, so it leaves no file, and still holds if `member/` is replaced.
     pub fn lock(&self) -> anyhow::Result<File> {
         let unusable = || format!("cannot use the data directory {}", self.root.display());
-        let file = create_dir(&self.root).and_then(|()| File::open(&self.root)).with_context(unusable)?;
+        let file = create_dir(&self.root)
+            .and_then(|()| File::open(&self.root))
+            .with_context(unusable)?;
         for _ in 0..LOCK_TRIES {
             match file.try_lock() {
                 Ok(()) => return Ok(file),
@@ -142,13 +158,17 @@ impl Directory {
                 Err(TryLockError::Error(error)) => return Err(error).with_context(unusable),
             }
         }
-        bail!("another process uses the data directory {}: two members must not share one", self.root.display())
+        bail!(
+            "another process uses the data directory {}: two members must not share one",
+            self.root.display()
+        )
     }
 
     /// Finds out what the directory holds. Fails if it holds two histories.
     pub fn state(&self) -> anyhow::Result<State> {
         let is_guarded = self.is_guarded();
-        let has_etcd = !is_guarded && (self.member.join("snap/db").exists() || !self.wal_files()?.is_empty());
+        let has_etcd =
+            !is_guarded && (self.member.join("snap/db").exists() || !self.wal_files()?.is_empty());
         Ok(match self.read::<Record>(RECORD)? {
             Some(_) if has_etcd => bail!(
                 "{} holds both etcd's data and a journal that replaced it: move one away (etcd's are member/snap and \
@@ -173,7 +193,8 @@ impl Directory {
         self.remove(RECORD)
     }
 
-    /// For each address in the member list, whether all its peer URLs have TLS. Empty if the file cannot be read.
+    /// For each address in the member list, whether all its peer URLs have TLS. Empty if the file
+    /// cannot be read.
     pub fn peer_tls(&self) -> BTreeMap<String, bool> {
         self.read(PEER_TLS).ok().flatten().unwrap_or_default()
     }
@@ -197,7 +218,8 @@ impl Directory {
         self.read(RECORD).ok().flatten()
     }
 
-    /// Whether authentication is enabled. `None` until the adapter has read the journal for the first time.
+    /// Whether authentication is enabled. `None` until the adapter has read the journal for the
+    /// first time.
     pub fn has_users(&self) -> Option<bool> {
         // A file that cannot be read must not open the peer port.
         self.read(HAS_USERS).unwrap_or(Some(true))
@@ -218,7 +240,8 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
         };
-        read.map(Some).with_context(|| format!("cannot read {}", path.display()))
+        read.map(Some)
+            .with_context(|| format!("cannot read {}", path.display()))
     }
 
     /// Replaces the JSON file `member/NAME` atomically.
@@ -232,7 +255,12 @@ impl Directory {
         let new = self.member.join(format!("{name}.new"));
         let written = || {
             create_dir(&self.member)?;
-            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&new)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             rename(&new, &path)
@@ -245,9 +273,9 @@ impl Directory {
         let path = self.member.join(name);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => {
-                removed.and_then(|()| sync(&self.member)).with_context(|| format!("cannot delete {}", path.display()))
-            }
+            removed => removed
+                .and_then(|()| sync(&self.member))
+                .with_context(|| format!("cannot delete {}", path.display())),
         }
     }
 
@@ -256,7 +284,9 @@ impl Directory {
         let path = self.node.join("node");
         match NodeFile::load(&RealFs, &path) {
             Err(NodeFileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            loaded => loaded.map(Some).with_context(|| format!("cannot read {}", path.display())),
+            loaded => loaded
+                .map(Some)
+                .with_context(|| format!("cannot read {}", path.display())),
         }
     }
 
@@ -264,9 +294,9 @@ impl Directory {
         self.member.join(GUARD_FILE).is_file()
     }
 
-    /// Sets the guard file, with `note` as its last line. etcd's `snap` directory, if there is one, becomes
-    /// [`ETCD_SNAP`] in the same step. So there is no moment at which stock etcd finds neither, and would begin an
-    /// empty cluster.
+    /// Sets the guard file, with `note` as its last line. etcd's `snap` directory, if there is one,
+    /// becomes [`ETCD_SNAP`] in the same step. So there is no moment at which stock etcd finds
+    /// neither, and would begin an empty cluster.
     pub fn set_guard_file(&self, note: &str) -> anyhow::Result<()> {
         let text = format!("{GUARD_TEXT}{note}\n");
         if !self.member.join(GUARD_FILE).is_dir() {
@@ -277,33 +307,51 @@ impl Directory {
         self.exchange()
     }
 
-    /// Gives the guard file's place to the directory [`ETCD_SNAP`], in one step. Without that directory, deletes the
-    /// guard file. Can be repeated.
+    /// Gives the guard file's place to the directory [`ETCD_SNAP`], in one step. Without that
+    /// directory, deletes the guard file. Can be repeated.
     pub fn remove_guard_file(&self) -> anyhow::Result<()> {
         let other = self.member.join(ETCD_SNAP);
         if self.is_guarded() {
-            if other.is_dir() { self.exchange()? } else { self.remove(GUARD_FILE)? }
+            if other.is_dir() {
+                self.exchange()?
+            } else {
+                self.remove(GUARD_FILE)?
+            }
         }
-        if other.is_file() { self.remove(ETCD_SNAP) } else { Ok(()) }
+        if other.is_file() {
+            self.remove(ETCD_SNAP)
+        } else {
+            Ok(())
+        }
     }
 
     fn exchange(&self) -> anyhow::Result<()> {
         let guard_file = self.member.join(GUARD_FILE);
         let other = self.member.join(ETCD_SNAP);
-        let exchanged = renameat_with(CWD, &guard_file, CWD, &other, RenameFlags::EXCHANGE).map_err(io::Error::from);
+        let exchanged = renameat_with(CWD, &guard_file, CWD, &other, RenameFlags::EXCHANGE)
+            .map_err(io::Error::from);
         let synced = exchanged.and_then(|()| sync(&self.member));
-        synced.with_context(|| format!("cannot exchange {} and {}", guard_file.display(), other.display()))
+        synced.with_context(|| {
+            format!(
+                "cannot exchange {} and {}",
+                guard_file.display(),
+                other.display()
+            )
+        })
     }
 
-    /// Moves etcd's files out of a guarded directory, into `member/etcd-before`, or `member/etcd-before.2` and so on if
-    /// that is taken. With `--wal-dir`, the log moves into a directory of that name there. Can be repeated.
+    /// Moves etcd's files out of a guarded directory, into `member/etcd-before`, or
+    /// `member/etcd-before.2` and so on if that is taken. With `--wal-dir`, the log moves into a
+    /// directory of that name there. Can be repeated.
     pub fn keep_etcd_files(&self) -> anyhow::Result<()> {
         let snap = self.member.join(ETCD_SNAP);
         if !snap.is_dir() {
             return Ok(());
         }
         // `snap` moves last, so a repetition chooses the same name.
-        let name = free_name("etcd-before", |name| self.member.join(name).join("member/snap").exists());
+        let name = free_name("etcd-before", |name| {
+            self.member.join(name).join("member/snap").exists()
+        });
         let kept = self.member.join(&name).join("member");
         let moved = || {
             create_dir(&kept)?;
@@ -326,14 +374,23 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files?,
         };
-        let names: io::Result<Vec<PathBuf>> = files.map(|file| Ok(file?.file_name().into())).collect();
-        Ok(names?.into_iter().filter(|name| name.extension().is_some_and(|it| it == "wal")).collect())
+        let names: io::Result<Vec<PathBuf>> =
+            files.map(|file| Ok(file?.file_name().into())).collect();
+        Ok(names?
+            .into_iter()
+            .filter(|name| name.extension().is_some_and(|it| it == "wal"))
+            .collect())
     }
 }
 
-/// The free space below which a member's node refuses ordinary entries, on a disk of this size in bytes.
+/// The free space below which a member's node refuses ordinary entries, on a disk of this size in
+/// bytes.
 pub fn space_low(total: u64) -> SpaceThreshold {
-    if total < SMALL_DISK_BYTES { SpaceThreshold::Percent(10.0) } else { SpaceThreshold::Bytes(SMALL_DISK_BYTES / 10) }
+    if total < SMALL_DISK_BYTES {
+        SpaceThreshold::Percent(10.0)
+    } else {
+        SpaceThreshold::Bytes(SMALL_DISK_BYTES / 10)
+    }
 }
 
 /// The first of `NAME`, `NAME.2`, `NAME.3` and so on that is not taken.
@@ -361,11 +418,17 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync(parent(to))?;
-    if parent(from) == parent(to) { Ok(()) } else { sync(parent(from)) }
+    if parent(from) == parent(to) {
+        Ok(())
+    } else {
+        sync(parent(from))
+    }
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 fn sync(dir: &Path) -> io::Result<()> {
@@ -378,7 +441,10 @@ mod tests {
     use crate::settings::tests::load;
 
     fn add_etcd_files(directory: &Directory, content: &str) {
-        for file in [directory.member.join("snap/db"), directory.wal.join("0.wal")] {
+        for file in [
+            directory.member.join("snap/db"),
+            directory.wal.join("0.wal"),
+        ] {
             create_dir(parent(&file)).unwrap();
             fs::write(file, content).unwrap();
         }
@@ -404,13 +470,19 @@ mod tests {
             directory.remove_guard_file().unwrap();
             assert_eq!(directory.state().unwrap(), State::Etcd);
         }
-        assert_eq!(fs::read_to_string(directory.member.join("snap/db")).unwrap(), "data");
+        assert_eq!(
+            fs::read_to_string(directory.member.join("snap/db")).unwrap(),
+            "data"
+        );
         assert!(!directory.member.join(ETCD_SNAP).exists());
     }
 
     #[test]
     fn etcds_files_of_each_switch_are_kept() {
-        for (flag, wal) in [("", "data/member/etcd-before/member/wal"), ("--wal-dir=DIR/wal", "wal/etcd-before")] {
+        for (flag, wal) in [
+            ("", "data/member/etcd-before/member/wal"),
+            ("--wal-dir=DIR/wal", "wal/etcd-before"),
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let directory = empty(dir.path(), flag);
             for content in ["first", "second"] {
@@ -436,6 +508,12 @@ mod tests {
         directory.keep_record(&record).unwrap();
         assert_eq!(directory.state().unwrap(), State::Journal(record));
         add_etcd_files(&directory, "data");
-        assert!(directory.state().unwrap_err().to_string().contains("holds both etcd's data and a journal"));
+        assert!(
+            directory
+                .state()
+                .unwrap_err()
+                .to_string()
+                .contains("holds both etcd's data and a journal")
+        );
     }
 }

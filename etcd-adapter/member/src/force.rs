@@ -1,13 +1,13 @@
 //! `--force-new-cluster`: after the loss of a majority, one member continues alone.
 //!
-//! The member sets its node's directory aside, and forms a new cluster of one node. [`etcd_recovery::recover`] fills
-//! the journal from the furthest of the member's copies: the old log, the adapter's store, and its archive. That is a
-//! restore, so the adapter raises the revision and drops the other members. Nothing is deleted: the old directory
-//! stays. The record names the old directory before anything moves, so an interrupted start is finished by the next
-//! one.
+//! The member sets its node's directory aside, and forms a new cluster of one node.
+//! [`etcd_recovery::recover`] fills the journal from the furthest of the member's copies: the old
+//! log, the adapter's store, and its archive. That is a restore, so the adapter raises the revision
+//! and drops the other members. Nothing is deleted: the old directory stays. The record names the
+//! old directory before anything moves, so an interrupted start is finished by the next one.
 //!
-//! The flag counts once, also if it is refused. It counts again only after a start without it, so a flag that is left
-//! in place cannot take a member out of its cluster later.
+//! The flag counts once, also if it is refused. It counts again only after a start without it, so a
+//! flag that is left in place cannot take a member out of its cluster later.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -38,37 +38,60 @@ use super::directory::{NodePlan, Origin, Record, State, free_name, rename};
 use super::peers::nodes_in;
 
 const KEPT: &str = "journal-before-force";
-/// Limit on the time to list the archive. It is far below the four minutes of kubeadm's startup probe.
+/// Limit on the time to list the archive. It is far below the four minutes of kubeadm's startup
+/// probe.
 const ARCHIVE_MAX: Duration = Duration::from_secs(30);
 
-/// Acts on the flag at the start of the process: records that a new cluster must be formed, or refuses.
+/// Acts on the flag at the start of the process: records that a new cluster must be formed, or
+/// refuses.
 pub async fn decide(member: &Member) -> anyhow::Result<()> {
-    let Member { settings, directory, .. } = member;
-    let State::Journal(record) = directory.state()? else { return Ok(()) };
+    let Member {
+        settings,
+        directory,
+        ..
+    } = member;
+    let State::Journal(record) = directory.state()? else {
+        return Ok(());
+    };
     if !settings.force_new_cluster || !matches!(record.origin, Origin::Formed | Origin::Joined) {
         return Ok(());
     }
     if record.was_forced {
-        tracing::warn!("--force-new-cluster was set at the last start too, and has no effect: remove it");
+        tracing::warn!(
+            "--force-new-cluster was set at the last start too, and has no effect: remove it"
+        );
         return Ok(());
     }
     let file = directory.node_file()?;
-    ensure!(record.node_id.is_none() || record.node_id == file.as_ref().map(|it| it.node_id.0), lost_data(settings));
+    ensure!(
+        record.node_id.is_none() || record.node_id == file.as_ref().map(|it| it.node_id.0),
+        lost_data(settings)
+    );
     // A node that has left the cluster lacks all later writes.
-    let file = file.filter(|file| nodes_in(file).iter().any(|node| node.node_id == file.node_id));
+    let file = file.filter(|file| {
+        nodes_in(file)
+            .iter()
+            .any(|node| node.node_id == file.node_id)
+    });
     let file = file.filter(|_| settings.journal_endpoints.is_empty()).context(
         "--force-new-cluster: this member's node is not part of the journal: use another member, or see \
          lost-majority.md. Nothing was changed",
     )?;
-    let others = nodes_in(&file).iter().filter(|node| node.node_id != file.node_id);
+    let others = nodes_in(&file)
+        .iter()
+        .filter(|node| node.node_id != file.node_id);
     let others: Vec<String> = others.map(|node| node.address.clone()).collect();
     if others.is_empty() {
         return Ok(());
     }
     tracing::info!("--force-new-cluster: checking whether the other members have a majority");
     if have_majority(member, &file, others).await? {
-        // A service manager starts the member again and again, until some day the others happen to be down.
-        directory.keep_record(&Record { was_forced: true, ..record })?;
+        // A service manager starts the member again and again, until some day the others happen to
+        // be down.
+        directory.keep_record(&Record {
+            was_forced: true,
+            ..record
+        })?;
         bail!(
             "--force-new-cluster: the cluster still works without this member: start it without the flag. No data was \
              changed"
@@ -76,41 +99,74 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
     }
     let kept = free_name(KEPT, |name| directory.node.with_file_name(name).exists());
     let address = settings.address.clone();
-    let node = NodePlan { forms_with: vec![address.clone()], address, token: String::new() };
-    directory.keep_record(&Record { was_forced: true, ..Record::new(Origin::Forcing(kept), Some(node), Vec::new()) })
+    let node = NodePlan {
+        forms_with: vec![address.clone()],
+        address,
+        token: String::new(),
+    };
+    directory.keep_record(&Record {
+        was_forced: true,
+        ..Record::new(Origin::Forcing(kept), Some(node), Vec::new())
+    })
 }
 
-/// Whether the other nodes have a majority. This member's node does not run, so only they can confirm the journal's
-/// tail. A majority that answers counts too, even without a leader, because it may only be slow to elect one.
-async fn have_majority(member: &Member, file: &NodeFile, others: Vec<String>) -> anyhow::Result<bool> {
+/// Whether the other nodes have a majority. This member's node does not run, so only they can
+/// confirm the journal's tail. A majority that answers counts too, even without a leader, because
+/// it may only be slow to elect one.
+async fn have_majority(
+    member: &Member,
+    file: &NodeFile,
+    others: Vec<String>,
+) -> anyhow::Result<bool> {
     let cluster = member.cluster(others.clone())?;
     let name = member.journal_name()?;
-    if async { cluster.journal(&name).await?.check_tail().await }.await.is_ok() {
+    if async { cluster.journal(&name).await?.check_tail().await }
+        .await
+        .is_ok()
+    {
         return Ok(true);
     }
     let admin = cluster.admin();
     let answers = join_all(others.iter().map(|address| admin.status(address))).await;
-    let may_vote = answers.iter().flatten().filter(|it| !it.removed && it.fork.is_none());
+    let may_vote = answers
+        .iter()
+        .flatten()
+        .filter(|it| !it.removed && it.fork.is_none());
     let answering: Vec<u64> = may_vote.map(|it| it.node_id).collect();
     let voters = || nodes_in(file).iter().filter(|node| node.voter);
-    Ok(2 * voters().filter(|node| answering.contains(&node.node_id.0)).count() > voters().count())
+    Ok(2 * voters()
+        .filter(|node| answering.contains(&node.node_id.0))
+        .count()
+        > voters().count())
 }
 
-/// Forms the new cluster, and fills its journal from the old node's directory, which gets the name `kept`.
+/// Forms the new cluster, and fills its journal from the old node's directory, which gets the name
+/// `kept`.
 pub async fn finish(member: &Member, record: Record, kept: &str) -> anyhow::Result<()> {
-    let Member { directory, node, .. } = member;
+    let Member {
+        directory, node, ..
+    } = member;
     let old = directory.node.with_file_name(kept);
     if !old.exists() {
-        rename(&directory.node, &old).with_context(|| format!("cannot move the journal to {}", old.display()))?;
+        rename(&directory.node, &old)
+            .with_context(|| format!("cannot move the journal to {}", old.display()))?;
     }
     tracing::warn!(kept = %old.display(), "forcing a new cluster: writes that only other members hold are lost");
-    node.start(record.node.as_ref().context("the record of a forced member names no node")?)?;
+    node.start(
+        record
+            .node
+            .as_ref()
+            .context("the record of a forced member names no node")?,
+    )?;
     tokio::select! {
         biased;
         error = node.failed() => return Err(error),
         filled = fill(member, &old) => filled.context("--force-new-cluster is not finished: start again")?,
     }
-    directory.keep_record(&Record { origin: Origin::Joined, ..record })
+    directory.keep_record(&Record {
+        origin: Origin::Joined,
+        ..record
+    })
 }
 
 /// Publishes the furthest copy in the new cluster. `old` is the old node's directory.
@@ -118,7 +174,13 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
     let cluster = wait_for_cluster(member).await?;
     let name = member.journal_name()?;
     // An earlier start has published the journal, and was killed before it could write the record.
-    if cluster.admin().list().await?.iter().any(|journal| journal.name == name.as_str()) {
+    if cluster
+        .admin()
+        .list()
+        .await?
+        .iter()
+        .any(|journal| journal.name == name.as_str())
+    {
         return Ok(());
     }
     let mut given = Vec::new();
@@ -127,9 +189,13 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
         let dir = old.to_owned();
         let name = name.clone();
         let path = old.display().to_string();
-        let log = spawn_blocking(move || stopped_journal(Arc::new(RealFs), &dir, &name, true)).await?;
+        let log =
+            spawn_blocking(move || stopped_journal(Arc::new(RealFs), &dir, &name, true)).await?;
         let advice = "repair it (damage.md), or move all that it holds elsewhere to continue from the store alone";
-        given.push(Given::log(&path, log.with_context(|| format!("cannot read {path}: {advice}"))?));
+        given.push(Given::log(
+            &path,
+            log.with_context(|| format!("cannot read {path}: {advice}"))?,
+        ));
         continues = Some(path);
     }
     let config = &member.settings.config;
@@ -137,7 +203,8 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
     match spawn_blocking(move || Given::stopped_adapter(&store_dir)).await? {
         Ok(store) => {
             given.push(store.of_adapter(&config.name));
-            // The operator has chosen this member. So after a fork, the history that it has served continues.
+            // The operator has chosen this member. So after a fork, the history that it has served
+            // continues.
             continues = Some(config.data_dir.display().to_string());
         }
         // The adapter keeps a damaged store if it may hold more than the new journal.
@@ -148,28 +215,50 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
         None
     });
     // No adapter is asked in this mode.
-    let dialer = Dialer { connector: member.peers.clone(), user: None };
-    let recoverer = Recoverer::new(cluster, name, dialer, Rc::new(Forcing(member.directory.member.clone())));
-    Recoverer { given, continues, archive, ..recoverer }.run(Mode::Force).await?;
+    let dialer = Dialer {
+        connector: member.peers.clone(),
+        user: None,
+    };
+    let recoverer = Recoverer::new(
+        cluster,
+        name,
+        dialer,
+        Rc::new(Forcing(member.directory.member.clone())),
+    );
+    Recoverer {
+        given,
+        continues,
+        archive,
+        ..recoverer
+    }
+    .run(Mode::Force)
+    .await?;
     Ok(())
 }
 
-/// The member's archive, if it has one. Fails unless it ends in the member's own journal, because a later one may come
-/// from a member that was once forced by mistake, and then lacks all writes since.
+/// The member's archive, if it has one. Fails unless it ends in the member's own journal, because a
+/// later one may come from a member that was once forced by mistake, and then lacks all writes
+/// since.
 async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<Archive>> {
     if member.settings.archive.is_none() {
         return Ok(None);
     }
     let archive = open_archive(&member.settings)?;
     let name = member.journal_name()?;
-    let latest = timeout(ARCHIVE_MAX, choose(&archive, Some(name.as_str()), Moment::Newest));
+    let latest = timeout(
+        ARCHIVE_MAX,
+        choose(&archive, Some(name.as_str()), Moment::Newest),
+    );
     let latest = latest.await.context("no answer")??.0.identity();
-    ensure!(given.iter().any(|copy| copy.journal() == latest), "its latest journal is not this member's");
+    ensure!(
+        given.iter().any(|copy| copy.journal() == latest),
+        "its latest journal is not this member's"
+    );
     Ok(Some(archive))
 }
 
-/// The member as the site of a recovery. The temporary copy of the data goes below this directory, because a pod has no
-/// other volume.
+/// The member as the site of a recovery. The temporary copy of the data goes below this directory,
+/// because a pod has no other volume.
 struct Forcing(PathBuf);
 
 #[async_trait(?Send)]
@@ -180,8 +269,13 @@ impl Site for Forcing {
     }
 
     fn work(&self) -> anyhow::Result<Work> {
-        let dir = WorkDir::below(&self.0).with_context(|| format!("cannot write to {}", self.0.display()))?;
-        Ok(Work { env: env(dir.path()), file: Box::new(tempfile::tempfile_in(dir.path())?), guard: Box::new(dir) })
+        let dir = WorkDir::below(&self.0)
+            .with_context(|| format!("cannot write to {}", self.0.display()))?;
+        Ok(Work {
+            env: env(dir.path()),
+            file: Box::new(tempfile::tempfile_in(dir.path())?),
+            guard: Box::new(dir),
+        })
     }
 
     fn now_ms(&self) -> u64 {
@@ -196,6 +290,7 @@ impl Site for Forcing {
             // The report has both.
             Event::Copies(_) | Event::Plan(_) => return,
         };
-        text.lines().for_each(|line| tracing::warn!("forcing a new cluster: {line}"));
+        text.lines()
+            .for_each(|line| tracing::warn!("forcing a new cluster: {line}"));
     }
 }

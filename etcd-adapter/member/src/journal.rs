@@ -18,12 +18,20 @@ const GUARD_EVERY: Duration = Duration::from_secs(1);
 /// Interval between two looks for the file of a new node.
 const NODE_FILE_EVERY: Duration = Duration::from_millis(10);
 
-/// Starts the children, unless they run. Returns only when the node or the adapter has failed for good. Dropping the
-/// future leaves them running.
+/// Starts the children, unless they run. Returns only when the node or the adapter has failed for
+/// good. Dropping the future leaves them running.
 pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
-    let Member { directory, node, adapter, .. } = member;
+    let Member {
+        directory,
+        node,
+        adapter,
+        ..
+    } = member;
     let node_id = directory.node_file()?.map(|file| file.node_id.0);
-    ensure!(record.node.is_none() || record.node_id.is_none_or(|id| Some(id) == node_id), lost_data(&member.settings));
+    ensure!(
+        record.node.is_none() || record.node_id.is_none_or(|id| Some(id) == node_id),
+        lost_data(&member.settings)
+    );
     if !directory.is_guarded() {
         directory.set_guard_file("")?;
     }
@@ -65,17 +73,34 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
 fn adapter_plan(member: &Member, record: &Record) -> anyhow::Result<AdapterPlan> {
     let settings = &member.settings;
     let file = member.directory.node_file()?;
-    let others = file.iter().flat_map(|file| nodes_in(file).iter().filter(|node| node.node_id != file.node_id));
-    let mut endpoints: Vec<String> = record.node.iter().map(|_| settings.address.clone()).collect();
+    let others = file.iter().flat_map(|file| {
+        nodes_in(file)
+            .iter()
+            .filter(|node| node.node_id != file.node_id)
+    });
+    let mut endpoints: Vec<String> = record
+        .node
+        .iter()
+        .map(|_| settings.address.clone())
+        .collect();
     endpoints.extend(settings.journal_endpoints.iter().cloned());
     endpoints.extend(others.map(|node| node.address.clone()));
-    // Only a node that knows no cluster needs the first list, whose addresses may belong to other clusters by now.
+    // Only a node that knows no cluster needs the first list, whose addresses may belong to other
+    // clusters by now.
     if record.node.is_some() && file.as_ref().is_none_or(|file| file.cluster.is_none()) {
-        endpoints.extend(record.peers.iter().filter_map(|url| address_of(&config::url(url).ok()?).ok()));
+        endpoints.extend(
+            record
+                .peers
+                .iter()
+                .filter_map(|url| address_of(&config::url(url).ok()?).ok()),
+        );
     }
     let mut seen = std::collections::BTreeSet::new();
     endpoints.retain(|address| seen.insert(address.clone()));
-    ensure!(!endpoints.is_empty(), "this member has no node: set ETCD_JOURNAL_ENDPOINTS");
+    ensure!(
+        !endpoints.is_empty(),
+        "this member has no node: set ETCD_JOURNAL_ENDPOINTS"
+    );
     Ok(AdapterPlan {
         endpoints,
         node_id: record.node.as_ref().and(record.node_id),
@@ -89,18 +114,34 @@ async fn keep_guard_file(member: &Member) {
     let directory = &member.directory;
     loop {
         sleep(GUARD_EVERY).await;
-        // A directory without the record is being wiped or replaced, and must stay as the operator leaves it.
-        if directory.member.join("member.json").exists() && !directory.member.join("snap").exists() {
-            let error = directory.set_guard_file("").err().map(|error| format!("{error:#}"));
-            tracing::warn!(error, "the guard file member/snap was deleted, and is set again");
+        // A directory without the record is being wiped or replaced, and must stay as the operator
+        // leaves it.
+        if directory.member.join("member.json").exists() && !directory.member.join("snap").exists()
+        {
+            let error = directory
+                .set_guard_file("")
+                .err()
+                .map(|error| format!("{error:#}"));
+            tracing::warn!(
+                error,
+                "the guard file member/snap was deleted, and is set again"
+            );
         }
     }
 }
 
 /// Once there are users, warns if any certificate of the peers' authority can bypass them.
 async fn warn_of_users(member: &Member) {
-    let has_users = member.adapter.has_users.subscribe().wait_for(|has_users| *has_users).await.is_ok();
+    let has_users = member
+        .adapter
+        .has_users
+        .subscribe()
+        .wait_for(|has_users| *has_users)
+        .await
+        .is_ok();
     if has_users && !member.peers.keeps_tenants_out() {
-        tracing::warn!("authentication is enabled, but peers need no login: limit them with --peer-cert-allowed-cn");
+        tracing::warn!(
+            "authentication is enabled, but peers need no login: limit them with --peer-cert-allowed-cn"
+        );
     }
 }

@@ -1,11 +1,12 @@
-//! The program `etcd`, which takes the place of an etcd member. This crate owns the member's data directory, its child
-//! processes, and the switch between stock etcd and the journal. It may not know the command line of `etcd-adapter`,
-//! and the node and the adapter that it starts may not know this crate.
+//! The program `etcd`, which takes the place of an etcd member. This crate owns the member's data
+//! directory, its child processes, and the switch between stock etcd and the journal. It may not
+//! know the command line of `etcd-adapter`, and the node and the adapter that it starts may not
+//! know this crate.
 //!
-//! The process that an operator starts is a supervisor. It reads etcd's `settings`, locks the `directory`, and owns
-//! the `ports`. What the directory holds decides which engine serves. On the engine `journal`, the supervisor has
-//! two `children`, a node and an adapter, and perhaps an `archiver`. An empty directory must `begin` first. The
-//! `switch` changes the engine.
+//! The process that an operator starts is a supervisor. It reads etcd's `settings`, locks the
+//! `directory`, and owns the `ports`. What the directory holds decides which engine serves. On the
+//! engine `journal`, the supervisor has two `children`, a node and an adapter, and perhaps an
+//! `archiver`. An empty directory must `begin` first. The `switch` changes the engine.
 
 mod archiver;
 mod begin;
@@ -42,7 +43,8 @@ use etcd_server::program::USAGE;
 use settings::{Engine, Given, Settings};
 use stock::{Pages, Stock};
 
-/// Whether a program that was started under this name is a member: `etcd`, also with a suffix such as a version.
+/// Whether a program that was started under this name is a member: `etcd`, also with a suffix such
+/// as a version.
 pub fn is_named(program: &Path) -> bool {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
     name.starts_with("etcd") && !name.contains("adapter")
@@ -56,11 +58,20 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     if args.get(1).is_some_and(|word| word == "journal") {
         return journal_server::tool::main(args[1..].to_vec());
     }
-    if args.first().is_some_and(|program| Path::new(program).ends_with(stock::PROGRAM)) {
-        eprintln!("etcd: {} is a copy of this program: put the etcd that ran here in its place", stock::PROGRAM);
+    if args
+        .first()
+        .is_some_and(|program| Path::new(program).ends_with(stock::PROGRAM))
+    {
+        eprintln!(
+            "etcd: {} is a copy of this program: put the etcd that ran here in its place",
+            stock::PROGRAM
+        );
         return ExitCode::from(USAGE);
     }
-    if args.get(1).is_some_and(|word| stock::COMMANDS.iter().any(|command| word == command)) {
+    if args
+        .get(1)
+        .is_some_and(|word| stock::COMMANDS.iter().any(|command| word == command))
+    {
         eprintln!("etcd: {:#}", stock::exec(&args[1..]));
         return ExitCode::FAILURE;
     }
@@ -79,7 +90,13 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let manager = ServiceManager(environment.get("NOTIFY_SOCKET").cloned());
     let name = args.first().map(PathBuf::from).unwrap_or_default();
     let log = settings.config.log.clone();
-    program::run("etcd", log, false, supervise(settings, &name, manager), code_of)
+    program::run(
+        "etcd",
+        log,
+        false,
+        supervise(settings, &name, manager),
+        code_of,
+    )
 }
 
 /// Why a member exits although no signal has stopped it.
@@ -113,7 +130,11 @@ fn code_of(error: &MemberError) -> ExitCode {
 }
 
 /// Runs the member until a signal stops it. A second signal ends it at once.
-async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> Result<(), MemberError> {
+async fn supervise(
+    settings: Settings,
+    name: &Path,
+    manager: ServiceManager,
+) -> Result<(), MemberError> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     // A member has no planned restart, and certificates are reloaded without a signal.
@@ -133,19 +154,27 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
         }
     };
     let notify = async {
-        manager.extend_timeout_during(member.was_ready.cancelled()).await;
+        manager
+            .extend_timeout_during(member.was_ready.cancelled())
+            .await;
         manager.ready();
         std::future::pending().await
     };
     let run = async {
         let ended = run_engines(&member).await;
-        // Clients are still served during the archiver's last write, because an object store may be slow.
+        // Clients are still served during the archiver's last write, because an object store may be
+        // slow.
         member.archiver.stop().await;
-        // A gRPC client waits a second after a failed connection. If it is refused now, that backoff passes while this
-        // member restarts. If it waited in the accept queue, the backoff would begin only when this process exits.
-        member.ports.clients.iter().for_each(|listener| listener.refuse());
-        // The adapter stops before the node, because it needs the journal to finish its calls and to hand over its
-        // leadership.
+        // A gRPC client waits a second after a failed connection. If it is refused now, that
+        // backoff passes while this member restarts. If it waited in the accept queue, the backoff
+        // would begin only when this process exits.
+        member
+            .ports
+            .clients
+            .iter()
+            .for_each(|listener| listener.refuse());
+        // The adapter stops before the node, because it needs the journal to finish its calls and
+        // to hand over its leadership.
         member.adapter.stop().await;
         member.node.stop().await;
         ended
@@ -158,26 +187,47 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
     }
 }
 
-/// Runs what the directory calls for, again and again. Each step returns when it has changed the directory's state, or
-/// when the member must stop.
+/// Runs what the directory calls for, again and again. Each step returns when it has changed the
+/// directory's state, or when the member must stop.
 async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
     let stop = &member.stop;
     let mut is_start = true;
-    while !stop.is_cancelled() && stop.run_until_cancelled(switch::resume(member)).await.transpose()?.is_some() {
-        if std::mem::take(&mut is_start) && stop.run_until_cancelled(force::decide(member)).await.transpose()?.is_none()
+    while !stop.is_cancelled()
+        && stop
+            .run_until_cancelled(switch::resume(member))
+            .await
+            .transpose()?
+            .is_some()
+    {
+        if std::mem::take(&mut is_start)
+            && stop
+                .run_until_cancelled(force::decide(member))
+                .await
+                .transpose()?
+                .is_none()
         {
             break;
         }
         match member.directory.state()? {
             State::Empty => {
                 let pages = Pages::open(member)?;
-                if stop.run_until_cancelled(begin::decide(member)).await.transpose()? == Some(Engine::Etcd) {
+                if stop
+                    .run_until_cancelled(begin::decide(member))
+                    .await
+                    .transpose()?
+                    == Some(Engine::Etcd)
+                {
                     drop(pages);
                     run_etcd(member).await?;
                 }
             }
-            State::Etcd if member.settings.engine == Engine::Journal && stock::beside(stock::PROGRAM).is_none() => {
-                stop.run_until_cancelled(switch::take_over(member)).await.transpose()?;
+            State::Etcd
+                if member.settings.engine == Engine::Journal
+                    && stock::beside(stock::PROGRAM).is_none() =>
+            {
+                stop.run_until_cancelled(switch::take_over(member))
+                    .await
+                    .transpose()?;
             }
             State::Etcd => run_etcd(member).await?,
             State::Guarded => {
@@ -189,11 +239,20 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
             }
             State::Journal(record) if record.origin == Origin::Forming => {
                 let _pages = Pages::open(member)?;
-                stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
+                stop.run_until_cancelled(begin::form(member, record))
+                    .await
+                    .transpose()?;
             }
-            State::Journal(ref record @ Record { origin: Origin::Forcing(ref kept), .. }) => {
+            State::Journal(
+                ref record @ Record {
+                    origin: Origin::Forcing(ref kept),
+                    ..
+                },
+            ) => {
                 let _pages = Pages::open(member)?;
-                stop.run_until_cancelled(force::finish(member, record.clone(), kept)).await.transpose()?;
+                stop.run_until_cancelled(force::finish(member, record.clone(), kept))
+                    .await
+                    .transpose()?;
             }
             State::Journal(record) => switch::serve_journal(member, record).await?,
         }
@@ -203,5 +262,9 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
 
 async fn run_etcd(member: &Arc<Member>) -> Result<(), MemberError> {
     // After the way back, clients must not wait for the archiver's last write.
-    tokio::join!(switch::serve_etcd(member, Stock::start(member)?), member.archiver.stop()).0
+    tokio::join!(
+        switch::serve_etcd(member, Stock::start(member)?),
+        member.archiver.stop()
+    )
+    .0
 }

@@ -1,9 +1,12 @@
-//! Brings the metrics of a member's node and archiver to the member's ports, because these processes bind no socket.
+//! Brings the metrics of a member's node and archiver to the member's ports, because these
+//! processes bind no socket.
 //!
-//! The adapter serves each on a path of its own, and not within `/metrics`. So Prometheus sees the same three scrape
-//! jobs as with separate programs, `up` says for each process whether it answers, and one set of alert rules serves.
+//! The adapter serves each on a path of its own, and not within `/metrics`. So Prometheus sees the
+//! same three scrape jobs as with separate programs, `up` says for each process whether it answers,
+//! and one set of alert rules serves.
 //!
-//! For each scrape, the adapter passes one end of a socket pair to the process, which writes its page there.
+//! For each scrape, the adapter passes one end of a socket pair to the process, which writes its
+//! page there.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,7 +26,8 @@ use super::peers::METRICS;
 pub const NODE_PATH: &str = "/metrics/journal";
 pub const ARCHIVER_PATH: &str = "/metrics/archive";
 
-/// Time limit for passing one page. It is below Prometheus' default of 10 s, so that the reason reaches the scraper.
+/// Time limit for passing one page. It is below Prometheus' default of 10 s, so that the reason
+/// reaches the scraper.
 const PAGE_MAX: Duration = Duration::from_secs(5);
 /// Limit on the bytes of a page, far above the page of a node with the most journals.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
@@ -40,14 +44,24 @@ async fn read(queue: Arc<OwnedFd>) -> io::Result<String> {
     let (ours, theirs) = UnixStream::pair()?;
     let mut page = String::new();
     passed::send(&*queue, theirs, METRICS)?;
-    timeout(PAGE_MAX, ours.take(PAGE_BYTES_MAX).read_to_string(&mut page)).await??;
-    if page.ends_with(END) { Ok(page) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    timeout(
+        PAGE_MAX,
+        ours.take(PAGE_BYTES_MAX).read_to_string(&mut page),
+    )
+    .await??;
+    if page.ends_with(END) {
+        Ok(page)
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
 }
 
 /// Sends a page to a [`reader`], in the background.
 pub fn answer(stream: Stream, page: String) {
     // An error means that the reader has given up.
-    tokio::spawn(async move { timeout(PAGE_MAX, stream.bare().write_all((page + END).as_bytes())).await });
+    tokio::spawn(async move {
+        timeout(PAGE_MAX, stream.bare().write_all((page + END).as_bytes())).await
+    });
 }
 
 #[cfg(test)]
@@ -61,8 +75,23 @@ mod tests {
         let read = reader(to_process);
         let queue = passed::Receiver::new(of_process).unwrap();
         let whole = async { answer(queue.next().await.unwrap().0, "a 1\nb 1\n".into()) };
-        assert!(tokio::join!(read(), whole).0.unwrap().starts_with("a 1\nb 1\n"));
-        let part = async { queue.next().await.unwrap().0.bare().write_all(b"a 1\n").await.unwrap() };
+        assert!(
+            tokio::join!(read(), whole)
+                .0
+                .unwrap()
+                .starts_with("a 1\nb 1\n")
+        );
+        let part = async {
+            queue
+                .next()
+                .await
+                .unwrap()
+                .0
+                .bare()
+                .write_all(b"a 1\n")
+                .await
+                .unwrap()
+        };
         assert!(tokio::join!(read(), part).0.is_err());
     }
 }

@@ -1,7 +1,9 @@
-//! The member's peer URL, if `--initial-advertise-peer-urls` is not given. etcd ignores that flag once it has data, so
-//! a unit may lack it. The URL then comes from the directory, and counts as if the operator had given it.
+//! The member's peer URL, if `--initial-advertise-peer-urls` is not given. etcd ignores that flag
+//! once it has data, so a unit may lack it. The URL then comes from the directory, and counts as if
+//! the operator had given it.
 //!
-//! Nothing here reports an unreadable directory, because the engine that needs those files says more about them.
+//! Nothing here reports an unreadable directory, because the engine that needs those files says
+//! more about them.
 
 use std::fs::File;
 
@@ -38,18 +40,33 @@ fn of_etcd(directory: &Directory) -> Option<String> {
     let mut database = Reader::new(File::open(directory.member.join("snap/db")).ok()?).ok()?;
     let mut log = Tail::open(&directory.wal, &database).ok()?;
     log.next();
-    let own = database.members().ok()?.into_iter().find(|member| Some(member.id) == log.member)?;
+    let own = database
+        .members()
+        .ok()?
+        .into_iter()
+        .find(|member| Some(member.id) == log.member)?;
     Some(own.peer_urls.join(","))
 }
 
-/// The node's address follows `etcdctl member update`. `first` is its address before a cluster lists it. A node knows
-/// no scheme, so that comes from the peer listener with the same port, or from the first one.
+/// The node's address follows `etcdctl member update`. `first` is its address before a cluster
+/// lists it. A node knows no scheme, so that comes from the peer listener with the same port, or
+/// from the first one.
 fn of_node(settings: &Settings, directory: &Directory, first: Option<String>) -> Option<String> {
     let file = directory.node_file().ok()?;
-    let listed = file.as_ref().and_then(|file| nodes_in(file).iter().find(|node| node.node_id == file.node_id));
+    let listed = file.as_ref().and_then(|file| {
+        nodes_in(file)
+            .iter()
+            .find(|node| node.node_id == file.node_id)
+    });
     let address = listed.map(|node| node.address.clone()).or(first)?;
     let port = &address[address.rfind(':')?..];
     let urls = &settings.listen_peer;
-    let listener = urls.iter().find(|url| address_of(url).is_ok_and(|own| own.ends_with(port))).or(urls.first())?;
-    Some(format!("{}://{address}", listener.text.split_once("://")?.0))
+    let listener = urls
+        .iter()
+        .find(|url| address_of(url).is_ok_and(|own| own.ends_with(port)))
+        .or(urls.first())?;
+    Some(format!(
+        "{}://{address}",
+        listener.text.split_once("://")?.0
+    ))
 }

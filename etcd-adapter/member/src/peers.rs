@@ -1,12 +1,13 @@
 //! Connections between members: how they are made, and which are admitted.
 //!
-//! Admission follows etcd: with `--peer-trusted-ca-file`, a peer needs a certificate of that authority, with an allowed
-//! name, and valid for the address that it connects from. An admitted peer may do everything. Without that flag, the
-//! peer port is open.
+//! Admission follows etcd: with `--peer-trusted-ca-file`, a peer needs a certificate of that
+//! authority, with an allowed name, and valid for the address that it connects from. An admitted
+//! peer may do everything. Without that flag, the peer port is open.
 //!
-//! These checks admit a tenant whose certificate comes from the same authority, as Kamaji's do. So while authentication
-//! is enabled, a peer's certificate must also be valid for the host of a member or a node, unless the operator has
-//! listed the peers. That gives its holder nothing new, because this member would take it for that peer when it calls.
+//! These checks admit a tenant whose certificate comes from the same authority, as Kamaji's do. So
+//! while authentication is enabled, a peer's certificate must also be valid for the host of a
+//! member or a node, unless the operator has listed the peers. That gives its holder nothing new,
+//! because this member would take it for that peer when it calls.
 
 use std::io;
 use std::net::IpAddr;
@@ -46,7 +47,8 @@ pub const NODE_PROTOCOL: &[u8] = b"h2";
 /// Time limit of the DNS lookups that admit a peer.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes of other members.
+/// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes
+/// of other members.
 pub struct Peers {
     own_url: Url,
     server: Option<Arc<Certificates>>,
@@ -64,27 +66,43 @@ impl Peers {
     pub fn new(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
         let mut server = settings.config.peers.tls.clone();
         let mut client = settings.config.peers.tls.clone();
-        let own = ["peer-client-cert-file", "peer-client-key-file"].map(|name| settings.given.text(name));
-        if let ([Some(cert), Some(key)], Some(server), Some(client)) = (own, &mut server, &mut client) {
-            client.identity = Identity { cert: cert.into(), key: key.into() };
-            // Only then can a peer have a certificate that is for clients only. Otherwise such certificates stay out,
-            // because kubeadm issues those of clients from the same authority.
-            server.clients.iter_mut().for_each(|clients| clients.servers_only = false);
+        let own =
+            ["peer-client-cert-file", "peer-client-key-file"].map(|name| settings.given.text(name));
+        if let ([Some(cert), Some(key)], Some(server), Some(client)) =
+            (own, &mut server, &mut client)
+        {
+            client.identity = Identity {
+                cert: cert.into(),
+                key: key.into(),
+            };
+            // Only then can a peer have a certificate that is for clients only. Otherwise such
+            // certificates stay out, because kubeadm issues those of clients from the same
+            // authority.
+            server
+                .clients
+                .iter_mut()
+                .for_each(|clients| clients.servers_only = false);
         }
         let rules = server.as_ref().and_then(|tls| tls.clients.as_ref());
         Ok(Arc::new(Peers {
-            are_listed: rules.is_some_and(|rules| !rules.names.is_empty() || !rules.common_names.is_empty()),
+            are_listed: rules
+                .is_some_and(|rules| !rules.names.is_empty() || !rules.common_names.is_empty()),
             separate_nodes: settings.journal_endpoints.clone(),
             own_url: settings.peer_url.clone(),
             server: certificates(server.as_ref())?,
-            client: client.map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?.map(Arc::new),
+            client: client
+                .map(|tls| Reloading::new(tls, FrontTls::client_config))
+                .transpose()?
+                .map(Arc::new),
             checks_address: settings.checks_peer_address,
             directory: Directory::of(settings),
-            tcp: TcpConnector::new(None, true)?.with_local_address(settings.config.peers.local_address),
+            tcp: TcpConnector::new(None, true)?
+                .with_local_address(settings.config.peers.local_address),
         }))
     }
 
-    /// Completes the TLS handshake of an accepted connection, if it `has_tls`. Logs why a peer is refused.
+    /// Completes the TLS handshake of an accepted connection, if it `has_tls`. Logs why a peer is
+    /// refused.
     pub async fn admit(self: &Arc<Self>, stream: Stream, has_tls: bool) -> io::Result<Box<dyn Io>> {
         if !has_tls {
             return Ok(stream.bare());
@@ -95,20 +113,35 @@ impl Peers {
         if let Some(certificate) = security.certificate {
             let peers = self.clone();
             let checked = tokio::task::spawn_blocking(move || peers.check(&certificate, address));
-            let checked =
-                timeout(ANSWER_MAX, checked).await.unwrap_or(Ok(Err("the peer's names cannot be looked up")))?;
-            checked.map_err(io::Error::other).inspect_err(|error| log_refused(address, error))?;
+            let checked = timeout(ANSWER_MAX, checked)
+                .await
+                .unwrap_or(Ok(Err("the peer's names cannot be looked up")))?;
+            checked
+                .map_err(io::Error::other)
+                .inspect_err(|error| log_refused(address, error))?;
         }
         Ok(io)
     }
 
-    /// The checks of a peer's certificate that follow the handshake. Blocks for files and DNS lookups.
-    fn check(&self, certificate: &CertificateDer<'_>, address: Option<IpAddr>) -> Result<(), &'static str> {
-        if self.checks_address && address.is_some_and(|address| !may_connect_from(certificate, address)) {
+    /// The checks of a peer's certificate that follow the handshake. Blocks for files and DNS
+    /// lookups.
+    fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        address: Option<IpAddr>,
+    ) -> Result<(), &'static str> {
+        if self.checks_address
+            && address.is_some_and(|address| !may_connect_from(certificate, address))
+        {
             return Err("the peer's certificate is not valid for the address that it comes from");
         }
-        // The node of a member that has just joined may hold data before the adapter has read that there are users.
-        let has_joined = || self.directory.record().is_some_and(|record| record.origin == Origin::Joined);
+        // The node of a member that has just joined may hold data before the adapter has read that
+        // there are users.
+        let has_joined = || {
+            self.directory
+                .record()
+                .is_some_and(|record| record.origin == Origin::Joined)
+        };
         if !self.are_listed
             && self.directory.has_users().unwrap_or_else(has_joined)
             && !is_valid_for(certificate, &self.hosts())
@@ -122,30 +155,49 @@ impl Peers {
         Ok(())
     }
 
-    /// Whether the peer port can tell peers from tenants. Hosts cannot, if this member's own certificate for calls
-    /// names none: the other members' certificates are then likely to be the same, and enabling authentication must not
-    /// split the cluster. Blocks for files.
+    /// Whether the peer port can tell peers from tenants. Hosts cannot, if this member's own
+    /// certificate for calls names none: the other members' certificates are then likely to be the
+    /// same, and enabling authentication must not split the cluster. Blocks for files.
     pub fn keeps_tenants_out(&self) -> bool {
-        let Some(tls) = self.client.as_ref().map(|client| client.tls()).filter(|tls| tls.clients.is_some()) else {
+        let Some(tls) = self
+            .client
+            .as_ref()
+            .map(|client| client.tls())
+            .filter(|tls| tls.clients.is_some())
+        else {
             return false;
         };
         let own = CertificateDer::from_pem_file(&tls.identity.cert).ok();
         self.are_listed || own.is_none_or(|own| is_valid_for(&own, &self.hosts()))
     }
 
-    /// The hosts of all members and nodes that this member knows. The node's own list is not enough, because a node
-    /// that was down must admit a leader that has joined meanwhile. The adapter learns of that one from the other
-    /// nodes.
+    /// The hosts of all members and nodes that this member knows. The node's own list is not
+    /// enough, because a node that was down must admit a leader that has joined meanwhile. The
+    /// adapter learns of that one from the other nodes.
     fn hosts(&self) -> Vec<ServerName<'static>> {
         let file = self.directory.node_file().ok().flatten();
-        let nodes = file.iter().flat_map(nodes_in).map(|node| node.address.clone());
-        let addresses = nodes.chain(self.directory.peer_tls().into_keys()).chain(self.separate_nodes.iter().cloned());
-        let first = self.directory.record().into_iter().flat_map(|record| record.peers);
-        let urls = addresses.map(|address| format!("https://{address}")).chain(first);
-        urls.filter_map(|url| config::url(&url).ok()?.host()).chain(self.own_url.host()).collect()
+        let nodes = file
+            .iter()
+            .flat_map(nodes_in)
+            .map(|node| node.address.clone());
+        let addresses = nodes
+            .chain(self.directory.peer_tls().into_keys())
+            .chain(self.separate_nodes.iter().cloned());
+        let first = self
+            .directory
+            .record()
+            .into_iter()
+            .flat_map(|record| record.peers);
+        let urls = addresses
+            .map(|address| format!("https://{address}"))
+            .chain(first);
+        urls.filter_map(|url| config::url(&url).ok()?.host())
+            .chain(self.own_url.host())
+            .collect()
     }
 
-    /// Connects to a peer port. Without a `protocol`, the connection reaches stock etcd, if that runs there.
+    /// Connects to a peer port. Without a `protocol`, the connection reaches stock etcd, if that
+    /// runs there.
     pub async fn open(&self, url: &Url, protocol: Option<&[u8]>) -> io::Result<Box<dyn Io>> {
         let stream: Box<dyn Io> = match &url.place {
             Place::Tcp(address) => self.tcp.connect(address).await?,
@@ -154,24 +206,41 @@ impl Peers {
         if !url.tls {
             return Ok(stream);
         }
-        let tls = self.client.clone().ok_or_else(|| io::Error::other("its URL needs TLS: set --peer-cert-file"))?;
-        let host = url.host().ok_or_else(|| io::Error::other("its URL has no valid host name"))?;
+        let tls = self
+            .client
+            .clone()
+            .ok_or_else(|| io::Error::other("its URL needs TLS: set --peer-cert-file"))?;
+        let host = url
+            .host()
+            .ok_or_else(|| io::Error::other("its URL has no valid host name"))?;
         // Use a blocking thread, because `current` reads certificate files.
-        let mut config = ClientConfig::clone(&*tokio::task::spawn_blocking(move || tls.current()).await?);
+        let mut config =
+            ClientConfig::clone(&*tokio::task::spawn_blocking(move || tls.current()).await?);
         config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
-        Ok(Box::new(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(host, stream).await?))
+        Ok(Box::new(
+            tokio_rustls::TlsConnector::from(Arc::new(config))
+                .connect(host, stream)
+                .await?,
+        ))
     }
 }
 
 #[async_trait]
 impl Connector for Peers {
-    /// A node knows only addresses, and the members' schemes differ while an operator turns on TLS. So a member that
-    /// has a certificate tries TLS first. It never falls back to plain text for a peer that is listed with TLS,
-    /// because an attacker could then take that peer's place by failing the handshake. The member's own URL decides
-    /// only for a peer that is not listed yet, because it comes from a flag that etcd ignores, and may be outdated.
+    /// A node knows only addresses, and the members' schemes differ while an operator turns on TLS.
+    /// So a member that has a certificate tries TLS first. It never falls back to plain text for a
+    /// peer that is listed with TLS, because an attacker could then take that peer's place by
+    /// failing the handshake. The member's own URL decides only for a peer that is not listed yet,
+    /// because it comes from a flag that etcd ignores, and may be outdated.
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        let scheme = self.own_url.text.split_once("://").map_or("http", |(scheme, _)| scheme.trim_end_matches('s'));
-        let url = |tls: &str| config::url(&format!("{scheme}{tls}://{address}")).map_err(io::Error::other);
+        let scheme = self
+            .own_url
+            .text
+            .split_once("://")
+            .map_or("http", |(scheme, _)| scheme.trim_end_matches('s'));
+        let url = |tls: &str| {
+            config::url(&format!("{scheme}{tls}://{address}")).map_err(io::Error::other)
+        };
         let directory = self.directory.clone();
         let listed = tokio::task::spawn_blocking(move || directory.peer_tls()).await?;
         let needs_tls = listed.get(address).copied().unwrap_or(self.own_url.tls);
@@ -185,8 +254,8 @@ impl Connector for Peers {
     }
 }
 
-/// Connects to all nodes. The member's own node is reached by a socket pair, without TLS, so that a single member
-/// survives a changed address or an expired peer certificate, as etcd does.
+/// Connects to all nodes. The member's own node is reached by a socket pair, without TLS, so that a
+/// single member survives a changed address or an expired peer certificate, as etcd does.
 pub struct Nodes {
     pub peers: Arc<Peers>,
     /// The queue of connections to the own node.
@@ -202,9 +271,14 @@ impl Connector for Nodes {
         let is_own = address == self.address || {
             // The cluster may know the node under an earlier address.
             let directory = self.directory.clone();
-            let file = tokio::task::spawn_blocking(move || directory.node_file()).await?.ok().flatten();
+            let file = tokio::task::spawn_blocking(move || directory.node_file())
+                .await?
+                .ok()
+                .flatten();
             file.is_some_and(|file| {
-                nodes_in(&file).iter().any(|it| it.node_id == file.node_id && it.address == address)
+                nodes_in(&file)
+                    .iter()
+                    .any(|it| it.node_id == file.node_id && it.address == address)
             })
         };
         if !is_own {
@@ -216,29 +290,43 @@ impl Connector for Nodes {
     }
 }
 
-/// Confines the adapter and the archiver to the cluster of the member's node. A member that was forced into a cluster
-/// of its own offers a replacement of the journal at an address that the others know. They must not follow it, because
-/// they may still be a majority, with writes that it lacks.
+/// Confines the adapter and the archiver to the cluster of the member's node. A member that was
+/// forced into a cluster of its own offers a replacement of the journal at an address that the
+/// others know. They must not follow it, because they may still be a majority, with writes that it
+/// lacks.
 pub fn own_cluster(settings: &Settings) -> Option<OwnCluster> {
     let directory = Directory::of(settings);
-    let id: OwnCluster = Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
+    let id: OwnCluster =
+        Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
     settings.journal_endpoints.is_empty().then_some(id)
 }
 
 /// The nodes of the cluster, as the own node last knew them.
 pub fn nodes_in(file: &NodeFile) -> &[identity::Member] {
-    let latest = file.groups.get(&JournalId::SYSTEM).filter(|members| !members.is_empty());
-    latest.or(file.cluster.as_ref().map(|cluster| &cluster.members)).map_or(&[], Vec::as_slice)
+    let latest = file
+        .groups
+        .get(&JournalId::SYSTEM)
+        .filter(|members| !members.is_empty());
+    latest
+        .or(file.cluster.as_ref().map(|cluster| &cluster.members))
+        .map_or(&[], Vec::as_slice)
 }
 
-/// etcd's check of a peer's certificate against the peer's address. A certificate without IP addresses and DNS names
-/// passes. Blocks for DNS lookups.
+/// etcd's check of a peer's certificate against the peer's address. A certificate without IP
+/// addresses and DNS names passes. Blocks for DNS lookups.
 fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
-    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
-    let Ok(alternatives) = certificate.subject_alternative_name() else { return false };
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
+        return false;
+    };
+    let Ok(alternatives) = certificate.subject_alternative_name() else {
+        return false;
+    };
     let mut addresses = Vec::new();
     let mut hosts = Vec::new();
-    for name in alternatives.iter().flat_map(|extension| &extension.value.general_names) {
+    for name in alternatives
+        .iter()
+        .flat_map(|extension| &extension.value.general_names)
+    {
         match name {
             GeneralName::IPAddress(bytes) => addresses.push(ip(bytes)),
             GeneralName::DNSName(host) => hosts.push(*host),
@@ -246,17 +334,21 @@ fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
         }
     }
     let is_host = |host: &&str| match host.strip_prefix('*') {
-        Some(domain) => {
-            dns_lookup::lookup_addr(&address).is_ok_and(|name| name.trim_end_matches('.').ends_with(domain))
-        }
-        None => dns_lookup::lookup_host(host).is_ok_and(|mut found| found.any(|it| it.to_canonical() == address)),
+        Some(domain) => dns_lookup::lookup_addr(&address)
+            .is_ok_and(|name| name.trim_end_matches('.').ends_with(domain)),
+        None => dns_lookup::lookup_host(host)
+            .is_ok_and(|mut found| found.any(|it| it.to_canonical() == address)),
     };
-    (addresses.is_empty() && hosts.is_empty()) || addresses.contains(&Some(address)) || hosts.iter().any(is_host)
+    (addresses.is_empty() && hosts.is_empty())
+        || addresses.contains(&Some(address))
+        || hosts.iter().any(is_host)
 }
 
 fn ip(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_canonical())
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
+        .map(|address| address.to_canonical())
 }
 
 #[cfg(test)]
@@ -270,8 +362,15 @@ mod tests {
         // The flags choose no loopback address, and a test can rely on no other.
         let mut settings = crate::settings::tests::load("", &[]).unwrap();
         settings.config.peers.local_address = "127.0.0.2".parse().ok();
-        let _connection = Peers::new(&settings).unwrap().open(&url, None).await.unwrap();
-        assert_eq!(listener.accept().await.unwrap().1.ip().to_string(), "127.0.0.2");
+        let _connection = Peers::new(&settings)
+            .unwrap()
+            .open(&url, None)
+            .await
+            .unwrap();
+        assert_eq!(
+            listener.accept().await.unwrap().1.ip().to_string(),
+            "127.0.0.2"
+        );
     }
 
     /// The member's own URL has no TLS, and the peer fails every handshake.
@@ -281,15 +380,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || listener.incoming().for_each(drop));
-        let flags = format!("--data-dir={} --peer-auto-tls --listen-peer-urls=https://{address}", dir.path().display());
+        let flags = format!(
+            "--data-dir={} --peer-auto-tls --listen-peer-urls=https://{address}",
+            dir.path().display()
+        );
         let settings = crate::settings::tests::load(&flags, &[]).unwrap();
         etcd_server::front::self_signed::ensure(&settings.config).unwrap();
         let peers = Peers::new(&settings).unwrap();
         assert!(peers.client.is_some() && !peers.own_url.tls);
         peers.directory.write_text("member.json", "").unwrap();
         for (scheme, is_connected) in [("http", true), ("https", false)] {
-            peers.directory.keep_peer_tls(&[format!("{scheme}://{address}")]).unwrap();
-            assert_eq!(peers.connect(&address).await.is_ok(), is_connected, "{scheme}");
+            peers
+                .directory
+                .keep_peer_tls(&[format!("{scheme}://{address}")])
+                .unwrap();
+            assert_eq!(
+                peers.connect(&address).await.is_ok(),
+                is_connected,
+                "{scheme}"
+            );
         }
     }
 
@@ -324,26 +433,50 @@ mod tests {
             );
             Peers::new(&crate::settings::tests::load(flags.trim(), &[]).unwrap()).unwrap()
         };
-        // A tenant without names, a tenant that names its own address, a first peer, and a later member.
+        // A tenant without names, a tenant that names its own address, a first peer, and a later
+        // member.
         let admitted = |peers: &Peers| {
             [&[][..], &["10.0.0.9"], &["10.0.0.2"], &["10.0.0.3"]].map(|hosts| {
-                peers.check(certificate(hosts).cert.der(), hosts.first().unwrap_or(&"10.0.0.9").parse().ok()).is_ok()
+                peers
+                    .check(
+                        certificate(hosts).cert.der(),
+                        hosts.first().unwrap_or(&"10.0.0.9").parse().ok(),
+                    )
+                    .is_ok()
             })
         };
         let member = peers(&["10.0.0.1"], "");
         assert_eq!(admitted(&member), [true; 4], "stock etcd serves");
-        let record = crate::directory::Record::new(Origin::Joined, None, vec!["https://10.0.0.2:2380".into()]);
+        let record = crate::directory::Record::new(
+            Origin::Joined,
+            None,
+            vec!["https://10.0.0.2:2380".into()],
+        );
         member.directory.keep_record(&record).unwrap();
-        assert_eq!(admitted(&member), [false, false, true, false], "there may be users");
-        member.directory.keep_peer_tls(&["https://10.0.0.3:2380".into()]).unwrap();
+        assert_eq!(
+            admitted(&member),
+            [false, false, true, false],
+            "there may be users"
+        );
+        member
+            .directory
+            .keep_peer_tls(&["https://10.0.0.3:2380".into()])
+            .unwrap();
         member.directory.keep_has_users(false).unwrap();
         assert_eq!(admitted(&member), [true; 4]);
         member.directory.keep_has_users(true).unwrap();
         assert_eq!(admitted(&member), [false, false, true, true]);
 
         let listed = peers(&["10.0.0.1"], "--peer-cert-allowed-cn=a");
-        assert_eq!((admitted(&listed), listed.keeps_tenants_out()), ([true; 4], true), "the handshake checks the list");
+        assert_eq!(
+            (admitted(&listed), listed.keeps_tenants_out()),
+            ([true; 4], true),
+            "the handshake checks the list"
+        );
         let nameless = peers(&[], "");
-        assert_eq!((admitted(&nameless), nameless.keeps_tenants_out()), ([true; 4], false));
+        assert_eq!(
+            (admitted(&nameless), nameless.keeps_tenants_out()),
+            ([true; 4], false)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What `etcd recover` learns from the data directories of members. Nothing here takes a lock, or changes a file.
+//! What `etcd recover` learns from the data directories of members. Nothing here takes a lock, or
+//! changes a file.
 
 use std::path::{Path, PathBuf};
 
@@ -11,30 +12,44 @@ use super::peers::nodes_in;
 /// The data directory that kubeadm and most other installers choose.
 const USUAL_DATA_DIR: &str = "/var/lib/etcd";
 
-/// The directories of the node and the store, if the place is a member's data directory, or the `member` in one.
-/// Otherwise the place itself. The node comes first, because its lock shows whether the member runs.
+/// The directories of the node and the store, if the place is a member's data directory, or the
+/// `member` in one. Otherwise the place itself. The node comes first, because its lock shows
+/// whether the member runs.
 pub fn parts(place: String) -> Vec<String> {
     let dirs = [Path::new(&place).join("member"), PathBuf::from(&place)];
     let members = dirs.iter().filter(|dir| dir.join("member.json").is_file());
-    let parts = members.flat_map(|dir| [(dir.join("journal"), "node"), (dir.join("adapter"), "store")]);
+    let parts = members.flat_map(|dir| {
+        [
+            (dir.join("journal"), "node"),
+            (dir.join("adapter"), "store"),
+        ]
+    });
     let parts = parts.filter(|(dir, sign)| dir.join(sign).exists());
     let parts: Vec<String> = parts.map(|(dir, _)| dir.display().to_string()).collect();
     if parts.is_empty() { vec![place] } else { parts }
 }
 
-/// The addresses of the members' nodes, separated by commas. This machine's member knows them, or else one of the
-/// `places`.
+/// The addresses of the members' nodes, separated by commas. This machine's member knows them, or
+/// else one of the `places`.
 pub fn nodes(places: &[String]) -> Option<String> {
     let own = parts(std::env::var("ETCD_DATA_DIR").unwrap_or_else(|_| USUAL_DATA_DIR.into()));
     own.iter().chain(places).find_map(|dir| {
         let file = NodeFile::load(&RealFs, &Path::new(dir).join("node")).ok()?;
-        let addresses: Vec<&str> = nodes_in(&file).iter().map(|node| node.address.as_str()).collect();
-        nodes_in(&file).iter().any(|node| node.kind == NodeKind::Managed).then(|| addresses.join(","))
+        let addresses: Vec<&str> = nodes_in(&file)
+            .iter()
+            .map(|node| node.address.as_str())
+            .collect();
+        nodes_in(&file)
+            .iter()
+            .any(|node| node.kind == NodeKind::Managed)
+            .then(|| addresses.join(","))
     })
 }
 
-/// Where the member with this peer address probably serves clients. Only etcd's standard ports allow a guess, because a
-/// member with other ports may share its machine with another cluster.
+/// Where the member with this peer address probably serves clients. Only etcd's standard ports
+/// allow a guess, because a member with other ports may share its machine with another cluster.
 pub fn client_address(peer_address: &str) -> Option<String> {
-    peer_address.strip_suffix(":2380").map(|host| format!("{host}:2379"))
+    peer_address
+        .strip_suffix(":2380")
+        .map(|host| format!("{host}:2379"))
 }

@@ -1,12 +1,15 @@
 //! The listeners, which the supervisor owns for its whole life, whichever engine serves.
 //!
-//! The engine that serves accepts on the listeners for clients and metrics. While none does, connections wait in the
-//! accept queue. The peer port is shared, so the supervisor accepts there, peeks at the first bytes, and routes by the
-//! protocol that the TLS handshake offers (ALPN), or by the plain text:
+//! The engine that serves accepts on the listeners for clients and metrics. While none does,
+//! connections wait in the accept queue. The peer port is shared, so the supervisor accepts there,
+//! peeks at the first bytes, and routes by the protocol that the TLS handshake offers (ALPN), or by
+//! the plain text:
 //!
-//! - HTTP/2 goes to the node, and a failover's tunnel to the adapter. They get the socket itself, and do the handshake.
-//! - Anything else is stock etcd's protocol. It goes to stock etcd while that runs. While the adapter serves, it goes
-//!   to the node, which has none of etcd's pages. Otherwise the connection is closed.
+//! - HTTP/2 goes to the node, and a failover's tunnel to the adapter. They get the socket itself,
+//!   and do the handshake.
+//! - Anything else is stock etcd's protocol. It goes to stock etcd while that runs. While the
+//!   adapter serves, it goes to the node, which has none of etcd's pages. Otherwise the connection
+//!   is closed.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -40,7 +43,8 @@ const WAITING_MAX: usize = 64;
 pub struct Ports {
     pub clients: Vec<Arc<ClientListener>>,
     pub metrics: Vec<Arc<ClientListener>>,
-    /// The adapter's ends of the queues of tunnels, one for each peer URL at which failover is safe.
+    /// The adapter's ends of the queues of tunnels, one for each peer URL at which failover is
+    /// safe.
     pub tunnels: Vec<Arc<ClientListener>>,
     /// The two ends of the queue of connections to the node.
     pub to_node: OwnedFd,
@@ -76,7 +80,11 @@ impl Ports {
         let mut to_tunnels = Vec::new();
         for url in &config.peers.listen {
             let (sender, receiver) = passed::queue()?;
-            tunnels.push(Arc::new(ClientListener::inherited(receiver, url.clone(), Role::Peers)?));
+            tunnels.push(Arc::new(ClientListener::inherited(
+                receiver,
+                url.clone(),
+                Role::Peers,
+            )?));
             to_tunnels.push((url.clone(), sender));
         }
         let (to_node, of_node) = passed::queue()?;
@@ -105,8 +113,8 @@ impl Ports {
         Ok(ports)
     }
 
-    /// Directs the connections of stock etcd's peers to the returned queue, until that is dropped. The peers are
-    /// admitted, and TLS is terminated.
+    /// Directs the connections of stock etcd's peers to the returned queue, until that is dropped.
+    /// The peers are admitted, and TLS is terminated.
     pub fn etcd_peers(&self) -> mpsc::Receiver<Box<dyn Io>> {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         *self.to_etcd.lock() = Some(sender);
@@ -127,39 +135,60 @@ impl Ports {
     }
 
     async fn route(&self, mut stream: Stream, url: &Url) -> io::Result<()> {
-        let peeked = timeout(FIRST_BYTES_MAX, self.unrouted.run(stream.address(), peek(&mut stream)));
+        let peeked = timeout(
+            FIRST_BYTES_MAX,
+            self.unrouted.run(stream.address(), peek(&mut stream)),
+        );
         let (protocol, has_tls) = peeked.await???;
         // Plain text must not pass at an https URL, because it would skip admission.
         if has_tls != url.tls && !url.is_shared_in(&self.urls) {
-            return Err(io::Error::other("one side uses TLS, and the other does not"));
+            return Err(io::Error::other(
+                "one side uses TLS, and the other does not",
+            ));
         }
         let etcd = self.to_etcd.lock().clone().filter(|etcd| !etcd.is_closed());
         let adapter_serves = *self.adapter_serves.borrow();
         let queue = match (protocol, etcd) {
             (Protocol::Etcd, Some(etcd)) => {
-                // The handshake counts as unrouted, or it could take the file descriptors that health checks need.
-                let admitted = self.unrouted.run(stream.address(), self.peers.admit(stream, has_tls)).await??;
-                return etcd.try_send(admitted).map_err(|_| io::Error::other("stock etcd accepts no more"));
+                // The handshake counts as unrouted, or it could take the file descriptors that
+                // health checks need.
+                let admitted = self
+                    .unrouted
+                    .run(stream.address(), self.peers.admit(stream, has_tls))
+                    .await??;
+                return etcd
+                    .try_send(admitted)
+                    .map_err(|_| io::Error::other("stock etcd accepts no more"));
             }
             (Protocol::Node, _) => Some(&self.to_node),
             (Protocol::Etcd, None) => adapter_serves.then_some(&self.to_node),
             (Protocol::Tunnel, _) => {
-                let own = self.to_tunnels.iter().find(|(own, _)| own.place == url.place && own.tls == has_tls);
+                let own = self
+                    .to_tunnels
+                    .iter()
+                    .find(|(own, _)| own.place == url.place && own.tls == has_tls);
                 own.map(|(_, queue)| queue).filter(|_| adapter_serves)
             }
         };
         let queue = queue.ok_or_else(|| io::Error::other("nothing serves its protocol now"))?;
-        passed::send(queue, descriptor(&stream)?, if has_tls { TLS } else { PLAIN })
+        passed::send(
+            queue,
+            descriptor(&stream)?,
+            if has_tls { TLS } else { PLAIN },
+        )
     }
 }
 
 async fn open(urls: &[Url], role: Role) -> anyhow::Result<Vec<Arc<ClientListener>>> {
     let mut listeners = ClientListener::open_all(urls).await?;
-    listeners.iter_mut().for_each(|listener| listener.role = role);
+    listeners
+        .iter_mut()
+        .for_each(|listener| listener.role = role);
     Ok(listeners.into_iter().map(Arc::new).collect())
 }
 
-/// Closes the connections to the node while no node process runs, so that their callers turn to another node at once.
+/// Closes the connections to the node while no node process runs, so that their callers turn to
+/// another node at once.
 async fn close_unserved(queue: passed::Receiver, mut node_runs: watch::Receiver<bool>) {
     loop {
         let runs = *node_runs.borrow_and_update();
@@ -184,10 +213,20 @@ async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
     let mut bytes = vec![0; PEEK_BYTES];
     let mut backoff = Backoff::CALL;
     loop {
-        let mut peek = |socket: BorrowedFd<'_>| io::Result::Ok(recv(socket, &mut bytes[..], RecvFlags::PEEK)?.0);
+        let mut peek = |socket: BorrowedFd<'_>| {
+            io::Result::Ok(recv(socket, &mut bytes[..], RecvFlags::PEEK)?.0)
+        };
         let length = match stream {
-            Stream::Tcp(stream) => stream.async_io(Interest::READABLE, || peek(stream.as_fd())).await?,
-            Stream::Unix(stream) => stream.async_io(Interest::READABLE, || peek(stream.as_fd())).await?,
+            Stream::Tcp(stream) => {
+                stream
+                    .async_io(Interest::READABLE, || peek(stream.as_fd()))
+                    .await?
+            }
+            Stream::Unix(stream) => {
+                stream
+                    .async_io(Interest::READABLE, || peek(stream.as_fd()))
+                    .await?
+            }
             Stream::Given(_) => 0,
         };
         if length == 0 {
@@ -216,9 +255,15 @@ fn protocol_of(mut bytes: &[u8]) -> Option<Protocol> {
     let mut acceptor = rustls::server::Acceptor::default();
     while acceptor.read_tls(&mut bytes).is_ok_and(|read| read > 0) {}
     // The handshake fails later if this is no ClientHello.
-    let Ok(Some(accepted)) = acceptor.accept() else { return Some(Protocol::Etcd) };
+    let Ok(Some(accepted)) = acceptor.accept() else {
+        return Some(Protocol::Etcd);
+    };
     let hello = accepted.client_hello();
-    let offers = |protocol: &[u8]| hello.alpn().is_some_and(|mut offered| offered.any(|it| it == protocol));
+    let offers = |protocol: &[u8]| {
+        hello
+            .alpn()
+            .is_some_and(|mut offered| offered.any(|it| it == protocol))
+    };
     Some(if offers(&GREETING) {
         Protocol::Tunnel
     } else if offers(NODE_PROTOCOL) {
@@ -235,12 +280,18 @@ mod tests {
     use super::*;
 
     fn client_hello(protocol: Option<&[u8]>) -> Vec<u8> {
-        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let builder =
+            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
         let builder = builder.with_safe_default_protocol_versions().unwrap();
-        let mut config = builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let mut config = builder
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
         config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
         let mut hello = Vec::new();
-        ClientConnection::new(config.into(), "peer".try_into().unwrap()).unwrap().write_tls(&mut hello).unwrap();
+        ClientConnection::new(config.into(), "peer".try_into().unwrap())
+            .unwrap()
+            .write_tls(&mut hello)
+            .unwrap();
         hello
     }
 

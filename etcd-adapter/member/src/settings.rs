@@ -1,8 +1,10 @@
-//! A member's settings: etcd's flags, variables and configuration file, by etcd's rules, and a few variables of its own.
+//! A member's settings: etcd's flags, variables and configuration file, by etcd's rules, and a few
+//! variables of its own.
 //!
-//! The member's own settings are variables, because stock etcd exits on an unknown flag, but not on an unknown
-//! variable. So one manifest runs both programs. The settings are read once. The children get them from the supervisor,
-//! so that an edited file takes effect only when the whole member restarts, as with etcd.
+//! The member's own settings are variables, because stock etcd exits on an unknown flag, but not on
+//! an unknown variable. So one manifest runs both programs. The settings are read once. The
+//! children get them from the supervisor, so that an edited file takes effect only when the whole
+//! member restarts, as with etcd.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -34,16 +36,46 @@ const OWN: [&str; 9] = [
 
 /// Flags that the member acts on itself, each with its help. The adapter does not get them.
 const OF_MEMBER: [(&str, &str); 11] = [
-    ("data-dir", "Directory of the member's data [default: NAME.etcd]"),
-    ("wal-dir", "Directory for the journal, if it has a disk of its own"),
-    ("initial-cluster", "NAME=URL,..: the members of the cluster; read only while the directory is empty"),
-    ("initial-cluster-state", "new forms a cluster, existing joins one; read only while the directory is empty"),
-    ("initial-cluster-token", "Distinguishes clusters with the same members; read only while the directory is empty"),
-    ("force-new-cluster", "After the loss of a majority: continue with this member alone; acts once"),
-    ("peer-client-cert-file", "The certificate for connections to peers [default: --peer-cert-file]"),
-    ("peer-client-key-file", "The private key of --peer-client-cert-file"),
-    ("peer-skip-client-san-verification", "Do not compare a peer's certificate with its address"),
-    ("experimental-peer-skip-client-san-verification", "The former name of the flag above"),
+    (
+        "data-dir",
+        "Directory of the member's data [default: NAME.etcd]",
+    ),
+    (
+        "wal-dir",
+        "Directory for the journal, if it has a disk of its own",
+    ),
+    (
+        "initial-cluster",
+        "NAME=URL,..: the members of the cluster; read only while the directory is empty",
+    ),
+    (
+        "initial-cluster-state",
+        "new forms a cluster, existing joins one; read only while the directory is empty",
+    ),
+    (
+        "initial-cluster-token",
+        "Distinguishes clusters with the same members; read only while the directory is empty",
+    ),
+    (
+        "force-new-cluster",
+        "After the loss of a majority: continue with this member alone; acts once",
+    ),
+    (
+        "peer-client-cert-file",
+        "The certificate for connections to peers [default: --peer-cert-file]",
+    ),
+    (
+        "peer-client-key-file",
+        "The private key of --peer-client-cert-file",
+    ),
+    (
+        "peer-skip-client-san-verification",
+        "Do not compare a peer's certificate with its address",
+    ),
+    (
+        "experimental-peer-skip-client-san-verification",
+        "The former name of the flag above",
+    ),
     ("unsafe-no-fsync", "No effect: the journal always syncs"),
 ];
 
@@ -82,7 +114,8 @@ impl std::fmt::Display for Engine {
     }
 }
 
-/// The values that the operator gave, by the flag's name, whether they came from a flag, a variable or the file.
+/// The values that the operator gave, by the flag's name, whether they came from a flag, a variable
+/// or the file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Given(pub BTreeMap<String, String>);
 
@@ -112,20 +145,32 @@ pub struct Settings {
 }
 
 pub fn etcd_flags() -> impl Iterator<Item = (&'static str, bool)> {
-    let flags = ETCD_FLAGS.lines().map(|line| line.strip_suffix('?').map_or((line, false), |name| (name, true)));
+    let flags = ETCD_FLAGS.lines().map(|line| {
+        line.strip_suffix('?')
+            .map_or((line, false), |name| (name, true))
+    });
     flags.filter(|(name, _)| *name != "version")
 }
 
-/// etcd's command line. The help lists every flag, because scripts look there for the flags that they may use.
+/// etcd's command line. The help lists every flag, because scripts look there for the flags that
+/// they may use.
 fn command() -> Command {
     let arg = |(name, is_switch): (&'static str, bool)| {
-        let own = OF_MEMBER.iter().find(|(own, _)| *own == name).map(|(_, help)| *help);
-        let plain =
-            if is_switch { switch(Arg::new(name)).value_name("BOOL") } else { Arg::new(name).value_name("VALUE") };
+        let own = OF_MEMBER
+            .iter()
+            .find(|(own, _)| *own == name)
+            .map(|(_, help)| *help);
+        let plain = if is_switch {
+            switch(Arg::new(name)).value_name("BOOL")
+        } else {
+            Arg::new(name).value_name("VALUE")
+        };
         let arg = match (own, FLAGS.iter().find(|flag| flag.name == name)) {
             (Some(help), _) => plain.long(name).help(help).help_heading("This member"),
             (None, Some(flag)) => flag.arg(None),
-            (None, None) => plain.long(name).help_heading("Passed to stock etcd, and without effect on the journal"),
+            (None, None) => plain
+                .long(name)
+                .help_heading("Passed to stock etcd, and without effect on the journal"),
         };
         arg.allow_hyphen_values(!is_switch)
     };
@@ -148,35 +193,61 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, cla
 }
 
 impl Given {
-    /// Collects the values by etcd's rules: a file replaces all flags and variables, and a flag must not be set
-    /// together with its variable.
-    pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result<Given, LoadError> {
+    /// Collects the values by etcd's rules: a file replaces all flags and variables, and a flag
+    /// must not be set together with its variable.
+    pub fn collect(
+        matches: &ArgMatches,
+        environment: &BTreeMap<String, String>,
+    ) -> Result<Given, LoadError> {
         let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
-        let by_variable = |name: &str| environment.get(&variable("ETCD_", name)).filter(|it| !it.is_empty()).cloned();
+        let by_variable = |name: &str| {
+            environment
+                .get(&variable("ETCD_", name))
+                .filter(|it| !it.is_empty())
+                .cloned()
+        };
         let mut values = BTreeMap::new();
         let mut problems = Vec::new();
-        if let Some(path) = by_flag(FILE).or_else(|| by_variable(FILE)).filter(|path| !path.is_empty()) {
+        if let Some(path) = by_flag(FILE)
+            .or_else(|| by_variable(FILE))
+            .filter(|path| !path.is_empty())
+        {
             let unreadable = |error| vec![format!("{FILE}: {path} cannot be read: {error}")];
-            let text = std::fs::read_to_string(&path).map_err(unreadable).map_err(LoadError::Invalid)?;
+            let text = std::fs::read_to_string(&path)
+                .map_err(unreadable)
+                .map_err(LoadError::Invalid)?;
             values = config::parse_file(&text).map_err(LoadError::Invalid)?;
             values.insert(FILE.to_owned(), text);
             values.retain(|name, _| !OWN.contains(&name.as_str()));
         } else {
-            // The adapter's own flags, such as --checkpoint-tail-bytes, can be set by their variables.
-            let tuning = FLAGS.iter().map(|flag| flag.name).filter(|name| etcd_flags().all(|(etcd, _)| etcd != *name));
+            // The adapter's own flags, such as --checkpoint-tail-bytes, can be set by their
+            // variables.
+            let tuning = FLAGS
+                .iter()
+                .map(|flag| flag.name)
+                .filter(|name| etcd_flags().all(|(etcd, _)| etcd != *name));
             for name in etcd_flags().map(|(name, _)| name).chain(tuning) {
                 match (by_flag(name), by_variable(name)) {
                     (Some(_), Some(_)) => problems.push(format!(
                         "{name}: set by flag --{name} and by {}: drop one of the two",
                         variable("ETCD_", name)
                     )),
-                    (flag, variable) => values.extend(flag.or(variable).map(|value| (name.to_owned(), value))),
+                    (flag, variable) => {
+                        values.extend(flag.or(variable).map(|value| (name.to_owned(), value)))
+                    }
                 }
             }
         }
-        values.extend(OWN.iter().filter_map(|name| Some(((*name).to_owned(), by_variable(name)?))));
+        values.extend(
+            OWN.iter()
+                .filter_map(|name| Some(((*name).to_owned(), by_variable(name)?))),
+        );
         values.retain(|_, value| !value.trim().is_empty());
-        if problems.is_empty() { Ok(Given(values)) } else { Err(LoadError::Invalid(problems)) }
+        if problems.is_empty() {
+            Ok(Given(values))
+        } else {
+            Err(LoadError::Invalid(problems))
+        }
     }
 
     pub fn text(&self, name: &str) -> Option<&str> {
@@ -189,64 +260,120 @@ impl Given {
     }
 
     /// The items of a list. `default` stands for a list that was not given.
-    pub fn list<'a>(&'a self, name: &str, default: &'a str) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.text(name).unwrap_or(default).split(',').map(str::trim).filter(|item| !item.is_empty())
+    pub fn list<'a>(
+        &'a self,
+        name: &str,
+        default: &'a str,
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.text(name)
+            .unwrap_or(default)
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
     }
 
-    /// The adapter's command line. Keys of a file that the adapter does not know are left out, as etcd ignores them.
+    /// The adapter's command line. Keys of a file that the adapter does not know are left out, as
+    /// etcd ignores them.
     fn adapter_flags(&self, address: &str) -> Vec<String> {
         let adapter = config::command();
-        let is_known = |name: &str| adapter.get_arguments().any(|arg| arg.get_long() == Some(name));
+        let is_known = |name: &str| {
+            adapter
+                .get_arguments()
+                .any(|arg| arg.get_long() == Some(name))
+        };
         let is_members = |name: &str| {
             (name != "data-dir" && OF_MEMBER.iter().any(|(own, _)| *own == name))
-                || ["discovery", "journal", "ephemeral", "version", "help", FILE].iter().any(|it| name.starts_with(it))
+                || ["discovery", "journal", "ephemeral", "version", "help", FILE]
+                    .iter()
+                    .any(|it| name.starts_with(it))
         };
-        let flags = self.0.iter().filter(|(name, _)| is_known(name) && !is_members(name));
-        let defaults =
-            ["etcd".to_owned(), format!("--journal-endpoints={address}"), format!("--listen-peer-urls={PEER_URL}")];
-        defaults.into_iter().chain(flags.map(|(name, value)| format!("--{name}={value}"))).collect()
+        let flags = self
+            .0
+            .iter()
+            .filter(|(name, _)| is_known(name) && !is_members(name));
+        let defaults = [
+            "etcd".to_owned(),
+            format!("--journal-endpoints={address}"),
+            format!("--listen-peer-urls={PEER_URL}"),
+        ];
+        defaults
+            .into_iter()
+            .chain(flags.map(|(name, value)| format!("--{name}={value}")))
+            .collect()
     }
 }
 
 impl Settings {
     pub fn of(given: Given) -> Result<Settings, LoadError> {
         let invalid = |name: &str, why: String| {
-            let shown = if OWN.contains(&name) { variable("ETCD_", name) } else { name.to_owned() };
-            LoadError::Invalid(vec![format!("{shown}: `{}`: {why}", given.text(name).unwrap_or_default())])
+            let shown = if OWN.contains(&name) {
+                variable("ETCD_", name)
+            } else {
+                name.to_owned()
+            };
+            LoadError::Invalid(vec![format!(
+                "{shown}: `{}`: {why}",
+                given.text(name).unwrap_or_default()
+            )])
         };
-        let is_on = |name: &str| given.text(name).map_or(Ok(false), boolean).map_err(|why| invalid(name, why));
-        let time =
-            |name: &str, default: &str| duration(given.text(name).unwrap_or(default)).map_err(|why| invalid(name, why));
+        let is_on = |name: &str| {
+            given
+                .text(name)
+                .map_or(Ok(false), boolean)
+                .map_err(|why| invalid(name, why))
+        };
+        let time = |name: &str, default: &str| {
+            duration(given.text(name).unwrap_or(default)).map_err(|why| invalid(name, why))
+        };
         let urls = |name: &str| {
-            let urls: Result<Vec<Url>, String> = given.list(name, PEER_URL).map(config::url).collect();
+            let urls: Result<Vec<Url>, String> =
+                given.list(name, PEER_URL).map(config::url).collect();
             urls.map_err(|why| invalid(name, why))
         };
         let advertise = "initial-advertise-peer-urls";
-        let peer_url = urls(advertise)?.into_iter().next().ok_or_else(|| invalid(advertise, "name one".into()))?;
+        let peer_url = urls(advertise)?
+            .into_iter()
+            .next()
+            .ok_or_else(|| invalid(advertise, "name one".into()))?;
         let address = address_of(&peer_url).map_err(|why| invalid(advertise, why))?;
 
         let mut config = Config::load(given.adapter_flags(&address), BTreeMap::new())?;
         let data_dir = config.data_dir.clone();
         let store_dir = given.text("store-dir").map(PathBuf::from);
         if let Source::Cluster(journal) = &mut config.source {
-            // The member makes the connections, with the peer settings, so no advice may name the adapter's TLS flags.
+            // The member makes the connections, with the peer settings, so no advice may name the
+            // adapter's TLS flags.
             journal.allow_plaintext = true;
         }
         config.shares_disk = store_dir.is_none();
         config.data_dir = store_dir.unwrap_or_else(|| data_dir.join("member/adapter"));
         let has_certificates = config.tls.as_ref().is_some_and(|tls| tls.clients.is_some());
-        config.peers.share_with_node(has_certificates && config.listen_client.iter().any(|url| url.tls));
+        config
+            .peers
+            .share_with_node(has_certificates && config.listen_client.iter().any(|url| url.tls));
         let listen_peer = urls("listen-peer-urls")?;
         let is_unchecked = |url: &Url| url.tls && !config.peers.authenticates(url);
-        if is_on("peer-client-cert-auth")? && config.peers.self_signed.is_none() && listen_peer.iter().any(is_unchecked)
+        if is_on("peer-client-cert-auth")?
+            && config.peers.self_signed.is_none()
+            && listen_peer.iter().any(is_unchecked)
         {
-            return Err(invalid("peer-client-cert-auth", "it needs peer-trusted-ca-file".into()));
+            return Err(invalid(
+                "peer-client-cert-auth",
+                "it needs peer-trusted-ca-file".into(),
+            ));
         }
-        let journal_endpoints: Vec<String> = given.list("journal-endpoints", "").map(str::to_owned).collect();
-        if journal_endpoints.iter().any(|address| check_address(address).is_err()) {
+        let journal_endpoints: Vec<String> = given
+            .list("journal-endpoints", "")
+            .map(str::to_owned)
+            .collect();
+        if journal_endpoints
+            .iter()
+            .any(|address| check_address(address).is_err())
+        {
             return Err(invalid("journal-endpoints", "write host:port,...".into()));
         }
-        // The node's directory names the cluster (`own_cluster`). With separate nodes, only the record does.
+        // The node's directory names the cluster (`own_cluster`). With separate nodes, only the
+        // record does.
         let is_record_volatile = !config.shares_disk && !journal_endpoints.is_empty();
         config.record_dir = is_record_volatile.then(|| data_dir.join("member/adapter"));
         Ok(Settings {
@@ -263,7 +390,10 @@ impl Settings {
             switch_pause_max: time("switch-pause-max", "60s")?,
             archive: given.text("archive").map(str::to_owned),
             archive_every: time("archive-every", "30s")?,
-            archive_keep: given.text("archive-keep").map(|keep| time("archive-keep", keep)).transpose()?,
+            archive_keep: given
+                .text("archive-keep")
+                .map(|keep| time("archive-keep", keep))
+                .transpose()?,
             given,
             config,
             data_dir,
@@ -275,13 +405,16 @@ impl Settings {
     }
 }
 
-/// The address (`host:port`) of the node at a peer URL. As in etcd, a socket's file name counts as `host:port`.
+/// The address (`host:port`) of the node at a peer URL. As in etcd, a socket's file name counts as
+/// `host:port`.
 pub fn address_of(url: &Url) -> Result<String, String> {
     let address = match &url.place {
         Place::Tcp(address) => address.clone(),
         Place::Unix(path) => path.display().to_string(),
     };
-    check_address(&address).map(|()| address).map_err(|_| "a peer URL needs a host and a port".to_owned())
+    check_address(&address)
+        .map(|()| address)
+        .map_err(|_| "a peer URL needs a host and a port".to_owned())
 }
 
 #[cfg(test)]
@@ -289,9 +422,18 @@ pub mod tests {
     use super::*;
 
     pub fn load(flags: &str, variables: &[(&str, &str)]) -> Result<Settings, LoadError> {
-        let args = ["etcd"].into_iter().chain(flags.split_whitespace()).map(OsString::from);
-        let environment = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Settings::of(Given::collect(&parse(args).map_err(LoadError::Usage)?, &environment)?)
+        let args = ["etcd"]
+            .into_iter()
+            .chain(flags.split_whitespace())
+            .map(OsString::from);
+        let environment = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
+        Settings::of(Given::collect(
+            &parse(args).map_err(LoadError::Usage)?,
+            &environment,
+        )?)
     }
 
     #[test]
@@ -299,10 +441,22 @@ pub mod tests {
         command().debug_assert();
         let settings = load("", &[]).unwrap();
         assert_eq!(settings.data_dir, PathBuf::from("default.etcd"));
-        assert_eq!(settings.config.data_dir, PathBuf::from("default.etcd/member/adapter"));
-        assert_eq!(settings.config.listen_client[0].text, "http://localhost:2379");
-        assert_eq!((&*settings.address, settings.config.peers.listen.len()), ("localhost:2380", 1));
-        assert_eq!((settings.engine, settings.switch_after), (Engine::Journal, Duration::from_secs(300)));
+        assert_eq!(
+            settings.config.data_dir,
+            PathBuf::from("default.etcd/member/adapter")
+        );
+        assert_eq!(
+            settings.config.listen_client[0].text,
+            "http://localhost:2379"
+        );
+        assert_eq!(
+            (&*settings.address, settings.config.peers.listen.len()),
+            ("localhost:2380", 1)
+        );
+        assert_eq!(
+            (settings.engine, settings.switch_after),
+            (Engine::Journal, Duration::from_secs(300))
+        );
     }
 
     /// A manifest that works here must work with stock etcd, too.
@@ -311,33 +465,69 @@ pub mod tests {
         let help = command().render_help().to_string();
         assert!(etcd_flags().all(|(name, _)| help.contains(&format!("--{name}"))));
         for flag in ["--ephemeral", "--journal-endpoints=a:1", "--engine=etcd"] {
-            assert!(matches!(load(flag, &[]), Err(LoadError::Usage(_))), "{flag}");
+            assert!(
+                matches!(load(flag, &[]), Err(LoadError::Usage(_))),
+                "{flag}"
+            );
         }
-        assert_eq!(load("-name a --quota-backend-bytes -1", &[]).unwrap().config.limits.quota_bytes, None);
-        assert!(load("--name=a", &[("ETCD_NAME", "b")]).unwrap_err().to_string().contains("ETCD_NAME"));
+        assert_eq!(
+            load("-name a --quota-backend-bytes -1", &[])
+                .unwrap()
+                .config
+                .limits
+                .quota_bytes,
+            None
+        );
+        assert!(
+            load("--name=a", &[("ETCD_NAME", "b")])
+                .unwrap_err()
+                .to_string()
+                .contains("ETCD_NAME")
+        );
     }
 
     #[test]
     fn a_file_replaces_everything_but_the_members_own_variables() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, "name: a\nwal-dir: /wal\nforce-new-cluster: false\ndiscovery: ''\nunknown: 1\n").unwrap();
-        let variables = [("ETCD_DATA_DIR", "/data"), ("ETCD_ENGINE", "etcd"), ("ETCD_STORE_DIR", "/run/store")];
-        let settings = load(&format!("--name=b --config-file={}", file.path().display()), &variables).unwrap();
-        assert_eq!((settings.data_dir, settings.wal_dir), ("a.etcd".into(), Some("/wal".into())));
-        assert_eq!((settings.engine, settings.config.data_dir), (Engine::Etcd, "/run/store".into()));
+        std::fs::write(
+            &file,
+            "name: a\nwal-dir: /wal\nforce-new-cluster: false\ndiscovery: ''\nunknown: 1\n",
+        )
+        .unwrap();
+        let variables = [
+            ("ETCD_DATA_DIR", "/data"),
+            ("ETCD_ENGINE", "etcd"),
+            ("ETCD_STORE_DIR", "/run/store"),
+        ];
+        let settings = load(
+            &format!("--name=b --config-file={}", file.path().display()),
+            &variables,
+        )
+        .unwrap();
+        assert_eq!(
+            (settings.data_dir, settings.wal_dir),
+            ("a.etcd".into(), Some("/wal".into()))
+        );
+        assert_eq!(
+            (settings.engine, settings.config.data_dir),
+            (Engine::Etcd, "/run/store".into())
+        );
     }
 
     #[test]
     fn failover_is_off_only_if_clients_are_authenticated_and_peers_not() {
         let fails_over = |more: &str| {
             let clients = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1";
-            let settings = load(&format!("{clients} --cert-file=c --key-file=k {more}"), &[]).unwrap();
+            let settings =
+                load(&format!("{clients} --cert-file=c --key-file=k {more}"), &[]).unwrap();
             !settings.config.peers.listen.is_empty()
         };
         let peers = "--trusted-ca-file=ca --listen-peer-urls=https://10.0.0.1:2";
         assert!(fails_over("--listen-peer-urls=http://10.0.0.1:2"));
         assert!(!fails_over("--trusted-ca-file=ca"));
         assert!(!fails_over(&format!("{peers} --peer-auto-tls")));
-        assert!(fails_over(&format!("{peers} --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=ca")));
+        assert!(fails_over(&format!(
+            "{peers} --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=ca"
+        )));
     }
 }

@@ -30,13 +30,17 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Whether a person is needed. Without evidence there may be no outage at all, and an outage pages by itself.
+    /// Whether a person is needed. Without evidence there may be no outage at all, and an outage
+    /// pages by itself.
     pub fn pages(self) -> bool {
         !matches!(self, Cause::MayReturn | Cause::HasLeader)
     }
 
     pub fn because(self, why: impl Into<String>) -> Blocked {
-        Blocked { cause: self, why: why.into() }
+        Blocked {
+            cause: self,
+            why: why.into(),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
-//! Recognises the journal of another program. A replay skips every entry that no adapter wrote, so an archive, a
-//! restore or a recovery of such a journal would seem to succeed, and yield none of its entries.
+//! Recognises the journal of another program. A replay skips every entry that no adapter wrote, so
+//! an archive, a restore or a recovery of such a journal would seem to succeed, and yield none of
+//! its entries.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
 use journal_client::{Description, ReadJournal, TrimPolicy};
 
-/// Number of entries among which one must be an adapter's. One entry would not do, because a stray `journal append`
-/// must not keep a cluster from its backups.
+/// Number of entries among which one must be an adapter's. One entry would not do, because a stray
+/// `journal append` must not keep a cluster from its backups.
 const ENTRIES_READ: usize = 1000;
 /// Time limit for reading them, because a tail stream waits for ever for nodes that are gone.
 const READ_MAX: Duration = Duration::from_secs(10);
@@ -39,9 +40,12 @@ pub fn check_policy(description: &Description) -> Result<(), OtherProgram> {
     }
 }
 
-/// Like [`check_policy`], but also fails if no adapter wrote any of the first entries. Entries that cannot be read
-/// prove nothing, because damage must not block a restore.
-pub async fn check(journal: &dyn ReadJournal, description: &Description) -> Result<(), OtherProgram> {
+/// Like [`check_policy`], but also fails if no adapter wrote any of the first entries. Entries that
+/// cannot be read prove nothing, because damage must not block a restore.
+pub async fn check(
+    journal: &dyn ReadJournal,
+    description: &Description,
+) -> Result<(), OtherProgram> {
     check_policy(description)?;
     let has_only_foreign = async {
         let mut runs = journal.tail(description.start).await.ok()?;

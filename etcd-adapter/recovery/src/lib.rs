@@ -1,10 +1,12 @@
-//! Copies of a cluster's state, and the ways back from them. This crate owns the archive's layout, and every step that
-//! fills a new journal. It may not know the adapter's server or the command line, so that the simulation can run it.
+//! Copies of a cluster's state, and the ways back from them. This crate owns the archive's layout,
+//! and every step that fills a new journal. It may not know the adapter's server or the command
+//! line, so that the simulation can run it.
 //!
-//! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a journal's history, and
-//! [`restore`] goes back to one moment of it, or to another copy. A [`rehearsal`] tries a new release on the entries of
-//! an archive or a journal. [`recover`] brings a journal back after a lost majority or a fork, from the furthest copy.
-//! [`undelete`] brings back a part of an earlier state, while the cluster runs.
+//! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a
+//! journal's history, and [`restore`] goes back to one moment of it, or to another copy. A
+//! [`rehearsal`] tries a new release on the entries of an archive or a journal. [`recover`] brings
+//! a journal back after a lost majority or a fork, from the furthest copy. [`undelete`] brings back
+//! a part of an earlier state, while the cluster runs.
 //!
 //! Imports go one way: `recover, rehearsal, undelete → restore → archive, transfer`.
 

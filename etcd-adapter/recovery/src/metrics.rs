@@ -33,8 +33,8 @@ proto::declare_metrics! {
     Counter archive_written_bytes_total "Bytes written to the archive";
 }
 
-/// The `last_` fields are times in seconds since 1970, or 0 if the event has not happened in this process. The other
-/// fields are counters.
+/// The `last_` fields are times in seconds since 1970, or 0 if the event has not happened in this
+/// process. The other fields are counters.
 #[derive(Debug, Default)]
 pub struct Metrics {
     /// When the journal's leader admitted the last archived entry.
@@ -64,12 +64,24 @@ impl Metrics {
         let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let mut page = Page::default();
         page.one(archive_last_entry_timestamp_seconds, get(&self.last_entry));
-        page.one(archive_last_checkpoint_timestamp_seconds, get(&self.last_checkpoint));
-        page.one(archive_last_verified_timestamp_seconds, get(&self.last_verified));
+        page.one(
+            archive_last_checkpoint_timestamp_seconds,
+            get(&self.last_checkpoint),
+        );
+        page.one(
+            archive_last_verified_timestamp_seconds,
+            get(&self.last_verified),
+        );
         page.one(archive_refuses_journal, get(&self.refuses));
         page.one(archive_forked, get(&self.forked));
-        page.one(archive_recovery_blocked, u8::from(self.recovery_blocked.lock().is_some_and(Cause::pages)));
-        page.one(archive_recovery_loss_timestamp_seconds, get(&self.recovery_loss));
+        page.one(
+            archive_recovery_blocked,
+            u8::from(self.recovery_blocked.lock().is_some_and(Cause::pages)),
+        );
+        page.one(
+            archive_recovery_loss_timestamp_seconds,
+            get(&self.recovery_loss),
+        );
         page.one(archive_failures_total, get(&self.failures));
         page.one(archive_verify_failures_total, get(&self.verify_failures));
         page.one(archive_gaps_total, get(&self.gaps));
@@ -81,8 +93,8 @@ impl Metrics {
     }
 }
 
-/// Limit on the connections of the metrics listener, because the archive needs file descriptors, too. At the limit an
-/// old connection is evicted, so that idle ones keep no scrape out.
+/// Limit on the connections of the metrics listener, because the archive needs file descriptors,
+/// too. At the limit an old connection is evicted, so that idle ones keep no scrape out.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Serves `/metrics` until the process ends.
@@ -98,14 +110,18 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
         let limit = limit.clone();
         let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
             let is_known = request.uri().path() == "/metrics";
-            let mut response =
-                Response::new(Full::new(Bytes::from(if is_known { metrics.page() } else { String::new() })));
+            let mut response = Response::new(Full::new(Bytes::from(if is_known {
+                metrics.page()
+            } else {
+                String::new()
+            })));
             if !is_known {
                 *response.status_mut() = StatusCode::NOT_FOUND;
             }
             async { Ok::<_, Infallible>(response) }
         });
-        let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
+        let served = hyper::server::conn::http1::Builder::new()
+            .serve_connection(TokioIo::new(stream), answer);
         tokio::spawn(async move { limit.run(Some(address.ip()), served).await });
     }
 }
@@ -117,11 +133,15 @@ mod tests {
     #[test]
     fn alerts_and_panels_name_only_metrics_that_exist() {
         let deploy = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-        let texts = ["alerts.yaml", "dashboard.json"].map(|file| std::fs::read_to_string(deploy.join(file)).unwrap());
+        let texts = ["alerts.yaml", "dashboard.json"]
+            .map(|file| std::fs::read_to_string(deploy.join(file)).unwrap());
         let text = texts.concat();
         let page = Metrics::default().page();
         for word in text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_') {
-            assert!(!word.starts_with("archive_") || page.contains(&format!("\n{word} ")), "{word}");
+            assert!(
+                !word.starts_with("archive_") || page.contains(&format!("\n{word} ")),
+                "{word}"
+            );
         }
     }
 }

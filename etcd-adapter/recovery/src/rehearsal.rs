@@ -1,6 +1,6 @@
-//! A rehearsal: replays an archive or a running journal with this release, and discards the result. It shows whether
-//! this release computes the states that the running release has reported. The archiver's trial restore is the same
-//! replay.
+//! A rehearsal: replays an archive or a running journal with this release, and discards the result.
+//! It shows whether this release computes the states that the running release has reported. The
+//! archiver's trial restore is the same replay.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,9 +23,9 @@ use crate::metrics::now_ms;
 use crate::restore::{choose, env, replay_config};
 use crate::work::WorkDir;
 
-/// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
-/// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
-/// request.
+/// Before the first trial restore, the archiver lists the archive repeatedly, until the archive
+/// holds enough for a restore. This is the shortest time between two such listings. The limit
+/// exists because object stores charge for each request.
 const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 
 /// Replays a timeline to its end, from the last checkpoint before `since`.
@@ -42,29 +42,45 @@ pub async fn of_archive(
         None => None,
     };
     let base = base(contents.bases_before(end).collect(), since)?;
-    let (journal, history) = ArchivedJournal::after(archive, timeline, base..base.next(), end).await?;
+    let (journal, history) =
+        ArchivedJournal::after(archive, timeline, base..base.next(), end).await?;
     replay(Arc::new(journal), &history, env).await
 }
 
-/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that
-/// the replayed state can be compared with the newest checkpoint. Returns the positions between which the archive was
-/// replayed.
-pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow::Result<(Position, Position)> {
+/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if
+/// possible, so that the replayed state can be compared with the newest checkpoint. Returns the
+/// positions between which the archive was replayed.
+pub async fn verify(
+    archive: &Archive,
+    timeline: Timeline,
+    env: &Env,
+) -> anyhow::Result<(Position, Position)> {
     let findings = of_archive(archive, timeline, None, env).await?;
     Ok((Position(findings.from.0.saturating_sub(1)), findings.to))
 }
 
-/// The archiver's trial restores of the archive that `copier` writes. Returns only if `verify_every` is zero.
-pub async fn verify_repeatedly(copier: &Copier, verify_every: Duration, work: impl Fn() -> anyhow::Result<WorkDir>) {
-    let Copier { archive, every, metrics, .. } = copier;
+/// The archiver's trial restores of the archive that `copier` writes. Returns only if
+/// `verify_every` is zero.
+pub async fn verify_repeatedly(
+    copier: &Copier,
+    verify_every: Duration,
+    work: impl Fn() -> anyhow::Result<WorkDir>,
+) {
+    let Copier {
+        archive,
+        every,
+        metrics,
+        ..
+    } = copier;
     let name = copier.name.as_str();
     if verify_every.is_zero() {
         return;
     }
     loop {
-        // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often
-        // may never run for a whole `verify_every`. Later trials wait too, because a new timeline may have just
-        // begun. If the wait times out, run the trial anyway: it fails, and logs why nothing can be restored.
+        // Run the first trial as soon as the archive can be restored, because an archiver that is
+        // restarted often may never run for a whole `verify_every`. Later trials wait too, because
+        // a new timeline may have just begun. If the wait times out, run the trial anyway: it
+        // fails, and logs why nothing can be restored.
         let _ = timeout(verify_every, until_restorable(archive, name, *every)).await;
         let verified = async {
             let (timeline, _) = choose(archive, Some(name), Moment::Newest).await?;
@@ -73,7 +89,9 @@ pub async fn verify_repeatedly(copier: &Copier, verify_every: Duration, work: im
         };
         match verified.await {
             Ok((base, end)) => {
-                metrics.last_verified.store(now_ms() / 1000, Ordering::Relaxed);
+                metrics
+                    .last_verified
+                    .store(now_ms() / 1000, Ordering::Relaxed);
                 tracing::info!(%base, %end, "the archive restores the right state");
             }
             Err(error) => {
@@ -85,40 +103,59 @@ pub async fn verify_repeatedly(copier: &Copier, verify_every: Duration, work: im
     }
 }
 
-/// Waits until the archive can be replayed up to its end. `every` is the interval at which the copier writes to the
-/// archive, so checking more often would find nothing new.
+/// Waits until the archive can be replayed up to its end. `every` is the interval at which the
+/// copier writes to the archive, so checking more often would find nothing new.
 async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
     loop {
         sleep(every.max(LIST_EVERY_MIN)).await;
         if let Ok((_, contents)) = choose(archive, Some(name), Moment::Newest).await
-            && contents.end().is_some_and(|end| contents.bases_before(end).next().is_some())
+            && contents
+                .end()
+                .is_some_and(|end| contents.bases_before(end).next().is_some())
         {
             return;
         }
     }
 }
 
-/// Replays a running journal to its present tail, from the last checkpoint before `since`. It only reads.
-pub async fn of_journal(journal: Arc<dyn ReadJournal>, since: Option<Moment>, env: &Env) -> anyhow::Result<Findings> {
+/// Replays a running journal to its present tail, from the last checkpoint before `since`. It only
+/// reads.
+pub async fn of_journal(
+    journal: Arc<dyn ReadJournal>,
+    since: Option<Moment>,
+    env: &Env,
+) -> anyhow::Result<Findings> {
     let since = match since {
         Some(moment) => Some(end_in_journal(&*journal, moment).await?.until),
         None => None,
     };
     let history = journal.describe().await?;
     let range = bounds(&*journal).await?;
-    let checkpoints = history.checkpoints.iter().filter_map(|checkpoint| Some(checkpoint.registered?.position));
-    let bases = checkpoints.chain([Position::NONE]).filter(|base| base.next() >= range.start);
+    let checkpoints = history
+        .checkpoints
+        .iter()
+        .filter_map(|checkpoint| Some(checkpoint.registered?.position));
+    let bases = checkpoints
+        .chain([Position::NONE])
+        .filter(|base| base.next() >= range.start);
     let base = base(bases.collect(), since)?;
-    let past = AsOf::new(journal.clone(), range.tail).await?.with_base(base);
+    let past = AsOf::new(journal.clone(), range.tail)
+        .await?
+        .with_base(base);
     let replayed = replay(Arc::new(past), &history, env).await;
-    if replayed.is_err() && bounds(&*journal).await.is_ok_and(|now| now.start > base.next()) {
-        return replayed.context("the journal was trimmed during the replay: try again, or use the archive");
+    if replayed.is_err()
+        && bounds(&*journal)
+            .await
+            .is_ok_and(|now| now.start > base.next())
+    {
+        return replayed
+            .context("the journal was trimmed during the replay: try again, or use the archive");
     }
     replayed
 }
 
-/// Chooses the position after which the replay begins. Without `since`, this is the second-newest base, so that the
-/// replay can be compared with the newest checkpoint.
+/// Chooses the position after which the replay begins. Without `since`, this is the second-newest
+/// base, so that the replay can be compared with the newest checkpoint.
 fn base(mut bases: Vec<Position>, since: Option<Position>) -> anyhow::Result<Position> {
     bases.sort();
     let newest_first = bases.into_iter().rev();
@@ -130,22 +167,36 @@ fn base(mut bases: Vec<Position>, since: Option<Position>) -> anyhow::Result<Pos
     }
 }
 
-async fn replay(journal: Arc<dyn ReadJournal>, history: &Description, env: &Env) -> anyhow::Result<Findings> {
+async fn replay(
+    journal: Arc<dyn ReadJournal>,
+    history: &Description,
+    env: &Env,
+) -> anyhow::Result<Findings> {
     let (_, _, findings) = replay_once(&replay_config()?, env, journal, history).await?;
     Ok(findings)
 }
 
 /// Fails unless the evidence is in favour of this release.
 ///
-/// A restore accepts a dispute that has ended, because it needs only the last state. A release must not cause one at
-/// all, because its clients would have seen the other states.
-pub fn judge(Evidence { agreed, differed, first_dispute }: Evidence) -> anyhow::Result<()> {
+/// A restore accepts a dispute that has ended, because it needs only the last state. A release must
+/// not cause one at all, because its clients would have seen the other states.
+pub fn judge(
+    Evidence {
+        agreed,
+        differed,
+        first_dispute,
+    }: Evidence,
+) -> anyhow::Result<()> {
     if let Some(dispute) = first_dispute {
         bail!("{dispute}");
     }
     ensure!(agreed > 0 || differed > 0, "no status report was compared");
-    // A dispute needs a majority of the live adapters, which does not form while most of them are silent.
-    ensure!(agreed > differed, "{differed} status reports differ from the replayed state, and only {agreed} agree");
+    // A dispute needs a majority of the live adapters, which does not form while most of them are
+    // silent.
+    ensure!(
+        agreed > differed,
+        "{differed} status reports differ from the replayed state, and only {agreed} agree"
+    );
     Ok(())
 }
 
@@ -157,9 +208,19 @@ mod tests {
 
     #[test]
     fn only_agreeing_reports_without_any_dispute_say_yes() {
-        let is_yes = |agreed, differed, first_dispute| judge(Evidence { agreed, differed, first_dispute }).is_ok();
+        let is_yes = |agreed, differed, first_dispute| {
+            judge(Evidence {
+                agreed,
+                differed,
+                first_dispute,
+            })
+            .is_ok()
+        };
         assert!(is_yes(1, 0, None));
-        assert!(is_yes(100, 5, None), "one adapter may have had a wrong state");
+        assert!(
+            is_yes(100, 5, None),
+            "one adapter may have had a wrong state"
+        );
         assert!(!is_yes(0, 0, None));
         assert!(!is_yes(0, 1, None));
         assert!(!is_yes(100, 4, Some(Dispute::default())));
@@ -167,8 +228,14 @@ mod tests {
 
     #[test]
     fn the_replay_covers_everything_since_the_moment_or_fails() {
-        let base =
-            |since: Option<u64>| base([30, 10, 20].map(Position).into(), since.map(Position)).ok().map(|it| it.0);
-        assert_eq!([None, Some(31), Some(20), Some(10)].map(base), [Some(20), Some(30), Some(10), None]);
+        let base = |since: Option<u64>| {
+            base([30, 10, 20].map(Position).into(), since.map(Position))
+                .ok()
+                .map(|it| it.0)
+        };
+        assert_eq!(
+            [None, Some(31), Some(20), Some(10)].map(base),
+            [Some(20), Some(30), Some(10), None]
+        );
     }
 }

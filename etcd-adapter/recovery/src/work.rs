@@ -1,7 +1,8 @@
 //! Work directories, which hold a temporary copy of the data.
 //!
-//! A killed command cannot delete its directory. So each command holds a lock on its own directory, which the kernel
-//! releases when the process ends, and first deletes the unlocked directories of earlier commands.
+//! A killed command cannot delete its directory. So each command holds a lock on its own directory,
+//! which the kernel releases when the process ends, and first deletes the unlocked directories of
+//! earlier commands.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -11,8 +12,8 @@ use std::path::Path;
 use tempfile::TempDir;
 
 const PREFIX: &str = "etcd-adapter-work-";
-/// How often a directory is created before the command gives up. An attempt fails only if another command cleans up
-/// between the directory's creation and its locking.
+/// How often a directory is created before the command gives up. An attempt fails only if another
+/// command cleans up between the directory's creation and its locking.
 const TRIES_MAX: u32 = 10;
 
 /// A directory that only its owner can read. It is deleted on drop.
@@ -25,14 +26,18 @@ impl WorkDir {
     pub fn below(parent: &Path) -> io::Result<WorkDir> {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(PREFIX) {
-                // Ignore errors, because the directory may be in use, or just deleted by another command.
+                // Ignore errors, because the directory may be in use, or just deleted by another
+                // command.
                 let _ = lock(&entry.path()).and_then(|_lock| fs::remove_dir_all(entry.path()));
             }
         }
         let mut tries = 1;
         loop {
             let private = Permissions::from_mode(0o700);
-            let dir = tempfile::Builder::new().prefix(PREFIX).permissions(private).tempdir_in(parent)?;
+            let dir = tempfile::Builder::new()
+                .prefix(PREFIX)
+                .permissions(private)
+                .tempdir_in(parent)?;
             match lock(dir.path()) {
                 Ok(_lock) => return Ok(WorkDir { dir, _lock }),
                 Err(error) if tries == TRIES_MAX => return Err(error),
@@ -46,7 +51,8 @@ impl WorkDir {
     }
 }
 
-/// Locks a directory of this user. Fails for anything else, because all users can write to the temporary directory.
+/// Locks a directory of this user. Fails for anything else, because all users can write to the
+/// temporary directory.
 fn lock(dir: &Path) -> io::Result<File> {
     let found = fs::symlink_metadata(dir)?;
     if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() {

@@ -30,23 +30,50 @@ impl S3 {
         let identity = r#"{"identities":[{"name":"t","credentials":[{"accessKey":"tests","secretKey":"secret"}],
             "actions":["Admin","Read","Write","List"]}]}"#;
         std::fs::write(&identities, identity).unwrap();
-        let free: Vec<TcpListener> = (0..8).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let ports: Vec<u16> = free.iter().map(|listener| listener.local_addr().unwrap().port()).collect();
+        let free: Vec<TcpListener> = (0..8)
+            .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
+            .collect();
+        let ports: Vec<u16> = free
+            .iter()
+            .map(|listener| listener.local_addr().unwrap().port())
+            .collect();
         drop(free);
         let names = ["master", "volume", "filer", "s3"]
             .iter()
             .flat_map(|part| [format!("{part}.port"), format!("{part}.port.grpc")]);
         let process = Command::new(program)
-            .args(["-logtostderr=true", "server", "-ip=127.0.0.1", "-filer", "-s3", "-master.volumeSizeLimitMB=64"])
-            .args([format!("-dir={}", dir.path().display()), format!("-s3.config={}", identities.display())])
-            .args(names.zip(&ports).map(|(name, port)| format!("-{name}={port}")))
+            .args([
+                "-logtostderr=true",
+                "server",
+                "-ip=127.0.0.1",
+                "-filer",
+                "-s3",
+                "-master.volumeSizeLimitMB=64",
+            ])
+            .args([
+                format!("-dir={}", dir.path().display()),
+                format!("-s3.config={}", identities.display()),
+            ])
+            .args(
+                names
+                    .zip(&ports)
+                    .map(|(name, port)| format!("-{name}={port}")),
+            )
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
         let filer = ports[4];
         let port = ports[6];
-        eventually("the server starts", async || make_directory(filer, "/buckets/backup/")).await.unwrap();
-        S3 { process, port, _dir: dir }
+        eventually("the server starts", async || {
+            make_directory(filer, "/buckets/backup/")
+        })
+        .await
+        .unwrap();
+        S3 {
+            process,
+            port,
+            _dir: dir,
+        }
     }
 
     fn archive(&self) -> Archive {
@@ -71,19 +98,28 @@ impl Drop for S3 {
 
 /// Creates a directory through the HTTP API of the SeaweedFS filer. Returns whether that succeeded.
 fn make_directory(port: u16, path: &str) -> bool {
-    let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return false };
-    let request = format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
+        return false;
+    };
+    let request = format!(
+        "POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+    );
     let mut answer = String::new();
-    let done = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer));
+    let done = stream
+        .write_all(request.as_bytes())
+        .and_then(|()| stream.read_to_string(&mut answer));
     done.is_ok() && answer.starts_with("HTTP/1.1 201")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_is_restored_from_an_s3_server() {
-    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/peers/conda"))
-        .arg("weed")
-        .stderr(Stdio::inherit())
-        .output();
+    let found = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../.ci/peers/conda"
+    ))
+    .arg("weed")
+    .stderr(Stdio::inherit())
+    .output();
     let program = String::from_utf8(found.unwrap().stdout).unwrap();
     if program.trim().is_empty() {
         println!("    SKIPPED: there is no SeaweedFS");

@@ -1,11 +1,12 @@
 //! Auto-compaction: when an adapter compacts by itself, and to which revision, in etcd's two modes.
 //!
-//! Periodic: the schedule samples the revision every tenth of the retention. Once an hour, or once per retention period
-//! if that is shorter, it compacts to the newest sample that is at least as old as the retention. By revision: every
-//! five minutes, it compacts to a fixed number of revisions below the current one.
+//! Periodic: the schedule samples the revision every tenth of the retention. Once an hour, or once
+//! per retention period if that is shorter, it compacts to the newest sample that is at least as
+//! old as the retention. By revision: every five minutes, it compacts to a fixed number of
+//! revisions below the current one.
 //!
-//! This module reads no clock: the caller passes in the time. The caller decides whether this adapter is the one to
-//! propose the compaction.
+//! This module reads no clock: the caller passes in the time. The caller decides whether this
+//! adapter is the one to propose the compaction.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,8 +20,8 @@ use etcd_state::mvcc::Revision;
 const EVERY_MAX: Duration = Duration::from_secs(3600);
 /// Interval between two compactions by revision.
 const EVERY_BY_REVISION: Duration = Duration::from_secs(300);
-/// How often the revision is sampled in one retention period. A compaction can only go to a sampled revision, so with
-/// ten samples it keeps up to a tenth more history than the retention requires.
+/// How often the revision is sampled in one retention period. A compaction can only go to a sampled
+/// revision, so with ten samples it keeps up to a tenth more history than the retention requires.
 const SAMPLES_PER_RETENTION: u32 = 10;
 
 /// The samples of the revision, and when the last compaction was due.
@@ -32,7 +33,11 @@ pub struct Schedule {
 
 impl Schedule {
     pub fn new(mode: AutoCompaction, now: Instant) -> Schedule {
-        Schedule { mode, samples: VecDeque::new(), last: now }
+        Schedule {
+            mode,
+            samples: VecDeque::new(),
+            last: now,
+        }
     }
 
     /// The revision to compact to, if it is time.
@@ -47,13 +52,21 @@ impl Schedule {
                 revision - keep
             }
             AutoCompaction::Periodic(retention) => {
-                if self.samples.back().is_none_or(|(at, _)| since(*at) >= retention / SAMPLES_PER_RETENTION) {
+                if self
+                    .samples
+                    .back()
+                    .is_none_or(|(at, _)| since(*at) >= retention / SAMPLES_PER_RETENTION)
+                {
                     self.samples.push_back((now, revision));
                 }
                 if since(self.last) < retention.min(EVERY_MAX) {
                     return None;
                 }
-                let old = self.samples.iter().take_while(|(at, _)| since(*at) >= retention).count();
+                let old = self
+                    .samples
+                    .iter()
+                    .take_while(|(at, _)| since(*at) >= retention)
+                    .count();
                 self.samples.drain(..old).next_back()?.1
             }
         };
@@ -66,8 +79,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Asks the schedule at intervals of `every` seconds, while the revision rises by one a second. Returns the second
-    /// and the target revision of each compaction that was due.
+    /// Asks the schedule at intervals of `every` seconds, while the revision rises by one a second.
+    /// Returns the second and the target revision of each compaction that was due.
     fn compactions_due(mode: AutoCompaction, every: u64, until: u64) -> Vec<(u64, Revision)> {
         let begin = Instant::now();
         let mut schedule = Schedule::new(mode, begin);
@@ -85,19 +98,29 @@ mod tests {
         assert_eq!(due, [(600, 1000), (1200, 1600), (1800, 2200)]);
         for (at, target) in due {
             let age = 1000 + at as i64 - target;
-            assert!((600..=660).contains(&age), "revision {target} was {age} s old");
+            assert!(
+                (600..=660).contains(&age),
+                "revision {target} was {age} s old"
+            );
         }
     }
 
     #[test]
     fn kv_c5_a_retention_of_days_compacts_every_hour_what_is_older() {
         let hour = 3600;
-        let due = compactions_due(AutoCompaction::Periodic(Duration::from_secs(10 * hour)), 60, 13 * hour);
+        let due = compactions_due(
+            AutoCompaction::Periodic(Duration::from_secs(10 * hour)),
+            60,
+            13 * hour,
+        );
         let hours: Vec<_> = due.iter().map(|(at, _)| at / hour).collect();
         assert_eq!(hours, [10, 11, 12, 13]);
         for (at, target) in due {
             let age = 1000 + at as i64 - target;
-            assert!((36_000..=39_600).contains(&age), "revision {target} was {age} s old at {at}");
+            assert!(
+                (36_000..=39_600).contains(&age),
+                "revision {target} was {age} s old at {at}"
+            );
         }
     }
 

@@ -1,5 +1,6 @@
-//! Why an adapter ends, or fails to start. The reason decides what happens to its store, which may be the last copy of
-//! the cluster. So each match that makes this decision names every reason, and has no wildcard arm.
+//! Why an adapter ends, or fails to start. The reason decides what happens to its store, which may
+//! be the last copy of the cluster. So each match that makes this decision names every reason, and
+//! has no wildcard arm.
 
 use std::fmt;
 
@@ -11,8 +12,9 @@ use crate::record::Forked;
 
 /// Why an adapter ends, or fails to start.
 ///
-/// This is no [`std::error::Error`], so that `?` cannot hide a reason in an [`anyhow::Error`], from which it would come
-/// back as [`End::Failed`]. The same holds for [`Forked`] and [`CannotContinue`].
+/// This is no [`std::error::Error`], so that `?` cannot hide a reason in an [`anyhow::Error`], from
+/// which it would come back as [`End::Failed`]. The same holds for [`Forked`] and
+/// [`CannotContinue`].
 #[derive(Debug)]
 pub enum End {
     /// A replacement of the journal was published.
@@ -44,14 +46,20 @@ pub enum End {
 impl End {
     /// The end of an adapter whose `Hello` is refused for good.
     pub fn of_hello(refusal: Refusal) -> End {
-        if refusal == Refusal::HelloRemoved { End::Removed } else { End::NoMember(refusal) }
+        if refusal == Refusal::HelloRemoved {
+            End::Removed
+        } else {
+            End::NoMember(refusal)
+        }
     }
 
-    /// Whether the adapter must stay down. A restart would fail again, take the name away from another adapter, or
-    /// write into a directory that must stay empty.
+    /// Whether the adapter must stay down. A restart would fail again, take the name away from
+    /// another adapter, or write into a directory that must stay empty.
     pub fn is_for_good(&self) -> bool {
         match self {
-            End::Removed | End::NoMember(_) | End::NameInUse(_) | End::NameTaken | End::Emptied => true,
+            End::Removed | End::NoMember(_) | End::NameInUse(_) | End::NameTaken | End::Emptied => {
+                true
+            }
             End::Replaced { .. }
             | End::Shorter { .. }
             | End::Forked(_)
@@ -62,7 +70,8 @@ impl End {
         }
     }
 
-    /// Gives up the reason's type, for a command that works on a temporary store and only shows the text.
+    /// Gives up the reason's type, for a command that works on a temporary store and only shows the
+    /// text.
     pub fn into_error(self) -> anyhow::Error {
         match self {
             End::Failed(error) => error,
@@ -80,7 +89,9 @@ impl<E: Into<anyhow::Error>> From<E> for End {
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            End::Replaced { generation } => write!(f, "the journal was replaced by generation {generation}"),
+            End::Replaced { generation } => {
+                write!(f, "the journal was replaced by generation {generation}")
+            }
             End::Shorter { tail, seen } => write!(
                 f,
                 "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or \
@@ -89,17 +100,28 @@ impl fmt::Display for End {
             End::Forked(fork) => fork.fmt(f),
             End::CannotContinue(why) => f.write_str(&why.0),
             End::Diverged { position } => {
-                write!(f, "this adapter's state at {position} differs from that of other adapters")
+                write!(
+                    f,
+                    "this adapter's state at {position} differs from that of other adapters"
+                )
             }
             End::Gap { start, applied } => {
-                write!(f, "the journal begins at {start} now, and this adapter has applied up to {applied} only")
+                write!(
+                    f,
+                    "the journal begins at {start} now, and this adapter has applied up to {applied} only"
+                )
             }
             End::Removed => f.write_str("this member was removed from the cluster"),
             End::NoMember(refusal) => refusal.fmt(f),
             End::NameInUse(name) => {
-                write!(f, "another adapter runs under the name `{name}`: each needs its own --name")
+                write!(
+                    f,
+                    "another adapter runs under the name `{name}`: each needs its own --name"
+                )
             }
-            End::NameTaken => f.write_str("another process has this adapter's name: each needs its own --name"),
+            End::NameTaken => {
+                f.write_str("another process has this adapter's name: each needs its own --name")
+            }
             End::Emptied => f.write_str("the data directory was emptied while this member ran"),
             End::Failed(error) => error.fmt(f),
         }

@@ -1,6 +1,6 @@
-//! Everything outside the program that a simulator replaces (dependency injection): the connection to the journal,
-//! where the store is, randomness, the time of day, and whether there are threads. Durations are measured by tokio's
-//! clock, which can be paused.
+//! Everything outside the program that a simulator replaces (dependency injection): the connection
+//! to the journal, where the store is, randomness, the time of day, and whether there are threads.
+//! Durations are measured by tokio's clock, which can be paused.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,16 +30,17 @@ pub struct Env {
     pub own_cluster: Option<OwnCluster>,
     /// The metrics of a member's other processes, by the path of their page.
     pub other_metrics: BTreeMap<&'static str, ReadMetrics>,
-    /// Gets the peer URLs of all members, and whether authentication is enabled, again and again, if the adapter has a
-    /// node. It may block.
+    /// Gets the peer URLs of all members, and whether authentication is enabled, again and again,
+    /// if the adapter has a node. It may block.
     pub keep_peer_urls: Option<KeepPeerUrls>,
     /// Wraps the adapter's journal.
     pub wrap_journal: Option<WrapJournal>,
     /// Where the store is, instead of the data directory.
     pub data_directory: Option<Arc<dyn DataDirectory>>,
     pub random: Random,
-    /// The time of day has three uses: timestamps in entries for people to read, the expiry of users' tokens, and the
-    /// amount by which a restore raises the revision. Nothing else depends on it.
+    /// The time of day has three uses: timestamps in entries for people to read, the expiry of
+    /// users' tokens, and the amount by which a restore raises the revision. Nothing else depends
+    /// on it.
     pub wall_clock: WallClock,
     pub drive: Drive,
     pub replays: Replays,
@@ -55,7 +56,8 @@ pub type OwnCluster = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Returns the metrics page of another process.
 pub type ReadMetrics = Arc<dyn Fn() -> BoxFuture<'static, io::Result<String>> + Send + Sync>;
 
-/// Records what a member needs to know for its connections with peers before it can read the journal.
+/// Records what a member needs to know for its connections with peers before it can read the
+/// journal.
 pub type KeepPeerUrls = Arc<dyn Fn(Vec<String>, bool) + Send + Sync>;
 
 /// Wraps a journal in another one.
@@ -71,12 +73,13 @@ pub trait DataDirectory: Send + Sync {
     fn replace(&self) -> io::Result<()>;
     /// Deletes any existing store.
     fn discard(&self) -> io::Result<()>;
-    /// The identity that an earlier process left beside the store. If there is none, saves and returns `drawn`, a new
-    /// random identity. The default implementation saves nothing.
+    /// The identity that an earlier process left beside the store. If there is none, saves and
+    /// returns `drawn`, a new random identity. The default implementation saves nothing.
     fn identity(&self, drawn: Identity) -> io::Result<Identity> {
         Ok(drawn)
     }
-    /// The record of the journal that the adapter has run on. The default implementation saves none.
+    /// The record of the journal that the adapter has run on. The default implementation saves
+    /// none.
     fn record(&self) -> io::Result<Option<Record>> {
         Ok(None)
     }
@@ -88,14 +91,15 @@ pub trait DataDirectory: Send + Sync {
     fn mark(&self, _journal: u64) -> Option<Mark> {
         None
     }
-    /// Records such a mark. A directory on a file system gets it with the served position instead, in the same write.
+    /// Records such a mark. A directory on a file system gets it with the served position instead,
+    /// in the same write.
     fn keep_mark(&self, _journal: u64, _: Mark) {}
     /// Whether the directory holds the files of an etcd member.
     fn has_etcd_files(&self) -> bool {
         false
     }
-    /// Moves the store, which must be closed, into a data directory of its own with this record. Returns the place of
-    /// that directory.
+    /// Moves the store, which must be closed, into a data directory of its own with this record.
+    /// Returns the place of that directory.
     fn set_aside(&self, _: &Record) -> io::Result<String> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -129,7 +133,10 @@ pub struct InMemory {
 
 impl InMemory {
     pub fn of(store: Arc<Memory>) -> InMemory {
-        InMemory { store: Mutex::new(store), ..InMemory::default() }
+        InMemory {
+            store: Mutex::new(store),
+            ..InMemory::default()
+        }
     }
 
     /// The present store.
@@ -137,7 +144,8 @@ impl InMemory {
         self.store.lock().clone()
     }
 
-    /// A copy of the data that would survive if the process were killed now: the store up to its last flush.
+    /// A copy of the data that would survive if the process were killed now: the store up to its
+    /// last flush.
     pub fn killed(&self) -> InMemory {
         let left = self.memory().copy();
         left.crash();
@@ -152,7 +160,11 @@ impl InMemory {
 
     /// The data directories of the stores that were set aside.
     pub fn kept_directories(&self) -> Vec<Arc<InMemory>> {
-        self.kept.lock().iter().map(|(_, directory)| directory.clone()).collect()
+        self.kept
+            .lock()
+            .iter()
+            .map(|(_, directory)| directory.clone())
+            .collect()
     }
 }
 
@@ -191,18 +203,27 @@ impl DataDirectory for InMemory {
     }
 
     fn mark(&self, journal: u64) -> Option<Mark> {
-        self.mark.lock().filter(|(key, _)| *key == journal).map(|(_, mark)| mark)
+        self.mark
+            .lock()
+            .filter(|(key, _)| *key == journal)
+            .map(|(_, mark)| mark)
     }
 
     fn keep_mark(&self, journal: u64, mark: Mark) {
-        if self.mark(journal).is_none_or(|kept| kept.position < mark.position) {
+        if self
+            .mark(journal)
+            .is_none_or(|kept| kept.position < mark.position)
+        {
             *self.mark.lock() = Some((journal, mark));
         }
     }
 
     fn set_aside(&self, record: &Record) -> io::Result<String> {
         let store = std::mem::take(&mut *self.store.lock());
-        let directory = InMemory { record: Mutex::new(Some(record.clone())), ..InMemory::of(store) };
+        let directory = InMemory {
+            record: Mutex::new(Some(record.clone())),
+            ..InMemory::of(store)
+        };
         let mut kept = self.kept.lock();
         let place = format!("kept-{:016x}.{}", record.identity.key, kept.len());
         kept.push((place.clone(), Arc::new(directory)));
@@ -210,7 +231,11 @@ impl DataDirectory for InMemory {
     }
 
     fn kept(&self) -> Vec<String> {
-        self.kept.lock().iter().map(|(place, _)| place.clone()).collect()
+        self.kept
+            .lock()
+            .iter()
+            .map(|(place, _)| place.clone())
+            .collect()
     }
 
     fn delete_kept(&self, place: &str) -> io::Result<()> {
@@ -230,8 +255,8 @@ impl DataDirectory for InMemory {
     }
 }
 
-/// The only source of random numbers. In production they must be impossible to guess, because users' auth tokens and
-/// the ids of leases are made of them.
+/// The only source of random numbers. In production they must be impossible to guess, because
+/// users' auth tokens and the ids of leases are made of them.
 #[derive(Clone)]
 pub struct Random(Arc<dyn Fn() -> u64 + Send + Sync>);
 
@@ -257,9 +282,10 @@ impl Default for Random {
     }
 }
 
-/// How many times this process has replayed the journal because its state differed from that of other adapters. Counts
-/// only the replays since all adapters last agreed. Each replay builds the adapter anew within the same process. The
-/// count survives a replay, because it is part of [`Env`].
+/// How many times this process has replayed the journal because its state differed from that of
+/// other adapters. Counts only the replays since all adapters last agreed. Each replay builds the
+/// adapter anew within the same process. The count survives a replay, because it is part of
+/// [`Env`].
 #[derive(Clone, Debug, Default)]
 pub struct Replays(Arc<AtomicU32>);
 
@@ -267,7 +293,9 @@ impl Replays {
     /// Counts another replay and returns true, or returns false if the count has reached `most`.
     pub fn begin(&self, most: u32) -> bool {
         let another = |replays: u32| (replays < most).then_some(replays + 1);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, another).is_ok()
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, another)
+            .is_ok()
     }
 
     /// Resets the count, because all adapters have the same state again.
@@ -276,8 +304,8 @@ impl Replays {
     }
 }
 
-/// The state hashes and revisions of a one-time replay at positions that its caller has chosen. Each covers the entries
-/// below its position.
+/// The state hashes and revisions of a one-time replay at positions that its caller has chosen.
+/// Each covers the entries below its position.
 #[derive(Clone, Debug, Default)]
 pub struct Hashes(Arc<Mutex<BTreeMap<Position, Noted>>>);
 
@@ -289,7 +317,12 @@ struct Noted {
 
 impl Hashes {
     pub fn at(positions: impl IntoIterator<Item = Position>) -> Hashes {
-        Hashes(Arc::new(Mutex::new(positions.into_iter().map(|position| (position, Noted::default())).collect())))
+        Hashes(Arc::new(Mutex::new(
+            positions
+                .into_iter()
+                .map(|position| (position, Noted::default()))
+                .collect(),
+        )))
     }
 
     /// `None` if the replay began after this position.
@@ -306,7 +339,10 @@ impl Hashes {
     pub(crate) fn note(&self, position: Position, hash: u128, revision: Revision) {
         for (at, noted) in self.0.lock().iter_mut() {
             if *at >= position {
-                *noted = Noted { hash: Some(hash), revision: Some(revision) };
+                *noted = Noted {
+                    hash: Some(hash),
+                    revision: Some(revision),
+                };
             }
             noted.revision.get_or_insert(revision);
         }
@@ -331,22 +367,30 @@ pub struct Change<'a> {
     pub previous: Option<Row>,
 }
 
-/// A thread with a runtime of its own, for tasks that may keep it busy for long. In simulation there is no such thread,
-/// and the tasks run beside all others.
+/// A thread with a runtime of its own, for tasks that may keep it busy for long. In simulation
+/// there is no such thread, and the tasks run beside all others.
 pub struct Worker(Option<Runtime>);
 
 impl Worker {
     pub fn begin(drive: Drive, name: &str) -> io::Result<Worker> {
         Ok(Worker(match drive {
-            Drive::Threads => {
-                Some(Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_time().build()?)
-            }
+            Drive::Threads => Some(
+                Builder::new_multi_thread()
+                    .worker_threads(1)
+                    .thread_name(name)
+                    .enable_time()
+                    .build()?,
+            ),
             Drive::Tasks => None,
         }))
     }
 
-    /// Runs a task on this worker. Dropping the handle ends the task as soon as it waits for something.
-    pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
+    /// Runs a task on this worker. Dropping the handle ends the task as soon as it waits for
+    /// something.
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> AbortOnDropHandle<T> {
         AbortOnDropHandle::new(match &self.0 {
             Some(runtime) => runtime.spawn(task),
             None => tokio::spawn(task),

@@ -1,23 +1,25 @@
-//! This adapter's copy of the journal's state: the [`Replica`]. This crate owns the store, and everything that reads or
-//! changes it. It may not know etcd's services or the listeners of clients (`etcd-server`), nor Raft. `start.rs` starts
-//! a replica, and wires its parts together.
+//! This adapter's copy of the journal's state: the [`Replica`]. This crate owns the store, and
+//! everything that reads or changes it. It may not know etcd's services or the listeners of clients
+//! (`etcd-server`), nor Raft. `start.rs` starts a replica, and wires its parts together.
 //!
-//! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]), and takes its
-//! [`name`]. In the program `etcd`, [`nodes`] keeps the journal's nodes in agreement with the members.
+//! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]),
+//! and takes its [`name`]. In the program `etcd`, [`nodes`] keeps the journal's nodes in agreement
+//! with the members.
 //!
-//! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the [`store`]. Reads use
-//! the [`view`]. A [`linearizable`] read first waits until this adapter has applied the journal up to its tail.
-//! Watchers get their changes from [`watch`]. Long readers hold a [`snapshot`]. [`partitions`] give sets of keys quotas
-//! of their own.
+//! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the
+//! [`store`]. Reads use the [`view`]. A [`linearizable`] read first waits until this adapter has
+//! applied the journal up to its tail. Watchers get their changes from [`watch`]. Long readers hold
+//! a [`snapshot`]. [`partitions`] give sets of keys quotas of their own.
 //!
-//! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
-//! writes checkpoints, and [`divergence`] compares state hashes. `periodic_tasks` drives lease expiry,
-//! auto-compaction, feature levels and alarms. [`mod@env`] is what the simulation replaces. [`end`] lists the
-//! reasons for which an adapter ends.
+//! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to
+//! compact, [`checkpoint`] writes checkpoints, and [`divergence`] compares state hashes.
+//! `periodic_tasks` drives lease expiry, auto-compaction, feature levels and alarms. [`mod@env`] is
+//! what the simulation replaces. [`end`] lists the reasons for which an adapter ends.
 //!
-//! Five modules lie below all these, and the crates above use them too. [`config`] reads the settings once, [`metrics`]
-//! holds the counters, [`auth`] identifies clients, [`failover`] has what supervisor and adapter share, and [`process`]
-//! has the parts of a process that do not depend on etcd.
+//! Five modules lie below all these, and the crates above use them too. [`config`] reads the
+//! settings once, [`metrics`] holds the counters, [`auth`] identifies clients, [`failover`] has
+//! what supervisor and adapter share, and [`process`] has the parts of a process that do not depend
+//! on etcd.
 
 pub mod apply;
 pub mod auth;
@@ -80,17 +82,20 @@ extern crate self as etcd_replica;
 
 /// The journal's leader counts as lost if it has not answered for this many election timeouts.
 const LEADER_LOST_AFTER: u32 = 3;
-/// If the journal has not answered for this long, the adapter flushes its store and looks for a replacement. An idle
-/// adapter asks the journal every second, so this must be longer than a second.
+/// If the journal has not answered for this long, the adapter flushes its store and looks for a
+/// replacement. An idle adapter asks the journal every second, so this must be longer than a
+/// second.
 const JOURNAL_LOST_AFTER: Duration = Duration::from_millis(1500);
 
-/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`] lives.
+/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`]
+/// lives.
 pub struct Replica {
     config: Config,
     /// The hash that identifies the journal (see [`boot::journal_key`]).
     pub journal_key: u64,
     pub cluster_id: u64,
-    /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
+    /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello`
+    /// entry is applied.
     pub member_id: OnceLock<u64>,
     /// `None` unless the journal is on nodes that this adapter has found itself.
     pub nodes: Option<Arc<nodes::Nodes>>,
@@ -116,39 +121,75 @@ pub struct Replica {
     pub is_offline: bool,
     record: Record,
     data_directory: Arc<dyn DataDirectory>,
-    /// The served position of earlier processes, where it may be beyond this store. `None` if it is unknown.
+    /// The served position of earlier processes, where it may be beyond this store. `None` if it is
+    /// unknown.
     served_before: Option<Position>,
 }
 
 impl Replica {
     /// Whether a client may have seen a newer state at a standby adapter than this replica has.
     pub fn is_behind_its_clients(&self) -> bool {
-        self.forwarded.as_ref().is_some_and(|forwarded| forwarded.is_above(self.view.applied()))
+        self.forwarded
+            .as_ref()
+            .is_some_and(|forwarded| forwarded.is_above(self.view.applied()))
     }
 
-    /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
+    /// Whether this adapter is the leader of the adapters, which does the work that exactly one
+    /// adapter must do.
     pub fn leads(&self) -> bool {
-        self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
+        self.view
+            .with_state(|state| Some(&state.leader()) == self.member_id.get())
     }
 
     /// Whether the journal answered recently, which means that it has a leader.
     pub fn has_leader(&self) -> bool {
-        let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
-        !self.is_offline && self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
+        let lost_after = self
+            .config
+            .limits
+            .election_timeout
+            .max(Duration::from_secs(1))
+            * LEADER_LOST_AFTER;
+        !self.is_offline
+            && self
+                .reads
+                .last_answer()
+                .is_some_and(|answer| answer.at.elapsed() < lost_after)
     }
 
-    /// Whether the journal has stopped answering, or is closed. This may be no more than an election.
+    /// Whether the journal has stopped answering, or is closed. This may be no more than an
+    /// election.
     pub fn has_lost_journal(&self) -> bool {
-        self.reads.last_answer().is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
+        self.reads
+            .last_answer()
+            .is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
     }
 
     /// What a recovery must know about this copy.
     pub fn summary(&self) -> Result<Summary, store::StoreError> {
-        let is_disputed = self.view.store().origin()?.is_some_and(|origin| origin.dispute.is_some());
-        let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
-        let forwarded = self.forwarded.as_ref().map_or(Position::NONE, ForwardedPosition::get);
-        let (known, time_ms) = self.view.with_state(|state| (known_adapters(state), reported_ms(state)));
-        let Record { cluster_id, identity, .. } = self.record.clone();
+        let is_disputed = self
+            .view
+            .store()
+            .origin()?
+            .is_some_and(|origin| origin.dispute.is_some());
+        let ApplyStatus {
+            applied,
+            hash,
+            disagrees,
+            doubtful,
+            ..
+        } = *self.apply_status.lock();
+        let forwarded = self
+            .forwarded
+            .as_ref()
+            .map_or(Position::NONE, ForwardedPosition::get);
+        let (known, time_ms) = self
+            .view
+            .with_state(|state| (known_adapters(state), reported_ms(state)));
+        let Record {
+            cluster_id,
+            identity,
+            ..
+        } = self.record.clone();
         Ok(Summary {
             name: self.config.name.clone(),
             cluster_id,
@@ -157,7 +198,9 @@ impl Replica {
             generation: identity.generation,
             applied: applied.0,
             hash,
-            served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
+            served: self
+                .served_before
+                .map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
             is_ephemeral: matches!(self.config.source, config::Source::Ephemeral),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
@@ -172,7 +215,12 @@ impl Replica {
     /// Flushes the store, so that it keeps all applied entries if the process is killed.
     pub async fn flush(&self, drive: Drive) {
         let store = self.view.store().clone();
-        let Some(flushed) = drive.run(move || store.flush().and_then(|()| store.flushed())).await else { return };
+        let Some(flushed) = drive
+            .run(move || store.flush().and_then(|()| store.flushed()))
+            .await
+        else {
+            return;
+        };
         if let Ok(Some(flushed)) = self.view.record_failure(flushed.map_err(ReadError::from)) {
             self.apply_status.lock().flushed = flushed.applied;
         }
@@ -180,52 +228,78 @@ impl Replica {
 
     /// Whether this adapter joined as a learner and has not been promoted yet.
     pub fn is_learner(&self) -> bool {
-        self.member_id.get().is_some_and(|own| self.view.is_learner(*own))
+        self.member_id
+            .get()
+            .is_some_and(|own| self.view.is_learner(*own))
     }
 
-    /// The store's file system, and its reserve in bytes. `None` if the store has no directory, or after an error.
+    /// The store's file system, and its reserve in bytes. `None` if the store has no directory, or
+    /// after an error.
     pub fn file_system(&self) -> Option<(Space, u64)> {
         self.store_space.as_ref()?.with_reserve().ok()
     }
 
     /// Whether the store has less disk space left than its reserve.
     pub fn is_below_reserve(&self) -> bool {
-        self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
+        self.store_space
+            .as_ref()
+            .is_some_and(StoreSpace::is_below_reserve)
     }
 
-    /// Whether the store lacks the disk space for a write. An essential write may use half of the reserve.
+    /// Whether the store lacks the disk space for a write. An essential write may use half of the
+    /// reserve.
     pub fn lacks_space(&self, is_essential: bool) -> bool {
-        let lacks = if is_essential { StoreSpace::is_below_half_reserve } else { StoreSpace::is_below_reserve };
+        let lacks = if is_essential {
+            StoreSpace::is_below_half_reserve
+        } else {
+            StoreSpace::is_below_reserve
+        };
         self.store_space.as_ref().is_some_and(lacks)
     }
 
-    /// The quota as etcd reports it, beside the total size. With partitions, it is the sum of their quotas.
+    /// The quota as etcd reports it, beside the total size. With partitions, it is the sum of their
+    /// quotas.
     pub fn reported_quota(&self) -> i64 {
-        let Some(in_force) = self.partitions.in_force() else { return self.config.limits.reported_quota() };
-        in_force.total_quota().map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
+        let Some(in_force) = self.partitions.in_force() else {
+            return self.config.limits.reported_quota();
+        };
+        in_force
+            .total_quota()
+            .map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
     }
 
-    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space.
-    /// Unlike other alarms, this one is not in the replicated state, and needs no disarming: it disappears once the
-    /// journal accepts writes again.
+    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for
+    /// lack of space. Unlike other alarms, this one is not in the replicated state, and needs no
+    /// disarming: it disappears once the journal accepts writes again.
     pub fn journal_alarm(&self) -> Option<Alarm> {
         let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
         let member = self.member_id.get().copied().unwrap_or_default();
-        raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
+        raised.then_some(Alarm {
+            kind: AlarmKind::NoSpace,
+            member,
+        })
     }
 
-    /// Returns whether `cost` more bytes fit into the quota. If not, raises the NOSPACE alarm, unless compacted
-    /// revisions are still being deleted. In that case the deletion will free space, so the shortage is temporary and
-    /// affects only this adapter. An alarm would then be out of proportion, because it stops writes on all adapters
-    /// until an operator disarms it.
+    /// Returns whether `cost` more bytes fit into the quota. If not, raises the NOSPACE alarm,
+    /// unless compacted revisions are still being deleted. In that case the deletion will free
+    /// space, so the shortage is temporary and affects only this adapter. An alarm would then be
+    /// out of proportion, because it stops writes on all adapters until an operator disarms it.
     pub fn enforce_quota(&self, cost: u64) -> bool {
-        let fits = |bytes: u64| self.config.limits.quota_bytes.is_none_or(|quota| bytes + cost < quota);
+        let fits = |bytes: u64| {
+            self.config
+                .limits
+                .quota_bytes
+                .is_none_or(|quota| bytes + cost < quota)
+        };
         if fits(self.view.logical_bytes()) {
             return true;
         }
-        // The view's size is a copy that is cheap to read, but it may be too high, because compacted rows are deleted
-        // in the background. So check the state's exact size before refusing.
-        let (bytes, will_shrink) = self.view.with_state(|state| (state.logical_bytes(), state.will_shrink()));
+        // The view's size is a copy that is cheap to read, but it may be too high, because
+        // compacted rows are deleted in the background. So check the state's exact size before
+        // refusing.
+        let (bytes, will_shrink) = self
+            .view
+            .with_state(|state| (state.logical_bytes(), state.will_shrink()));
         if fits(bytes) {
             return true;
         }
@@ -241,7 +315,11 @@ impl Replica {
     pub fn raise_no_space(&self) {
         let member = self.member_id.get().copied().unwrap_or_default();
         if !self.view.has_alarm(AlarmKind::NoSpace) {
-            self.proposer.submit(Command::Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace });
+            self.proposer.submit(Command::Alarm {
+                action: AlarmAction::Activate,
+                member,
+                kind: AlarmKind::NoSpace,
+            });
         }
     }
 }

@@ -1,12 +1,15 @@
-//! Linearizable reads (ReadIndex): this adapter asks the journal for its tail, and answers a read once it has applied
-//! everything up to that tail. One such request confirms all the reads that wait.
+//! Linearizable reads (ReadIndex): this adapter asks the journal for its tail, and answers a read
+//! once it has applied everything up to that tail. One such request confirms all the reads that
+//! wait.
 //!
-//! The journal's answer counts only for reads that arrived before the request was sent. Correctness depends on no
-//! clock, because the journal's leader has a quorum confirm its leadership for every request.
+//! The journal's answer counts only for reads that arrived before the request was sent. Correctness
+//! depends on no clock, because the journal's leader has a quorum confirm its leadership for every
+//! request.
 //!
-//! If commands wait to be sent, a read needs no request: it waits until this adapter's next entry is applied
-//! ([`Proposer::confirm_read`]). That entry is first sent after the read arrived, so it follows every write that was
-//! acknowledged before the read. If the entry is not applied within 50 ms, the read falls back to a request.
+//! If commands wait to be sent, a read needs no request: it waits until this adapter's next entry
+//! is applied ([`Proposer::confirm_read`]). That entry is first sent after the read arrived, so it
+//! follows every write that was acknowledged before the read. If the entry is not applied within 50
+//! ms, the read falls back to a request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,14 +31,14 @@ use crate::record::Forked;
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 /// Pause after a request that failed.
 const RETRY: Duration = Duration::from_millis(50);
-/// If two answers of the journal are further apart than this, the time between them counts as an outage. The lag
-/// ([`ReadConfirmation::behind_for`]) then starts again from zero.
+/// If two answers of the journal are further apart than this, the time between them counts as an
+/// outage. The lag ([`ReadConfirmation::behind_for`]) then starts again from zero.
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Time after which a read that waits for an entry sends a request of its own.
 const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
-/// If one answer confirms more reads than this, the next request is delayed by `REST`, so that many more reads share
-/// it. This pays off because one request costs the nodes as much as dozens of reads cost this adapter. With fewer
-/// reads, there is no delay.
+/// If one answer confirms more reads than this, the next request is delayed by `REST`, so that many
+/// more reads share it. This pays off because one request costs the nodes as much as dozens of
+/// reads cost this adapter. With fewer reads, there is no delay.
 const MANY_READS: usize = 8;
 const REST: Duration = Duration::from_millis(1);
 /// Maximum number of reads that may wait for the next request. Further ones are refused.
@@ -80,8 +83,9 @@ struct State {
     /// Reads that wait for apply to reach their confirmed tail, in ascending order of tails.
     due: VecDeque<(Position, Vec<oneshot::Sender<()>>)>,
     applied: Position,
-    /// A tail that the journal has reported and that apply has not reached yet, and the time of that report. The lag is
-    /// measured from that time. Once apply reaches this tail, the journal's latest answer takes its place.
+    /// A tail that the journal has reported and that apply has not reached yet, and the time of
+    /// that report. The lag is measured from that time. Once apply reaches this tail, the journal's
+    /// latest answer takes its place.
     behind: Option<(Position, Instant)>,
     last_answer: Option<JournalAnswer>,
     stopped: bool,
@@ -115,17 +119,26 @@ impl ReadConfirmation {
             due: VecDeque::new(),
             applied,
             behind: None,
-            last_answer: Some(JournalAnswer { tail: answer.tail, term: answer.term, at: Instant::now() }),
+            last_answer: Some(JournalAnswer {
+                tail: answer.tail,
+                term: answer.term,
+                at: Instant::now(),
+            }),
             stopped: false,
             failed_over: false,
         };
         ReadConfirmation {
-            shared: Arc::new(Shared { state: Mutex::new(state), wake: Notify::new(), timeout }),
+            shared: Arc::new(Shared {
+                state: Mutex::new(state),
+                wake: Notify::new(),
+                timeout,
+            }),
             proposer,
         }
     }
 
-    /// Returns once this adapter has applied every write that was acknowledged before the call, and reads can see it.
+    /// Returns once this adapter has applied every write that was acknowledged before the call, and
+    /// reads can see it.
     pub async fn confirm(&self) -> Result<(), Unconfirmed> {
         let deadline = Instant::now() + self.shared.timeout;
         if let Some(arrived) = self.proposer.confirm_read()
@@ -156,8 +169,8 @@ impl ReadConfirmation {
         }
     }
 
-    /// Sets whether clients are served by another adapter. If so, waiting reads fail, because this adapter may never
-    /// get an answer for them.
+    /// Sets whether clients are served by another adapter. If so, waiting reads fail, because this
+    /// adapter may never get an answer for them.
     pub fn set_failed_over(&self, failed_over: bool) {
         let mut state = self.shared.state.lock();
         state.failed_over = failed_over;
@@ -173,11 +186,19 @@ impl ReadConfirmation {
             let mut state = self.shared.state.lock();
             state.applied = applied;
             while state.due.front().is_some_and(|(tail, _)| *tail <= applied) {
-                ready.extend(state.due.pop_front().into_iter().flat_map(|(_, readers)| readers));
+                ready.extend(
+                    state
+                        .due
+                        .pop_front()
+                        .into_iter()
+                        .flat_map(|(_, readers)| readers),
+                );
             }
             if state.behind.is_some_and(|(tail, _)| tail <= applied) {
-                state.behind =
-                    state.last_answer.filter(|answer| answer.tail > applied).map(|answer| (answer.tail, answer.at));
+                state.behind = state
+                    .last_answer
+                    .filter(|answer| answer.tail > applied)
+                    .map(|answer| (answer.tail, answer.at));
             }
         }
         for reader in ready {
@@ -190,21 +211,28 @@ impl ReadConfirmation {
         self.shared.state.lock().last_answer
     }
 
-    /// The lag: how long this adapter has known of entries that it has yet to apply. Outages of the journal do not
-    /// count.
+    /// The lag: how long this adapter has known of entries that it has yet to apply. Outages of the
+    /// journal do not count.
     pub fn behind_for(&self) -> Option<Duration> {
-        self.shared.state.lock().behind.map(|(_, since)| since.elapsed())
+        self.shared
+            .state
+            .lock()
+            .behind
+            .map(|(_, since)| since.elapsed())
     }
 
-    /// Asks the journal whenever reads wait, and every second otherwise. Ends when `stop` is cancelled. Also ends if
-    /// the journal has forked or has become shorter, because then this adapter's state cannot be trusted.
+    /// Asks the journal whenever reads wait, and every second otherwise. Ends when `stop` is
+    /// cancelled. Also ends if the journal has forked or has become shorter, because then this
+    /// adapter's state cannot be trusted.
     pub async fn run(
         self,
         journal: Arc<dyn Journal>,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
     ) -> Result<(), End> {
-        let ended = stop.run_until_cancelled(self.poll_tail(journal, &metrics)).await;
+        let ended = stop
+            .run_until_cancelled(self.poll_tail(journal, &metrics))
+            .await;
         let mut state = self.shared.state.lock();
         state.stopped = true;
         state.forget_readers();
@@ -224,7 +252,10 @@ impl ReadConfirmation {
             match journal.check_tail().await {
                 Ok(answer) => {
                     if answer.tail < applied {
-                        return End::Shorter { tail: answer.tail, seen: applied };
+                        return End::Shorter {
+                            tail: answer.tail,
+                            seen: applied,
+                        };
                     }
                     let readers = std::mem::take(&mut self.shared.state.lock().requested);
                     let served = readers.len();
@@ -234,22 +265,27 @@ impl ReadConfirmation {
                         sleep(REST).await;
                     }
                 }
-                // The journal client has seen a higher tail before, whether or not this adapter has applied that far.
+                // The journal client has seen a higher tail before, whether or not this adapter has
+                // applied that far.
                 Err(Error::Shorter { tail, seen }) => return End::Shorter { tail, seen },
                 Err(error) if error.is_fork() => return End::Forked(Forked(error.to_string())),
                 Err(error) => {
                     metrics.reads_failed.add(1);
                     tracing::debug!("no answer to CheckTail: {error}");
-                    self.shared.state.lock().requested.retain(|reader| !reader.is_closed());
+                    self.shared
+                        .state
+                        .lock()
+                        .requested
+                        .retain(|reader| !reader.is_closed());
                     sleep(RETRY).await;
                 }
             }
         }
     }
 
-    /// Returns once a read waits. A wake-up alone does not show that, because it may be left over from a read that is
-    /// answered. If this adapter then asked for the tail, the next read would wait for two requests, and leave
-    /// another such wake-up.
+    /// Returns once a read waits. A wake-up alone does not show that, because it may be left over
+    /// from a read that is answered. If this adapter then asked for the tail, the next read would
+    /// wait for two requests, and leave another such wake-up.
     async fn awaited(&self) {
         while !self.shared.state.lock().is_awaited() {
             self.shared.wake.notified().await;
@@ -259,19 +295,33 @@ impl ReadConfirmation {
     fn on_tail(&self, answer: journal_client::Tail, readers: Vec<oneshot::Sender<()>>) {
         let mut state = self.shared.state.lock();
         let now = Instant::now();
-        let term = state.last_answer.map_or(0, |answer| answer.term).max(answer.term);
-        // A long pause between two answers means that the journal was unreachable, or that this process was paused.
-        // Reset the lag, because nothing could be applied in that time.
-        if state.last_answer.is_some_and(|answer| now.duration_since(answer.at) > OUTAGE) {
+        let term = state
+            .last_answer
+            .map_or(0, |answer| answer.term)
+            .max(answer.term);
+        // A long pause between two answers means that the journal was unreachable, or that this
+        // process was paused. Reset the lag, because nothing could be applied in that time.
+        if state
+            .last_answer
+            .is_some_and(|answer| now.duration_since(answer.at) > OUTAGE)
+        {
             state.behind = None;
         }
-        state.last_answer = Some(JournalAnswer { tail: answer.tail, term, at: now });
+        state.last_answer = Some(JournalAnswer {
+            tail: answer.tail,
+            term,
+            at: now,
+        });
         if answer.tail > state.applied {
             state.behind.get_or_insert((answer.tail, now));
             if !readers.is_empty() {
-                // Drop the reads that have timed out, so that they do not pile up while apply is stalled. They are at
-                // the front, because the oldest reads time out first.
-                while state.due.front().is_some_and(|(_, readers)| readers.iter().all(oneshot::Sender::is_closed)) {
+                // Drop the reads that have timed out, so that they do not pile up while apply is
+                // stalled. They are at the front, because the oldest reads time out first.
+                while state
+                    .due
+                    .front()
+                    .is_some_and(|(_, readers)| readers.iter().all(oneshot::Sender::is_closed))
+                {
                     state.due.pop_front();
                 }
                 state.due.push_back((answer.tail, readers));
@@ -298,7 +348,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_rising_tail_does_not_make_an_adapter_stale() {
         let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("following")));
-        let answer = |tail| Tail { start: Position(1), tail: Position(tail), term: 1 };
+        let answer = |tail| Tail {
+            start: Position(1),
+            tail: Position(tail),
+            term: 1,
+        };
         let reads = ReadConfirmation::new(proposer, Position(1), answer(1), TIMEOUT);
         let behind = |reads: &ReadConfirmation| reads.behind_for().unwrap_or_default();
         for tail in 1..100 {
@@ -306,7 +360,11 @@ mod tests {
             reads.on_tail(answer(tail * 10), Vec::new());
             sleep(Duration::from_millis(100)).await;
             reads.on_applied(Position(tail * 10 - 5));
-            assert!(behind(&reads) < Duration::from_millis(300), "{:?} after {tail}", behind(&reads));
+            assert!(
+                behind(&reads) < Duration::from_millis(300),
+                "{:?} after {tail}",
+                behind(&reads)
+            );
         }
         sleep(Duration::from_secs(60)).await;
         reads.on_tail(answer(2000), Vec::new());
@@ -328,7 +386,11 @@ mod tests {
         let mut read = std::pin::pin!(reads.confirm());
         // Nothing waits for the read's wake-up, as during a request.
         assert!(futures::poll!(&mut read).is_pending());
-        tokio::spawn(reads.clone().run(journal, metrics.clone(), CancellationToken::new()));
+        tokio::spawn(
+            reads
+                .clone()
+                .run(journal, metrics.clone(), CancellationToken::new()),
+        );
         assert_eq!(read.await, Ok(()));
         sleep(IDLE_EVERY / 2).await;
         assert_eq!(metrics.tail_requests.get(), 1);
@@ -337,7 +399,11 @@ mod tests {
     #[tokio::test]
     async fn abandoned_reads_are_dropped_while_apply_stalls() {
         let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("reading")));
-        let answer = Tail { start: Position(1), tail: Position(9), term: 1 };
+        let answer = Tail {
+            start: Position(1),
+            tail: Position(9),
+            term: 1,
+        };
         let reads = ReadConfirmation::new(proposer, Position(1), answer, TIMEOUT);
         for _ in 0..100 {
             let (reader, gone) = oneshot::channel();

@@ -1,17 +1,18 @@
 //! An adapter's name belongs to one process at a time.
 //!
-//! A process takes its name by a `Hello`, which ends the producer that had the name before. After a crash, the
-//! restarted process should do so at once. But a second machine with the same `--name` must not end an adapter that
-//! runs. So the data directory has an [`Identity`], which is part of every `Hello`. A process that finds its own
-//! identity in the journal is a restart of the same adapter, and takes the name at once. A process that finds another
-//! identity first waits for a sign of life from the name's holder. The sign is a status report which shows that the
-//! holder has applied an entry written after the waiting process started. A mere entry of the holder is not enough,
-//! because the entries of a dead process may reach the journal late. If no sign comes, the waiting process takes the
-//! name. But if the journal's leader changed meanwhile, the process waits again, because no adapter can write during a
-//! failover of the journal.
+//! A process takes its name by a `Hello`, which ends the producer that had the name before. After a
+//! crash, the restarted process should do so at once. But a second machine with the same `--name`
+//! must not end an adapter that runs. So the data directory has an [`Identity`], which is part of
+//! every `Hello`. A process that finds its own identity in the journal is a restart of the same
+//! adapter, and takes the name at once. A process that finds another identity first waits for a
+//! sign of life from the name's holder. The sign is a status report which shows that the holder has
+//! applied an entry written after the waiting process started. A mere entry of the holder is not
+//! enough, because the entries of a dead process may reach the journal late. If no sign comes, the
+//! waiting process takes the name. But if the journal's leader changed meanwhile, the process waits
+//! again, because no adapter can write during a failover of the journal.
 //!
-//! A process exits if it finds the holder alive, or if another process takes its name later. The supervisor does not
-//! restart it ([`End::is_for_good`]).
+//! A process exits if it finds the holder alive, or if another process takes its name later. The
+//! supervisor does not restart it ([`End::is_for_good`]).
 
 use std::time::Duration;
 
@@ -24,16 +25,17 @@ use crate::apply::RETRY;
 use crate::end::End;
 use etcd_state::command::{self, Command};
 
-/// How long a process waits for a sign of life from the name's holder before it takes the name. This is long enough for
-/// two status reports, because an adapter writes one at least every second. Two are needed, because the holder may
-/// write the first before it has applied any new entry. By the second, it has applied at least that first report.
+/// How long a process waits for a sign of life from the name's holder before it takes the name.
+/// This is long enough for two status reports, because an adapter writes one at least every second.
+/// Two are needed, because the holder may write the first before it has applied any new entry. By
+/// the second, it has applied at least that first report.
 const SILENT_MAX: Duration = Duration::from_millis(3500);
-/// Longest wait for the journal to report its term. Without an answer the name stays taken, because the holder's
-/// silence proves nothing while the journal is unreachable.
+/// Longest wait for the journal to report its term. Without an answer the name stays taken, because
+/// the holder's silence proves nothing while the journal is unreachable.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// A random number that identifies a data directory. It is drawn when the directory is first used. The chance that two
-/// directories get the same identity is one in four billion.
+/// A random number that identifies a data directory. It is drawn when the directory is first used.
+/// The chance that two directories get the same identity is one in four billion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Identity(pub u32);
 
@@ -49,13 +51,24 @@ impl Identity {
     }
 }
 
-/// Waits until `holder`, the producer that has this name, has been silent for long enough. Fails if the holder shows a
-/// sign of life. `tail` is the journal's tail, read after this process started.
-pub async fn wait_until_free(name: &str, journal: &dyn Journal, tail: Position, holder: Position) -> Result<(), End> {
-    tracing::info!(name, "another process had this name: checking whether it still runs");
+/// Waits until `holder`, the producer that has this name, has been silent for long enough. Fails if
+/// the holder shows a sign of life. `tail` is the journal's tail, read after this process started.
+pub async fn wait_until_free(
+    name: &str,
+    journal: &dyn Journal,
+    tail: Position,
+    holder: Position,
+) -> Result<(), End> {
+    tracing::info!(
+        name,
+        "another process had this name: checking whether it still runs"
+    );
     let mut term = term_of(journal).await;
     loop {
-        if timeout(SILENT_MAX, sign_of_life(name, journal, tail, holder)).await.is_ok() {
+        if timeout(SILENT_MAX, sign_of_life(name, journal, tail, holder))
+            .await
+            .is_ok()
+        {
             return Err(End::NameInUse(name.to_owned()));
         }
         let now = term_of(journal).await;
@@ -81,13 +94,17 @@ async fn sign_of_life(name: &str, journal: &dyn Journal, tail: Position, holder:
             while let Some(Ok(run)) = runs.next().await {
                 from = run.to;
                 for entry in run.entries {
-                    let Ok(body) = command::decode(entry.payload) else { continue };
-                    // Watch every new producer of this name too, because a running holder begins a new producer after
-                    // an outage of the journal.
+                    let Ok(body) = command::decode(entry.payload) else {
+                        continue;
+                    };
+                    // Watch every new producer of this name too, because a running holder begins a
+                    // new producer after an outage of the journal.
                     if matches!(&body.commands[..], [Command::Hello(hello)] if hello.name == name) {
                         producers.push(entry.position);
                     }
-                    let is_new = body.status_report.is_some_and(|status_report| status_report.applied > tail);
+                    let is_new = body
+                        .status_report
+                        .is_some_and(|status_report| status_report.applied > tail);
                     if is_new && producers.contains(&body.producer) {
                         return;
                     }
@@ -105,11 +122,15 @@ mod tests {
     use super::*;
     use etcd_state::command::{EntryBody, Hello, StatusReport};
 
-    /// Writes a status report every second. If `is_live`, the reports name the current tail. Otherwise they name an old
-    /// position, like the delayed entries of a dead process.
+    /// Writes a status report every second. If `is_live`, the reports name the current tail.
+    /// Otherwise they name an old position, like the delayed entries of a dead process.
     async fn report(journal: MemoryJournal, producer: Position, is_live: bool) {
         for seq in 1.. {
-            let applied = if is_live { journal.check_tail().await.unwrap().tail } else { Position(1) };
+            let applied = if is_live {
+                journal.check_tail().await.unwrap().tail
+            } else {
+                Position(1)
+            };
             let status_report = StatusReport {
                 applied,
                 hash: 0,
@@ -128,7 +149,10 @@ mod tests {
                 commands: Vec::new(),
                 callers: Vec::new(),
             };
-            journal.append(Entry::new(command::encode(&body))).await.unwrap();
+            journal
+                .append(Entry::new(command::encode(&body)))
+                .await
+                .unwrap();
             sleep(Duration::from_secs(1)).await;
         }
     }
@@ -143,8 +167,8 @@ mod tests {
         }
     }
 
-    /// A running adapter cannot write during a failover. If that silence freed its name, a second process would take
-    /// the name, and the running adapter would exit.
+    /// A running adapter cannot write during a failover. If that silence freed its name, a second
+    /// process would take the name, and the running adapter would exit.
     #[tokio::test(start_paused = true)]
     async fn silence_during_a_journal_failover_frees_no_name() {
         let journal = MemoryJournal::new("names");
@@ -156,8 +180,19 @@ mod tests {
             let peer_urls = Vec::new();
             let client_urls = Vec::new();
             let replaces = Position(1);
-            let hello = Hello { name: "a".into(), peer_urls, client_urls, nonce: 1, replaces, level: 1, node: None };
-            let producer = running.append(Entry::new(command::encode(&EntryBody::hello(hello)))).await.unwrap();
+            let hello = Hello {
+                name: "a".into(),
+                peer_urls,
+                client_urls,
+                nonce: 1,
+                replaces,
+                level: 1,
+                node: None,
+            };
+            let producer = running
+                .append(Entry::new(command::encode(&EntryBody::hello(hello))))
+                .await
+                .unwrap();
             report(running, producer, true).await;
         });
         let waited = wait_until_free("a", &journal, Position(1), Position(1)).await;

@@ -1,5 +1,5 @@
-//! The replica's periodic tasks: they expire leases, compact, raise the feature level, raise and disarm the NOSPACE
-//! alarm, and log when the journal does not answer.
+//! The replica's periodic tasks: they expire leases, compact, raise the feature level, raise and
+//! disarm the NOSPACE alarm, and log when the journal does not answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,48 +16,65 @@ use crate::env::Drive;
 use crate::lease_clock::{self, LEADER_ENTRY_EVERY};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
-/// Time between two rounds of a periodic task, and between two attempts to take over the leadership from a silent
-/// adapter.
+/// Time between two rounds of a periodic task, and between two attempts to take over the leadership
+/// from a silent adapter.
 const TICK: Duration = Duration::from_secs(1);
-/// Measurements for which a store on a shared disk must lack both space and a standby adapter before it raises the
-/// NOSPACE alarm. The supervisor needs some seconds to find a standby adapter after a start or an election.
+/// Measurements for which a store on a shared disk must lack both space and a standby adapter
+/// before it raises the NOSPACE alarm. The supervisor needs some seconds to find a standby adapter
+/// after a start or an election.
 const STANDBY_CHECKS: u32 = 10;
 
-/// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership from a leader that
-/// has become silent.
+/// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership
+/// from a leader that has become silent.
 pub async fn run_lease_clock(replica: Arc<Replica>) {
     let mut ticks = tokio::time::interval(lease_clock::TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut may_lead_from = Instant::now();
     loop {
         ticks.tick().await;
-        let (leader, term, is_alone) =
-            replica.view.with_state(|state| (state.leading_producer(), state.term(), state.producers().len() < 2));
+        let (leader, term, is_alone) = replica.view.with_state(|state| {
+            (
+                state.leading_producer(),
+                state.term(),
+                state.producers().len() < 2,
+            )
+        });
         let now = Instant::now();
         let last_entry = replica.proposer.last_applied();
         let leads = replica.proposer.producer() == Some(leader);
-        let due = replica.leases.lock().tick(now, last_entry, (!leads).then_some(leader));
-        due.proposals.into_iter().for_each(|command| replica.proposer.submit(command));
+        let due = replica
+            .leases
+            .lock()
+            .tick(now, last_entry, (!leads).then_some(leader));
+        due.proposals
+            .into_iter()
+            .for_each(|command| replica.proposer.submit(command));
         if due.leader_is_silent
             && now >= may_lead_from
             && !replica.is_learner()
             && let Some(target) = replica.member_id.get().copied()
         {
-            tracing::info!(term, "the leading adapter is silent, taking over the leadership");
-            replica.proposer.submit(Command::MoveLeader { target, term });
+            tracing::info!(
+                term,
+                "the leading adapter is silent, taking over the leadership"
+            );
+            replica
+                .proposer
+                .submit(Command::MoveLeader { target, term });
             may_lead_from = now + TICK;
         }
-        // Send a status report if the lease clock needs an entry. An idle leader also sends one, because the other
-        // adapters would take over the leadership if it stayed silent.
-        let is_quiet = last_entry.is_some_and(|sent| now.duration_since(sent) >= LEADER_ENTRY_EVERY);
+        // Send a status report if the lease clock needs an entry. An idle leader also sends one,
+        // because the other adapters would take over the leadership if it stayed silent.
+        let is_quiet =
+            last_entry.is_some_and(|sent| now.duration_since(sent) >= LEADER_ENTRY_EVERY);
         if due.needs_entry || (leads && !is_alone && is_quiet) {
             drop(replica.proposer.report());
         }
     }
 }
 
-/// Trims an ephemeral journal up to the applied position. Such a journal exists only in this process, so no adapter
-/// will read the applied entries again.
+/// Trims an ephemeral journal up to the applied position. Such a journal exists only in this
+/// process, so no adapter will read the applied entries again.
 pub async fn trim_applied(replica: Arc<Replica>, journal: Arc<dyn Journal>) {
     loop {
         tokio::time::sleep(TICK).await;
@@ -73,48 +90,67 @@ pub async fn auto_compact(replica: Arc<Replica>) {
     let mut schedule = Schedule::new(replica.config.compaction, Instant::now());
     loop {
         tokio::time::sleep(TICK).await;
-        let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else { continue };
+        let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else {
+            continue;
+        };
         if replica.leads() && revision > replica.view.compact_revision().max(0) {
             tracing::info!(revision, "starting an automatic compaction");
-            let _ = replica.proposer.propose_here(Command::Compact { revision }).await;
+            let _ = replica
+                .proposer
+                .propose_here(Command::Compact { revision })
+                .await;
         }
     }
 }
 
-/// Raises the feature level once all members have supported a higher one for a day. Only the adapter that leads
-/// proposes it.
+/// Raises the feature level once all members have supported a higher one for a day. Only the
+/// adapter that leads proposes it.
 pub async fn raise_level(replica: Arc<Replica>) {
     let mut support = Support::default();
     loop {
         tokio::time::sleep(TICK).await;
-        let (in_force, common) = replica.view.with_state(|state| (state.level(), state.common_level()));
+        let (in_force, common) = replica
+            .view
+            .with_state(|state| (state.level(), state.common_level()));
         // Without the journal, the state does not show which members are down.
-        let due = support.check(common.filter(|_| replica.has_leader()), Instant::now(), replica.config.level_wait);
+        let due = support.check(
+            common.filter(|_| replica.has_leader()),
+            Instant::now(),
+            replica.config.level_wait,
+        );
         if let Some(level) = due.filter(|level| *level > in_force && replica.leads()) {
-            tracing::info!(level, "raising the feature level, because all adapters have supported it for a day");
+            tracing::info!(
+                level,
+                "raising the feature level, because all adapters have supported it for a day"
+            );
             replica.proposer.submit(Command::RaiseLevel { level });
         }
     }
 }
 
-/// Raises the NOSPACE alarm when writes through other members take the data beyond this member's quota, as etcd does.
-/// Plain adapters do not, because one that is added with the default quota would stop the writes of all others.
+/// Raises the NOSPACE alarm when writes through other members take the data beyond this member's
+/// quota, as etcd does. Plain adapters do not, because one that is added with the default quota
+/// would stop the writes of all others.
 pub async fn watch_quota(replica: Arc<Replica>) {
-    let (Some(_), Some(quota)) = (replica.config.node, replica.config.limits.quota_bytes) else { return };
+    let (Some(_), Some(quota)) = (replica.config.node, replica.config.limits.quota_bytes) else {
+        return;
+    };
     let mut before = replica.view.logical_bytes();
     loop {
         tokio::time::sleep(TICK).await;
         let bytes = replica.view.logical_bytes();
         // Only growth counts, so that a disarmed alarm stays off until the next write.
         let has_grown = std::mem::replace(&mut before, bytes) < bytes;
-        // Catch up first, because a compaction may have followed the entries that this member has applied so far.
+        // Catch up first, because a compaction may have followed the entries that this member has
+        // applied so far.
         if has_grown && bytes >= quota && replica.reads.confirm().await.is_ok() {
             replica.enforce_quota(0);
         }
     }
 }
 
-/// Disarms the NOSPACE alarms once there is disk space again, if the operator has enabled automatic disarming.
+/// Disarms the NOSPACE alarms once there is disk space again, if the operator has enabled automatic
+/// disarming.
 pub async fn auto_disarm(replica: Arc<Replica>) {
     if !replica.config.auto_disarm {
         return;
@@ -122,32 +158,45 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
     let quota = replica.config.limits.quota_bytes.unwrap_or(u64::MAX);
     loop {
         tokio::time::sleep(TICK).await;
-        // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of free space, so that
-        // the next write does not raise the alarm again. With partitions no quota raises the alarm.
-        let is_near_quota = replica.partitions.in_force().is_none() && replica.view.logical_bytes() > quota / 10 * 9;
+        // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of
+        // free space, so that the next write does not raise the alarm again. With partitions no
+        // quota raises the alarm.
+        let is_near_quota = replica.partitions.in_force().is_none()
+            && replica.view.logical_bytes() > quota / 10 * 9;
         if is_near_quota || replica.is_below_reserve() {
             continue;
         }
-        // Only the adapter that raised an alarm knows whether its own disk has space again. So leave the alarms of
-        // other live adapters to them, and disarm only this member's alarms and those of members without a live
-        // adapter.
+        // Only the adapter that raised an alarm knows whether its own disk has space again. So
+        // leave the alarms of other live adapters to them, and disarm only this member's alarms and
+        // those of members without a live adapter.
         let raised: Vec<_> = replica.view.with_state(|state| {
-            let lives = |id: u64| state.member(id).is_some_and(|member| member.producer.is_some());
+            let lives = |id: u64| {
+                state
+                    .member(id)
+                    .is_some_and(|member| member.producer.is_some())
+            };
             let is_ours = |id: u64| replica.member_id.get() == Some(&id) || !lives(id);
-            state.alarms().filter(|alarm| alarm.kind == AlarmKind::NoSpace && is_ours(alarm.member)).collect()
+            state
+                .alarms()
+                .filter(|alarm| alarm.kind == AlarmKind::NoSpace && is_ours(alarm.member))
+                .collect()
         });
         for alarm in raised {
             tracing::info!("enough space is free again, disarming the NOSPACE alarm");
             let action = AlarmAction::Deactivate;
             let member = alarm.member;
             let kind = alarm.kind;
-            replica.proposer.submit(Command::Alarm { action, member, kind });
+            replica.proposer.submit(Command::Alarm {
+                action,
+                member,
+                kind,
+            });
         }
     }
 }
 
-/// Logs when the journal stops answering, and when it answers again. A failover of the journal is too short to be
-/// logged.
+/// Logs when the journal stops answering, and when it answers again. A failover of the journal is
+/// too short to be logged.
 pub async fn watch_journal(replica: Arc<Replica>) {
     let mut answered = false;
     let mut lost = false;
@@ -167,7 +216,8 @@ pub async fn watch_journal(replica: Arc<Replica>) {
     }
 }
 
-/// Flushes the store when the journal is lost, because the store may then be the only copy of the last writes.
+/// Flushes the store when the journal is lost, because the store may then be the only copy of the
+/// last writes.
 pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
     let mut flushed = None;
     loop {
@@ -180,10 +230,12 @@ pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
     }
 }
 
-/// Watches the store's free disk space, and raises the NOSPACE alarm early enough that deletes and compactions still
-/// have space to run.
+/// Watches the store's free disk space, and raises the NOSPACE alarm early enough that deletes and
+/// compactions still have space to run.
 pub async fn watch_store_space(replica: Arc<Replica>) {
-    let Some(store_space) = &replica.store_space else { return };
+    let Some(store_space) = &replica.store_space else {
+        return;
+    };
     let mut ballast = false;
     let mut standby = StandbyChecks::default();
     loop {
@@ -203,11 +255,15 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
                     );
                 }
                 if replica.snapshots.revoke_oldest() {
-                    tracing::warn!("closed the oldest snapshot, because it kept the store from dropping old rows");
+                    tracing::warn!(
+                        "closed the oldest snapshot, because it kept the store from dropping old rows"
+                    );
                 }
-                // Raise the alarm now if the store has no compacted rows left to delete. Otherwise the deletion will
-                // soon free space, so raise the alarm only once half of the reserve is used.
-                let is_lasting = replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
+                // Raise the alarm now if the store has no compacted rows left to delete. Otherwise
+                // the deletion will soon free space, so raise the alarm only once half of the
+                // reserve is used.
+                let is_lasting =
+                    replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
                 standby.count(replica.fails_over_for_space());
                 if is_lasting && (!replica.config.shares_disk || standby.is_missing()) {
                     replica.raise_no_space();
@@ -226,8 +282,8 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
 
 /// Counts whether a store that lacks space has a standby adapter.
 ///
-/// Two adapters that both lack space can take each other for a standby: both become unready, so both lose their standby
-/// and become ready again. So only a standby that stays resets the count.
+/// Two adapters that both lack space can take each other for a standby: both become unready, so
+/// both lose their standby and become ready again. So only a standby that stays resets the count.
 #[derive(Default)]
 struct StandbyChecks {
     without: u32,
@@ -237,7 +293,11 @@ struct StandbyChecks {
 
 impl StandbyChecks {
     fn count(&mut self, has_standby: bool) {
-        self.with = if has_standby { self.with.saturating_add(1) } else { 0 };
+        self.with = if has_standby {
+            self.with.saturating_add(1)
+        } else {
+            0
+        };
         self.without = self.without.saturating_add(u32::from(!has_standby));
         if self.with > STANDBY_CHECKS {
             self.without = 0;
@@ -263,6 +323,9 @@ mod tests {
             })
         };
         assert!(is_ever_missing(|check| check % 2 == 0));
-        assert!(!is_ever_missing(|check| check % 60 > 5), "an election now and then is no reason for the alarm");
+        assert!(
+            !is_ever_missing(|check| check % 60 > 5),
+            "an election now and then is no reason for the alarm"
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! The record in an adapter's data directory: which journal the adapter runs on. It is written before the adapter
-//! serves. With it, the adapter recognises a journal that is not the continuation of its cluster, even if the store is
-//! empty or damaged. A second copy in `--record-dir` outlasts a data directory on tmpfs.
+//! The record in an adapter's data directory: which journal the adapter runs on. It is written
+//! before the adapter serves. With it, the adapter recognises a journal that is not the
+//! continuation of its cluster, even if the store is empty or damaged. A second copy in
+//! `--record-dir` outlasts a data directory on tmpfs.
 
 use std::io;
 
@@ -15,15 +16,16 @@ pub struct Record {
     pub cluster_id: String,
     pub id: JournalId,
     pub identity: JournalIdentity,
-    /// The store holds entries that this journal has lost. The journal may have grown again since then, so positions no
-    /// longer tell whether another copy has all that the store holds.
+    /// The store holds entries that this journal has lost. The journal may have grown again since
+    /// then, so positions no longer tell whether another copy has all that the store holds.
     pub is_ahead: bool,
-    /// How the journal contradicts what this adapter has served. The adapter never runs on this journal again, even if
-    /// the contradiction ends, because clients may have seen both histories.
+    /// How the journal contradicts what this adapter has served. The adapter never runs on this
+    /// journal again, even if the contradiction ends, because clients may have seen both histories.
     pub fork: Option<Forked>,
 }
 
-/// The journal has another history than this adapter has served. The text says from which position on.
+/// The journal has another history than this adapter has served. The text says from which position
+/// on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forked(pub String);
 
@@ -65,36 +67,84 @@ impl Record {
     pub fn of(description: &Description) -> Record {
         let name = description.name.clone();
         let cluster_id = description.cluster_id.clone();
-        Record { name, cluster_id, id: description.id, identity: description.identity(), is_ahead: false, fork: None }
+        Record {
+            name,
+            cluster_id,
+            id: description.id,
+            identity: description.identity(),
+            is_ahead: false,
+            fork: None,
+        }
     }
 
     pub fn with_fork(self, fork: Forked) -> Record {
-        Record { is_ahead: true, fork: Some(fork), ..self }
+        Record {
+            is_ahead: true,
+            fork: Some(fork),
+            ..self
+        }
     }
 
     /// How the journal's history contradicts the store, if it does.
     pub fn contradiction(&self) -> Option<String> {
         let fork = self.fork.as_ref().map(|fork| fork.0.as_str());
-        fork.or(self.is_ahead.then_some("it holds entries that the journal lacks")).map(str::to_owned)
+        fork.or(self
+            .is_ahead
+            .then_some("it holds entries that the journal lacks"))
+            .map(str::to_owned)
     }
 
     /// Whether this is the record of that journal.
     pub fn is_of(&self, description: &Description) -> bool {
-        self.identity.key == description.identity().key && self.identity.lineage == description.lineage
+        self.identity.key == description.identity().key
+            && self.identity.lineage == description.lineage
     }
 
     pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
-        let JournalIdentity { key, lineage: Lineage(lineage), generation } = self.identity;
+        let JournalIdentity {
+            key,
+            lineage: Lineage(lineage),
+            generation,
+        } = self.identity;
         let journal = self.name.clone();
         let cluster_id = self.cluster_id.clone();
         let fork = self.fork.clone().map(|fork| fork.0);
-        let file = File { journal, cluster_id, id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead, fork };
+        let file = File {
+            journal,
+            cluster_id,
+            id: self.id.0,
+            key,
+            lineage,
+            generation,
+            is_ahead: self.is_ahead,
+            fork,
+        };
         Ok(serde_json::to_vec(&file)?)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Record> {
-        let File { journal, cluster_id, id, key, lineage, generation, is_ahead, fork } = serde_json::from_slice(bytes)?;
-        let identity = JournalIdentity { key, lineage: Lineage(lineage), generation };
-        Ok(Record { name: journal, cluster_id, id: JournalId(id), identity, is_ahead, fork: fork.map(Forked) })
+        let File {
+            journal,
+            cluster_id,
+            id,
+            key,
+            lineage,
+            generation,
+            is_ahead,
+            fork,
+        } = serde_json::from_slice(bytes)?;
+        let identity = JournalIdentity {
+            key,
+            lineage: Lineage(lineage),
+            generation,
+        };
+        Ok(Record {
+            name: journal,
+            cluster_id,
+            id: JournalId(id),
+            identity,
+            is_ahead,
+            fork: fork.map(Forked),
+        })
     }
 }

@@ -1,14 +1,18 @@
-//! Snapshots: everything that can be read at one position, for readers that take long (checkpoints, backups, hashes).
+//! Snapshots: everything that can be read at one position, for readers that take long (checkpoints,
+//! backups, hashes).
 //!
-//! Opening a snapshot copies nothing. Apply opens it between two batches of entries: it notes the position, revisions
-//! and hashes, and makes the store keep its present rows, even if they are deleted later. A walk of the index then
-//! lists the versions that belong to the snapshot. The list is exact although apply continues, because the walk ignores
-//! newer versions, and the index drops no compacted versions during a walk. The walk ends before the reader gets the
-//! snapshot, so a slow reader cannot delay the index's cleanup. Sweeps (deletions of compacted rows) go on while a
-//! snapshot is open. They copy few live rows then, because the snapshot keeps the old files beside the new ones.
+//! Opening a snapshot copies nothing. Apply opens it between two batches of entries: it notes the
+//! position, revisions and hashes, and makes the store keep its present rows, even if they are
+//! deleted later. A walk of the index then lists the versions that belong to the snapshot. The list
+//! is exact although apply continues, because the walk ignores newer versions, and the index drops
+//! no compacted versions during a walk. The walk ends before the reader gets the snapshot, so a
+//! slow reader cannot delay the index's cleanup. Sweeps (deletions of compacted rows) go on while a
+//! snapshot is open. They copy few live rows then, because the snapshot keeps the old files beside
+//! the new ones.
 //!
-//! An open snapshot keeps disk space in use. So when the store runs short of space, the oldest snapshot is revoked
-//! (closed), and its reader gets an error. Short reads and watchers never hold a snapshot.
+//! An open snapshot keeps disk space in use. So when the store runs short of space, the oldest
+//! snapshot is revoked (closed), and its reader gets an error. Short reads and watchers never hold
+//! a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,9 +29,9 @@ use etcd_state::mvcc::{At, Key, Revision, Row, etcd_row};
 
 /// Number of keys that a walk visits each time it locks the index.
 const STEP_KEYS: usize = 1000;
-/// Limits on one piece, which is what one call of [`Snapshot::rows`] reads. They are small, because reading a piece
-/// keeps a core busy for some milliseconds, and a reader pauses only between pieces. Pieces of 4 MiB doubled the 99th
-/// percentile of put latency on a machine with two cores.
+/// Limits on one piece, which is what one call of [`Snapshot::rows`] reads. They are small, because
+/// reading a piece keeps a core busy for some milliseconds, and a reader pauses only between
+/// pieces. Pieces of 4 MiB doubled the 99th percentile of put latency on a machine with two cores.
 const PIECE_ROWS: usize = 1024;
 pub const PIECE_BYTES: usize = 1 << 20;
 
@@ -63,7 +67,8 @@ struct Request {
     opened: oneshot::Sender<(Snapshot, IndexHold)>,
 }
 
-/// While a clone of this value exists, the index keeps the versions that a compaction made obsolete.
+/// While a clone of this value exists, the index keeps the versions that a compaction made
+/// obsolete.
 #[derive(Clone, Default)]
 pub struct IndexHold(Arc<()>);
 
@@ -76,14 +81,20 @@ impl Snapshots {
         self.request(None).await
     }
 
-    /// Opens a snapshot of the state after the marker of a checkpoint. Call this before the marker is proposed, because
-    /// apply must have the request when it reaches the marker. The call itself makes the request, so the future may be
-    /// polled later.
-    pub fn open_after_marker(&self, checkpoint: JournalId) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
+    /// Opens a snapshot of the state after the marker of a checkpoint. Call this before the marker
+    /// is proposed, because apply must have the request when it reaches the marker. The call itself
+    /// makes the request, so the future may be polled later.
+    pub fn open_after_marker(
+        &self,
+        checkpoint: JournalId,
+    ) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
         self.request(Some(checkpoint))
     }
 
-    fn request(&self, marker_of: Option<JournalId>) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
+    fn request(
+        &self,
+        marker_of: Option<JournalId>,
+    ) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
         let (opened, opening) = oneshot::channel();
         let mut registry = self.0.lock();
         if !registry.ended {
@@ -97,19 +108,27 @@ impl Snapshots {
         }
     }
 
-    /// Opens the requested snapshots. With `None`, opens those that are wanted as soon as possible. With a checkpoint's
-    /// id, opens those that wait for that checkpoint's marker. Only apply may call this, and only when everything that
-    /// it applied is written.
+    /// Opens the requested snapshots. With `None`, opens those that are wanted as soon as possible.
+    /// With a checkpoint's id, opens those that wait for that checkpoint's marker. Only apply may
+    /// call this, and only when everything that it applied is written.
     pub fn serve(&self, marker_of: Option<JournalId>, view: &View) -> Result<(), StoreError> {
         loop {
             let request = {
                 let mut registry = self.0.lock();
-                registry.requests.retain(|request| !request.opened.is_closed());
-                let next = registry.requests.iter().position(|request| request.marker_of == marker_of);
+                registry
+                    .requests
+                    .retain(|request| !request.opened.is_closed());
+                let next = registry
+                    .requests
+                    .iter()
+                    .position(|request| request.marker_of == marker_of);
                 next.map(|next| registry.requests.swap_remove(next))
             };
-            let Some(request) = request else { return Ok(()) };
-            // If the requester has just gone, the send fails, which drops the snapshot and so closes it.
+            let Some(request) = request else {
+                return Ok(());
+            };
+            // If the requester has just gone, the send fails, which drops the snapshot and so
+            // closes it.
             let _ = request.opened.send((self.open_now(view)?, self.walk()));
         }
     }
@@ -133,13 +152,16 @@ impl Snapshots {
             places: Vec::new(),
             is_sorted: false,
             read: 0,
-            _registration: Registration { snapshots: self.clone(), number },
+            _registration: Registration {
+                snapshots: self.clone(),
+                number,
+            },
             view: view.clone(),
         }))
     }
 
-    /// Makes the index keep its compacted versions until the returned value is dropped. Only for a walk of the index
-    /// that takes seconds at most.
+    /// Makes the index keep its compacted versions until the returned value is dropped. Only for a
+    /// walk of the index that takes seconds at most.
     pub fn walk(&self) -> IndexHold {
         self.0.lock().walks.clone()
     }
@@ -177,8 +199,8 @@ struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        // The variable keeps the content alive until the registry's lock is released, because freeing the content may
-        // take long.
+        // The variable keeps the content alive until the registry's lock is released, because
+        // freeing the content may take long.
         let _content = self.snapshots.0.lock().open.remove(&self.number);
     }
 }
@@ -194,7 +216,10 @@ pub struct Place {
 
 impl Place {
     fn at(self) -> At {
-        At { main: self.main, sub: self.sub }
+        At {
+            main: self.main,
+            sub: self.sub,
+        }
     }
 }
 
@@ -219,30 +244,34 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Walks the index, and fills `places` with every version that can be read from the compact revision up to the
-    /// snapshot's revision. A content hash covers the same versions.
+    /// Walks the index, and fills `places` with every version that can be read from the compact
+    /// revision up to the snapshot's revision. A content hash covers the same versions.
     async fn list(&mut self) {
         let floor = self.compact_revision;
         let bound = At::end_of(self.revision);
         // Reserved exactly, because a growing list could take twice the memory.
-        self.places.reserve_exact(self.view.with_state(|state| state.index().versions()) as usize);
+        self.places
+            .reserve_exact(self.view.with_state(|state| state.index().versions()) as usize);
         let mut next = Some(Key::from([]));
         while let Some(from) = next {
             let places = &mut self.places;
             next = self.view.with_state(|state| {
-                state.index().content(&from, floor, bound, STEP_KEYS, &mut |key, version| {
-                    let At { main, sub } = version.at;
-                    let length = etcd_row::length(key, version) as u32;
-                    places.push(Place { main, sub, length });
-                })
+                state
+                    .index()
+                    .content(&from, floor, bound, STEP_KEYS, &mut |key, version| {
+                        let At { main, sub } = version.at;
+                        let length = etcd_row::length(key, version) as u32;
+                        places.push(Place { main, sub, length });
+                    })
             });
             liveness::advanced();
             tokio::task::yield_now().await;
         }
     }
 
-    /// Puts the versions in order. There may be millions of them, so sorting is left to the reader, which blocks
-    /// anyway. The thread that opens a snapshot must not sort, because it also sends writes or serves clients.
+    /// Puts the versions in order. There may be millions of them, so sorting is left to the reader,
+    /// which blocks anyway. The thread that opens a snapshot must not sort, because it also sends
+    /// writes or serves clients.
     fn sort(&mut self) {
         if !std::mem::replace(&mut self.is_sorted, true) {
             self.places.sort_unstable();
@@ -254,8 +283,8 @@ impl Snapshot {
         self.places.len()
     }
 
-    /// The length of each version in etcd's encoding, in the order of the history. The first call may block, because it
-    /// sorts the versions.
+    /// The length of each version in etcd's encoding, in the order of the history. The first call
+    /// may block, because it sorts the versions.
     pub fn lengths(&mut self) -> impl Iterator<Item = usize> {
         self.sort();
         self.places.iter().map(|place| place.length as usize)
@@ -263,24 +292,33 @@ impl Snapshot {
 
     /// The records of the state: leases, members, producers and the rest that has no revisions.
     pub fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, Closed> {
-        Ok(self.content.lock().as_mut().ok_or(Closed::Revoked)?.records()?)
+        Ok(self
+            .content
+            .lock()
+            .as_mut()
+            .ok_or(Closed::Revoked)?
+            .records()?)
     }
 
-    /// The next rows, in the order of their places. Empty after the last one. Blocks for as long as reading a piece
-    /// takes.
+    /// The next rows, in the order of their places. Empty after the last one. Blocks for as long as
+    /// reading a piece takes.
     pub fn rows(&mut self) -> Result<Vec<Row>, Closed> {
         self.sort();
         while self.read < self.places.len() {
             let mut content = self.content.lock();
-            let mut rows = content.as_mut().ok_or(Closed::Revoked)?.rows(PIECE_ROWS, PIECE_BYTES)?;
+            let mut rows = content
+                .as_mut()
+                .ok_or(Closed::Revoked)?
+                .rows(PIECE_ROWS, PIECE_BYTES)?;
             drop(content);
             if rows.is_empty() {
                 return Err(StoreError::Missing(self.places[self.read].at()).into());
             }
             let places = &self.places;
             let read = &mut self.read;
-            // Keep only the rows that `places` lists, because the store may still hold compacted rows. It is enough to
-            // compare each row with the next unread place, because both are sorted, and every place has its row.
+            // Keep only the rows that `places` lists, because the store may still hold compacted
+            // rows. It is enough to compare each row with the next unread place, because both are
+            // sorted, and every place has its row.
             rows.retain(|row| {
                 let belongs = places.get(*read).is_some_and(|place| place.at() == row.at);
                 *read += usize::from(belongs);
@@ -309,11 +347,24 @@ mod tests {
             let at = At::start_of(main);
             let key = key.as_bytes().into();
             let value = Bytes::from_static(b"v");
-            Row { at, key, value, create: main, version: 1, lease: 0 }
+            Row {
+                at,
+                key,
+                value,
+                create: main,
+                version: 1,
+                lease: 0,
+            }
         };
         let rows = vec![row(2, "b"), row(3, "a")];
         let auth = State::new(1).auth().clone();
-        let imported = Imported { revision: 3, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth };
+        let imported = Imported {
+            revision: 3,
+            compact_revision: -1,
+            leases: Vec::new(),
+            alarms: Vec::new(),
+            auth,
+        };
         let mut restore = Restore::import(imported);
         rows.iter().for_each(|row| restore.row(row).unwrap());
         let store = Store::memory(Arc::new(Memory::new()));

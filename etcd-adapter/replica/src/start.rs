@@ -1,4 +1,5 @@
-//! Starts a [`Replica`]: replays the journal, takes the adapter's name, and runs the replica's background tasks.
+//! Starts a [`Replica`]: replays the journal, takes the adapter's name, and runs the replica's
+//! background tasks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,8 +26,8 @@ use super::name::{self, Identity};
 use super::nodes::Nodes;
 use super::partitions::{Defaults, Partitions, Quotas, Refresh};
 use super::periodic_tasks::{
-    auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
-    watch_quota, watch_store_space,
+    auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied,
+    watch_journal, watch_quota, watch_store_space,
 };
 use super::proposal::{Proposals, SelfDescription};
 use super::view::View;
@@ -43,7 +44,8 @@ use etcd_state::mvcc::{Member, State};
 
 /// Timeout at startup for appending the status report which announces that this adapter is serving.
 const REPORT_MAX: Duration = Duration::from_secs(2);
-/// How long the adapter waits for the journal to accept its `Hello`. After that, the adapter serves reads anyway.
+/// How long the adapter waits for the journal to accept its `Hello`. After that, the adapter serves
+/// reads anyway.
 const HELLO_MAX: Duration = Duration::from_secs(1);
 /// Interval at which an offline replica opens the snapshots that clients have requested.
 const SNAPSHOTS_EVERY: Duration = Duration::from_millis(100);
@@ -72,15 +74,22 @@ pub struct Background {
 }
 
 impl Replica {
-    /// Replays the journal, starts all background tasks, proposes `Hello`, and waits until this adapter has learned its
-    /// member id from the journal.
+    /// Replays the journal, starts all background tasks, proposes `Hello`, and waits until this
+    /// adapter has learned its member id from the journal.
     pub async fn start(
         journal: Arc<dyn Journal>,
         description: Description,
         nodes: Option<Arc<Nodes>>,
         process: Process<'_>,
     ) -> Result<(Arc<Replica>, Background), End> {
-        let Process { config, env, metrics, progress, stop, .. } = process;
+        let Process {
+            config,
+            env,
+            metrics,
+            progress,
+            stop,
+            ..
+        } = process;
         if let Source::Cluster(_) = config.source {
             boot::check_policy(&description)?;
         }
@@ -90,16 +99,37 @@ impl Replica {
             reading: Worker::begin(env.drive, "catch-up")?,
             journal: journal.clone(),
         };
-        let mut replayed =
-            replay::replay(config, env, journal, description, metrics.clone(), progress, &background.applying).await?;
+        let mut replayed = replay::replay(
+            config,
+            env,
+            journal,
+            description,
+            metrics.clone(),
+            progress,
+            &background.applying,
+        )
+        .await?;
         let partitions = Partitions::default();
-        let file_system_bytes = replayed.store_space.as_ref().and_then(|store_space| store_space.total().ok());
-        let defaults = Defaults { quota: config.limits.quota_bytes, file_system_bytes };
+        let file_system_bytes = replayed
+            .store_space
+            .as_ref()
+            .and_then(|store_space| store_space.total().ok());
+        let defaults = Defaults {
+            quota: config.limits.quota_bytes,
+            file_system_bytes,
+        };
         let mut refresh = Refresh::new(replayed.applier.view.clone(), partitions.clone(), defaults);
-        refresh.reload().await.context("cannot read the partition table")?;
+        refresh
+            .reload()
+            .await
+            .context("cannot read the partition table")?;
         clear_if_full(config, &partitions, &mut replayed).await?;
-        let tier = partitions.in_force().and_then(|in_force| in_force.table.tier);
-        let needs_bytes = tier.map(|tier| tier.compressed_bytes()).or(config.limits.quota_bytes);
+        let tier = partitions
+            .in_force()
+            .and_then(|in_force| in_force.table.tier);
+        let needs_bytes = tier
+            .map(|tier| tier.compressed_bytes())
+            .or(config.limits.quota_bytes);
         if let Some((store_space, needs_bytes)) = replayed.store_space.as_ref().zip(needs_bytes) {
             store_space.warn_if_too_small(needs_bytes);
         }
@@ -109,29 +139,47 @@ impl Replica {
             Some((own, nodes)) => Some(nodes.enter(*own, config, &replayed.applier.view).await?),
             None => None,
         };
-        let (identity, current) = take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
+        let (identity, current) =
+            take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
 
-        let (replica, proposals) = Replica::new(&mut replayed, identity, hello_node, current, partitions, process);
+        let (replica, proposals) = Replica::new(
+            &mut replayed,
+            identity,
+            hello_node,
+            current,
+            partitions,
+            process,
+        );
         let replica = Arc::new(Replica { nodes, ..replica });
         if let Some((own, nodes)) = &own_node {
-            background.tasks.until_stop(nodes.clone().follow(*own, replica.clone(), env.clone()));
-            background.tasks.until_stop(nodes.clone().watch_vote(replayed.description.id, replica.clone()));
+            background
+                .tasks
+                .until_stop(nodes.clone().follow(*own, replica.clone(), env.clone()));
+            background.tasks.until_stop(
+                nodes
+                    .clone()
+                    .watch_vote(replayed.description.id, replica.clone()),
+            );
         }
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);
         background.follow_journal(&replica, replayed, proposals, process);
         background.run_periodic_tasks(&replica, env.drive);
         background.tasks.until_stop(refresh.run());
-        // Wait for the member id, because every response header contains it. If the id and a task's failure are both
-        // ready, the id wins (`biased`): the start succeeds, and the caller gets the failure from `Adapter::failed`.
+        // Wait for the member id, because every response header contains it. If the id and a task's
+        // failure are both ready, the id wins (`biased`): the start succeeds, and the caller gets
+        // the failure from `Adapter::failed`.
         tokio::select! {
             biased;
             Ok(_) = has_joined.wait_for(|joined| *joined) => {}
             () = hello_is_late(&replica) => {}
             error = background.tasks.first_failure() => return Err(error),
         }
-        // Operators promote a learner as soon as it serves, and the promotion is refused until its node has caught up.
-        if let Some((own, nodes)) = own_node.filter(|(own, _)| !own.is_retiring && replica.is_learner()) {
+        // Operators promote a learner as soon as it serves, and the promotion is refused until its
+        // node has caught up.
+        if let Some((own, nodes)) =
+            own_node.filter(|(own, _)| !own.is_retiring && replica.is_learner())
+        {
             tokio::select! {
                 biased;
                 () = progress.follow(Step::CatchingUp, nodes.wait_as_learner(own.id, &replica)) => {}
@@ -141,32 +189,61 @@ impl Replica {
         Ok((replica, background))
     }
 
-    /// Opens the store without a journal, to hand it out. Returns `None` if the store holds no state. The replica's
-    /// only task, which opens snapshots, is added to `tasks`.
-    pub async fn offline(process: Process<'_>, tasks: &mut Tasks) -> anyhow::Result<Option<Arc<Replica>>> {
+    /// Opens the store without a journal, to hand it out. Returns `None` if the store holds no
+    /// state. The replica's only task, which opens snapshots, is added to `tasks`.
+    pub async fn offline(
+        process: Process<'_>,
+        tasks: &mut Tasks,
+    ) -> anyhow::Result<Option<Arc<Replica>>> {
         let Process { config, env, .. } = process;
-        let Some((record, store, state)) = boot::open_offline(config, env).await? else { return Ok(None) };
+        let Some((record, store, state)) = boot::open_offline(config, env).await? else {
+            return Ok(None);
+        };
         let cluster_id = state.cluster();
         let member = own_member(config, &state).map(|member| member.id);
-        // The replica's parts need a journal, but never use this one, because their tasks do not run.
+        // The replica's parts need a journal, but never use this one, because their tasks do not
+        // run.
         let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name.clone()));
-        // The store of a killed adapter lacks entries that its clients have seen. Status shows that as the tail.
-        let served = env.data_directory.is_none().then(|| served::read(&config.data_dir)).flatten();
-        let served = served.filter(|(key, _)| *key == record.identity.key).map(|(_, served)| served);
+        // The store of a killed adapter lacks entries that its clients have seen. Status shows that
+        // as the tail.
+        let served = env
+            .data_directory
+            .is_none()
+            .then(|| served::read(&config.data_dir))
+            .flatten();
+        let served = served
+            .filter(|(key, _)| *key == record.identity.key)
+            .map(|(_, served)| served);
         let mut replayed = ReplayedReplica {
             description: journal.describe().await?,
-            tail: Tail { tail: served.unwrap_or(state.applied()), ..journal.check_tail().await? },
+            tail: Tail {
+                tail: served.unwrap_or(state.applied()),
+                ..journal.check_tail().await?
+            },
             entries: journal.clone(),
             journal,
             applier: Applier::new(state, store, record.identity.key, env.drive),
             cluster_id,
             store_space: None,
         };
-        let (replica, _) =
-            Replica::new(&mut replayed, Identity::default(), None, Position::NONE, Partitions::default(), process);
+        let (replica, _) = Replica::new(
+            &mut replayed,
+            Identity::default(),
+            None,
+            Position::NONE,
+            Partitions::default(),
+            process,
+        );
         let member_id = OnceLock::from(member.unwrap_or_default());
         let journal_key = record.identity.key;
-        let replica = Replica { journal_key, member_id, is_offline: true, record, served_before: served, ..replica };
+        let replica = Replica {
+            journal_key,
+            member_id,
+            is_offline: true,
+            record,
+            served_before: served,
+            ..replica
+        };
         replica.proposer.stop();
         let applier = replayed.applier;
         tasks.until_stop(async move {
@@ -177,15 +254,16 @@ impl Replica {
         Ok(Some(Arc::new(replica)))
     }
 
-    /// Reports to the journal that this adapter is ready. Call it before the health checks pass. Once they pass, an
-    /// operator may promote this adapter (if it is a learner) through any other adapter. That adapter refuses the
-    /// promotion unless it has seen the report.
+    /// Reports to the journal that this adapter is ready. Call it before the health checks pass.
+    /// Once they pass, an operator may promote this adapter (if it is a learner) through any other
+    /// adapter. That adapter refuses the promotion unless it has seen the report.
     pub async fn report_ready(&self) {
         self.reports_ready.store(true, Ordering::Release);
         let _ = tokio::time::timeout(REPORT_MAX, self.proposer.report()).await;
     }
 
-    /// Creates the replica, and the task that sends its proposals. `current` is the producer that holds the name now.
+    /// Creates the replica, and the task that sends its proposals. `current` is the producer that
+    /// holds the name now.
     fn new(
         replayed: &mut ReplayedReplica,
         identity: Identity,
@@ -194,8 +272,22 @@ impl Replica {
         partitions: Partitions,
         process: Process<'_>,
     ) -> (Replica, Proposals) {
-        let Process { config, env, metrics, memory, .. } = process;
-        let ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, .. } = replayed;
+        let Process {
+            config,
+            env,
+            metrics,
+            memory,
+            ..
+        } = process;
+        let ReplayedReplica {
+            journal,
+            description,
+            applier,
+            cluster_id,
+            store_space,
+            tail,
+            ..
+        } = replayed;
         let view = applier.view.clone();
         let apply_status = applier.apply_status.clone();
         let self_description = SelfDescription {
@@ -215,11 +307,25 @@ impl Replica {
             let clock = env.wall_clock.clone();
             let listens = !config.peers.listen.is_empty();
             move || {
-                let ApplyStatus { applied, hash, flushed, .. } = *apply_status.lock();
+                let ApplyStatus {
+                    applied,
+                    hash,
+                    flushed,
+                    ..
+                } = *apply_status.lock();
                 let revision = view.revision();
                 let time_ms = clock.now_ms();
                 let ready = ready.load(Ordering::Acquire);
-                StatusReport { applied, hash, revision, time_ms, flushed, level, ready, listens }
+                StatusReport {
+                    applied,
+                    hash,
+                    revision,
+                    time_ms,
+                    flushed,
+                    level,
+                    ready,
+                    listens,
+                }
             }
         };
         let random = env.random.clone();
@@ -236,14 +342,18 @@ impl Replica {
         );
         proposals.fit_into(description.entry_bytes_max);
         {
-            // A rise of the journal's term above `last_term` counts as an interruption (a time in which lease renewals
-            // may have been lost). Leader changes before now do not matter to the lease clock, which starts here. So
-            // begin with the current term.
+            // A rise of the journal's term above `last_term` counts as an interruption (a time in
+            // which lease renewals may have been lost). Leader changes before now do not matter to
+            // the lease clock, which starts here. So begin with the current term.
             let mut apply_status = apply_status.lock();
             apply_status.last_term = apply_status.last_term.max(tail.term);
         }
         let quota_bytes = config.limits.quota_bytes;
-        let quotas = Quotas { view: view.clone(), partitions: partitions.clone(), quota_bytes };
+        let quotas = Quotas {
+            view: view.clone(),
+            partitions: partitions.clone(),
+            quota_bytes,
+        };
         let replica = Replica {
             config: config.clone(),
             journal_key: boot::journal_key(description),
@@ -262,7 +372,10 @@ impl Replica {
             apply_status,
             work: env.liveness.work.clone(),
             store_space: store_space.take(),
-            forwarded: applier.served_position.as_ref().map(|served| served.forwarded()),
+            forwarded: applier
+                .served_position
+                .as_ref()
+                .map(|served| served.forwarded()),
             reports_ready,
             is_offline: false,
             record: Record::of(description),
@@ -270,10 +383,14 @@ impl Replica {
             // The replay has passed everything that was committed before this start.
             served_before: Some(Position::NONE),
         };
-        (replica, proposals.measured_by(metrics.clone()).limited_by(quotas))
+        (
+            replica,
+            proposals.measured_by(metrics.clone()).limited_by(quotas),
+        )
     }
 
-    /// Makes apply notify the replica's parts. The returned value turns true once the member id is known.
+    /// Makes apply notify the replica's parts. The returned value turns true once the member id is
+    /// known.
     fn subscribe(self: &Arc<Self>, applier: &mut Applier) -> watch::Receiver<bool> {
         let (joined, has_joined) = watch::channel(false);
         let replica = self.clone();
@@ -295,13 +412,16 @@ impl Replica {
 }
 
 impl Background {
-    /// Trims the entries that the replica has applied. Call it only for a journal that no other adapter reads.
+    /// Trims the entries that the replica has applied. Call it only for a journal that no other
+    /// adapter reads.
     pub fn trim_applied(&mut self, replica: &Arc<Replica>) {
-        self.tasks.until_stop(trim_applied(replica.clone(), self.journal.clone()));
+        self.tasks
+            .until_stop(trim_applied(replica.clone(), self.journal.clone()));
     }
 
-    /// Waits until the tasks have ended, after a stop or an abort. Waits for the threads too, because work that apply
-    /// began may still use the store: a long entry, a flush, or a sweep (the deletion of compacted rows).
+    /// Waits until the tasks have ended, after a stop or an abort. Waits for the threads too,
+    /// because work that apply began may still use the store: a long entry, a flush, or a sweep
+    /// (the deletion of compacted rows).
     pub async fn join(mut self) {
         self.tasks.join().await;
         self.applying.end().await;
@@ -309,11 +429,23 @@ impl Background {
     }
 
     /// Starts the checkpoint writer, unless checkpoints are turned off.
-    fn write_checkpoints(&mut self, replica: &Arc<Replica>, replayed: &ReplayedReplica, process: Process<'_>) {
-        let Process { config, env, metrics, .. } = process;
-        let Some(bytes_min) = config.checkpoint_tail_bytes else { return };
-        // The schedule needs the replay speed, to estimate how long a restart would take. So far only the replay has
-        // applied entries, so the measured rate of apply is the replay speed.
+    fn write_checkpoints(
+        &mut self,
+        replica: &Arc<Replica>,
+        replayed: &ReplayedReplica,
+        process: Process<'_>,
+    ) {
+        let Process {
+            config,
+            env,
+            metrics,
+            ..
+        } = process;
+        let Some(bytes_min) = config.checkpoint_tail_bytes else {
+            return;
+        };
+        // The schedule needs the replay speed, to estimate how long a restart would take. So far
+        // only the replay has applied entries, so the measured rate of apply is the replay speed.
         let entries_per_second = metrics.entries_per_second().unwrap_or(ENTRIES_PER_SECOND);
         let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle);
         let writer = Writer {
@@ -334,13 +466,15 @@ impl Background {
             drive: env.drive,
             random: env.random.clone(),
             wall_clock: env.wall_clock.clone(),
-            piece_bytes_max: usize::try_from(replayed.description.entry_bytes_max).unwrap_or(usize::MAX),
+            piece_bytes_max: usize::try_from(replayed.description.entry_bytes_max)
+                .unwrap_or(usize::MAX),
             every: config.checkpoint_every,
         };
         self.tasks.until_stop(writer.run(schedule));
     }
 
-    /// Starts the tasks that serve requests: the catch-up reader, apply, read confirmation and proposals.
+    /// Starts the tasks that serve requests: the catch-up reader, apply, read confirmation and
+    /// proposals.
     fn follow_journal(
         &mut self,
         replica: &Replica,
@@ -348,17 +482,27 @@ impl Background {
         proposals: Proposals,
         process: Process<'_>,
     ) {
-        let Process { env, metrics, stop, .. } = process;
+        let Process {
+            env, metrics, stop, ..
+        } = process;
         let reader = CatchUpReader::new(replica.hub.clone());
         let liveness = env.liveness.clone().watch("catch-up".into());
         let reading = self.reading.spawn({
             let stop = stop.clone();
-            let read = async move { tokio::select!(read = reader.run() => read, () = liveness => Ok(())) };
+            let read =
+                async move { tokio::select!(read = reader.run() => read, () = liveness => Ok(())) };
             async move { stop.run_until_cancelled(read).await.unwrap_or(Ok(())) }
         });
-        self.tasks.spawn(async move { Ok(reading.await.context("the catch-up reader ended unexpectedly")??) });
-        let applying = self.applying.spawn(replayed.applier.run(replayed.entries, stop.clone()));
-        self.tasks.spawn(async move { applying.await.context("apply ended unexpectedly")? });
+        self.tasks.spawn(async move {
+            Ok(reading
+                .await
+                .context("the catch-up reader ended unexpectedly")??)
+        });
+        let applying = self
+            .applying
+            .spawn(replayed.applier.run(replayed.entries, stop.clone()));
+        self.tasks
+            .spawn(async move { applying.await.context("apply ended unexpectedly")? });
         {
             let reads = replica.reads.clone();
             let journal = self.journal.clone();
@@ -371,7 +515,8 @@ impl Background {
     }
 
     fn run_periodic_tasks(&mut self, replica: &Arc<Replica>, drive: Drive) {
-        self.tasks.until_stop(flush_without_journal(replica.clone(), drive));
+        self.tasks
+            .until_stop(flush_without_journal(replica.clone(), drive));
         self.tasks.until_stop(run_lease_clock(replica.clone()));
         self.tasks.until_stop(auto_compact(replica.clone()));
         self.tasks.until_stop(raise_level(replica.clone()));
@@ -382,14 +527,30 @@ impl Background {
     }
 }
 
-/// Compacted rows count towards the quota and take disk space until they are deleted. If the store is at its quota or
-/// short of disk space, deletes them now, because otherwise the first write would raise the NOSPACE alarm. A full
-/// partition raises no alarm, and so does not delay the start.
-async fn clear_if_full(config: &Config, partitions: &Partitions, replayed: &mut ReplayedReplica) -> Result<(), End> {
-    let ReplayedReplica { applier, store_space, .. } = replayed;
-    let quota = config.limits.quota_bytes.filter(|_| partitions.in_force().is_none());
+/// Compacted rows count towards the quota and take disk space until they are deleted. If the store
+/// is at its quota or short of disk space, deletes them now, because otherwise the first write
+/// would raise the NOSPACE alarm. A full partition raises no alarm, and so does not delay the
+/// start.
+async fn clear_if_full(
+    config: &Config,
+    partitions: &Partitions,
+    replayed: &mut ReplayedReplica,
+) -> Result<(), End> {
+    let ReplayedReplica {
+        applier,
+        store_space,
+        ..
+    } = replayed;
+    let quota = config
+        .limits
+        .quota_bytes
+        .filter(|_| partitions.in_force().is_none());
     let is_full = quota.is_some_and(|quota| applier.view.logical_bytes() >= quota);
-    if is_full || store_space.as_ref().is_some_and(|store_space| store_space.falls_short(1).unwrap_or(false)) {
+    if is_full
+        || store_space
+            .as_ref()
+            .is_some_and(|store_space| store_space.falls_short(1).unwrap_or(false))
+    {
         applier.clear().await?;
     }
     Ok(())
@@ -399,15 +560,16 @@ fn own_member<'a>(config: &Config, state: &'a State) -> Option<&'a Member> {
     state.member_of(&config.name, config.node.map(|node| node.id))
 }
 
-/// Waits until no other adapter uses this adapter's name. Returns this adapter's identity, and the producer that holds
-/// the name now, or `Position::NONE`.
+/// Waits until no other adapter uses this adapter's name. Returns this adapter's identity, and the
+/// producer that holds the name now, or `Position::NONE`.
 async fn take_name(
     config: &Config,
     env: &Env,
     view: &View,
     journal: &dyn Journal,
 ) -> Result<(Identity, Position), End> {
-    let identity = boot::identity(config, env).context("cannot store this adapter's identity in the data directory")?;
+    let identity = boot::identity(config, env)
+        .context("cannot store this adapter's identity in the data directory")?;
     let holder = view.with_state(|state| {
         let producer = own_member(config, state)?.producer?;
         Some((producer, state.producer(producer)?.nonce))
@@ -415,20 +577,27 @@ async fn take_name(
     if let Some((producer, _)) = holder.filter(|(_, nonce)| !identity.drew(*nonce)) {
         name::wait_until_free(&config.name, journal, view.applied(), producer).await?;
     }
-    Ok((identity, holder.map_or(Position::NONE, |(producer, _)| producer)))
+    Ok((
+        identity,
+        holder.map_or(Position::NONE, |(producer, _)| producer),
+    ))
 }
 
-/// The journal may be unable to accept this adapter's `Hello`, for example because its disks are full. This function
-/// returns once the adapter may serve reads without the `Hello`: after `HELLO_MAX`, and only if the state already lists
-/// this adapter as a member. Without the second condition, a removed member, whose `Hello` is always refused, would
-/// serve clients.
+/// The journal may be unable to accept this adapter's `Hello`, for example because its disks are
+/// full. This function returns once the adapter may serve reads without the `Hello`: after
+/// `HELLO_MAX`, and only if the state already lists this adapter as a member. Without the second
+/// condition, a removed member, whose `Hello` is always refused, would serve clients.
 async fn hello_is_late(replica: &Replica) {
     loop {
         tokio::time::sleep(HELLO_MAX).await;
-        let member_id = replica.view.with_state(|state| own_member(&replica.config, state).map(|member| member.id));
+        let member_id = replica
+            .view
+            .with_state(|state| own_member(&replica.config, state).map(|member| member.id));
         if let Some(member) = member_id {
             replica.member_id.get_or_init(|| member);
-            tracing::warn!("serving reads only, because the journal has not accepted this adapter's hello yet");
+            tracing::warn!(
+                "serving reads only, because the journal has not accepted this adapter's hello yet"
+            );
             return;
         }
     }

@@ -7,8 +7,8 @@ use journal_client::JournalIdentity;
 use proto::{Lineage, Mark, Position};
 use serde::{Deserialize, Serialize};
 
-/// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead of the snapshot. So
-/// both need the role `root`, and both work without a journal.
+/// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead
+/// of the snapshot. So both need the role `root`, and both work without a journal.
 pub const SUMMARY_METADATA: &str = "adapter-summary";
 
 /// What an adapter's snapshot would hold, and how far its clients have seen the journal.
@@ -23,13 +23,14 @@ pub struct Summary {
     /// The next position to apply, and the state hash at that position.
     pub applied: u64,
     pub hash: u128,
-    /// The served position, which is above `applied` if a killed process has lost the end of its store. `None` if the
-    /// adapter does not know it.
+    /// The served position, which is above `applied` if a killed process has lost the end of its
+    /// store. `None` if the adapter does not know it.
     pub served: Option<u64>,
     pub has_leader: bool,
     /// Whether writes stay in the adapter's own memory, as with `archive serve`.
     pub is_ephemeral: bool,
-    /// Whether the state may be wrong: it differs from that of other adapters, or from their reports in the journal.
+    /// Whether the state may be wrong: it differs from that of other adapters, or from their
+    /// reports in the journal.
     pub disagrees: bool,
     /// How the journal's history contradicts this state, if it does.
     pub fork: Option<String>,
@@ -55,36 +56,66 @@ impl From<Mark> for SummaryMark {
 
 impl From<SummaryMark> for Mark {
     fn from(SummaryMark(position, since, nonce): SummaryMark) -> Mark {
-        Mark { position: Position(position), since: Position(since), nonce, checksum: 0 }
+        Mark {
+            position: Position(position),
+            since: Position(since),
+            nonce,
+            checksum: 0,
+        }
     }
 }
 
 impl Summary {
     pub fn journal(&self) -> JournalIdentity {
-        JournalIdentity { key: self.key, lineage: Lineage(self.lineage), generation: self.generation }
+        JournalIdentity {
+            key: self.key,
+            lineage: Lineage(self.lineage),
+            generation: self.generation,
+        }
     }
 }
 
-/// The adapters that may have written after this state, by name, each with the host and port of its first client URL.
-/// Those that are stopped count too, because they may have started since.
+/// The adapters that may have written after this state, by name, each with the host and port of its
+/// first client URL. Those that are stopped count too, because they may have started since.
 pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
     let named = state.members().filter(|member| !member.name.is_empty());
-    named.map(|it| (it.name.clone(), it.client_urls.first().map_or("", |url| address_of(url)).to_owned())).collect()
+    named
+        .map(|it| {
+            (
+                it.name.clone(),
+                it.client_urls
+                    .first()
+                    .map_or("", |url| address_of(url))
+                    .to_owned(),
+            )
+        })
+        .collect()
 }
 
 /// The names of the members of the program `etcd`, by the addresses of their nodes.
 pub fn member_names(state: &State) -> BTreeMap<String, String> {
-    let named = state.members().filter(|member| member.node.is_some() && !member.name.is_empty());
-    named.filter_map(|member| Some((member.address()?.to_owned(), member.name.clone()))).collect()
+    let named = state
+        .members()
+        .filter(|member| member.node.is_some() && !member.name.is_empty());
+    named
+        .filter_map(|member| Some((member.address()?.to_owned(), member.name.clone())))
+        .collect()
 }
 
-/// The time of a state in milliseconds since 1970: that of its last status report, or 0. Each adapter reports at least
-/// once a second.
+/// The time of a state in milliseconds since 1970: that of its last status report, or 0. Each
+/// adapter reports at least once a second.
 pub fn reported_ms(state: &State) -> u64 {
-    state.producers().values().filter_map(|producer| Some(producer.status_report?.time_ms)).max().unwrap_or(0)
+    state
+        .producers()
+        .values()
+        .filter_map(|producer| Some(producer.status_report?.time_ms))
+        .max()
+        .unwrap_or(0)
 }
 
 /// The host and port in a URL. Returns an address as it is.
 pub fn address_of(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+    url.split_once("://")
+        .map_or(url, |(_, address)| address)
+        .trim_end_matches('/')
 }

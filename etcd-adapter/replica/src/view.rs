@@ -1,12 +1,14 @@
 //! The read path: range reads and read-only Txns at the published revision (MVCC snapshot reads).
 //!
-//! Apply updates the in-memory index first, then writes the changes to the store, and then publishes their revision. So
-//! the index may hold newer revisions, but a read never returns anything above the published one. A long read runs in
-//! steps. Between steps it releases the index lock and yields, so that other connections of the same thread are served.
-//! Afterwards it checks that no compaction deleted what it was reading.
+//! Apply updates the in-memory index first, then writes the changes to the store, and then
+//! publishes their revision. So the index may hold newer revisions, but a read never returns
+//! anything above the published one. A long read runs in steps. Between steps it releases the index
+//! lock and yields, so that other connections of the same thread are served. Afterwards it checks
+//! that no compaction deleted what it was reading.
 //!
-//! The values of a long read are fetched in parts, on several threads if some are free. That is safe, because a row
-//! never changes, and because the check for a compaction comes after the last part.
+//! The values of a long read are fetched in parts, on several threads if some are free. That is
+//! safe, because a row never changes, and because the check for a compaction comes after the last
+//! part.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -28,32 +30,36 @@ use crate::process::liveness;
 use crate::store::{Store, StoreError};
 use etcd_state::command::{AlarmKind, Compare, Op, Range, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{
-    At, Comparison, Found, RangeScan, Refusal, Revision, Row, RowRef, Selection, State, ValueLost, Values,
+    At, Comparison, Found, RangeScan, Refusal, Revision, Row, RowRef, Selection, State, ValueLost,
+    Values,
 };
 
-/// Maximum number of keys that one step of a read visits while it holds the index lock. Small, because apply waits
-/// for that lock.
+/// Maximum number of keys that one step of a read visits while it holds the index lock. Small,
+/// because apply waits for that lock.
 const STEP_KEYS: usize = 1000;
 /// Maximum number of values that a read fetches before it yields.
 const FETCH_ROWS: usize = 256;
-/// A read also yields once it has fetched about this many bytes of keys and values. Both limits are small enough that
-/// one message of a streamed range has parts for several threads.
+/// A read also yields once it has fetched about this many bytes of keys and values. Both limits are
+/// small enough that one message of a streamed range has parts for several threads.
 const FETCH_BYTES: usize = 512 << 10;
-/// Memory overhead in bytes for each key of a response that is being built. It covers the index entry that was found,
-/// the message and its envelope, but not the key and value themselves.
+/// Memory overhead in bytes for each key of a response that is being built. It covers the index
+/// entry that was found, the message and its envelope, but not the key and value themselves.
 const KEY_BYTES: usize = 224;
-/// Each page of a paginated read reports how many keys remain in the range. That count is cached for the next page, so
-/// that the keys need not be counted again. The cache holds at most this many counts.
+/// Each page of a paginated read reports how many keys remain in the range. That count is cached
+/// for the next page, so that the keys need not be counted again. The cache holds at most this many
+/// counts.
 const PAGES_MAX: usize = 4096;
-/// A count is cached only if the start and end keys of its range together have at most this many bytes. This bounds the
-/// cache's memory, because clients choose the keys, and the cache stores them with each of [`PAGES_MAX`] counts.
+/// A count is cached only if the start and end keys of its range together have at most this many
+/// bytes. This bounds the cache's memory, because clients choose the keys, and the cache stores
+/// them with each of [`PAGES_MAX`] counts.
 const PAGE_KEY_BYTES_MAX: usize = 4 << 10;
 
-/// Interval at which a reader checks whether the applied entries are published yet. Publishing takes one write to the
-/// store.
+/// Interval at which a reader checks whether the applied entries are published yet. Publishing
+/// takes one write to the store.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(1);
-/// Longest wait until applied entries are published. Without a limit the wait could be long, because entries are
-/// published in batches: an entry that is slow to apply also delays the earlier entries of its batch.
+/// Longest wait until applied entries are published. Without a limit the wait could be long,
+/// because entries are published in batches: an entry that is slow to apply also delays the earlier
+/// entries of its batch.
 const PUBLISHED_MAX: Duration = Duration::from_secs(1);
 
 /// Yields between two steps of a long read, so that other connections of this thread are served.
@@ -67,7 +73,8 @@ async fn yield_to_others() {
 pub enum ReadError {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The versions that the response must show may be deleted by now, because the response was built too late.
+    /// The versions that the response must show may be deleted by now, because the response was
+    /// built too late.
     #[error("the versions to be read were deleted by a compaction")]
     Late,
     /// The store is broken: the process must end.
@@ -97,7 +104,8 @@ pub struct TxnRead {
     pub pages: Vec<Page>,
 }
 
-/// The state that reads may show: the state after the last entry whose changes are written to the store.
+/// The state that reads may show: the state after the last entry whose changes are written to the
+/// store.
 #[derive(Debug, Clone, Copy)]
 pub struct Published {
     pub revision: Revision,
@@ -148,9 +156,11 @@ struct Inner {
     learners: AtomicBool,
     auth: AtomicBool,
     term: AtomicU64,
-    /// Reads below this revision are unsafe, because versions that are visible only below it may be deleted already.
+    /// Reads below this revision are unsafe, because versions that are visible only below it may be
+    /// deleted already.
     forgotten: AtomicI64,
-    /// Cached counts for pagination: the number of keys in the rest of a range, by revision, start key and range end.
+    /// Cached counts for pagination: the number of keys in the rest of a range, by revision, start
+    /// key and range end.
     pages: Mutex<Pages>,
     /// The first store error, if there was any.
     broken: Mutex<Option<String>>,
@@ -172,7 +182,11 @@ impl View {
             state,
             store,
             read_threads,
-            fetchers: Arc::new(Semaphore::new(if read_threads > 1 { read_threads } else { 0 })),
+            fetchers: Arc::new(Semaphore::new(if read_threads > 1 {
+                read_threads
+            } else {
+                0
+            })),
             revision: AtomicI64::new(published.revision),
             applied: AtomicU64::new(published.applied.0),
             shown: AtomicU64::new(0),
@@ -188,34 +202,52 @@ impl View {
         }))
     }
 
-    /// Makes everything up to this revision readable. Only the applier calls this, after the changes are written.
+    /// Makes everything up to this revision readable. Only the applier calls this, after the
+    /// changes are written.
     ///
-    /// The versions that a compaction makes unreadable are deleted long after this call, so a read that began just
-    /// before the compaction still finds them.
+    /// The versions that a compaction makes unreadable are deleted long after this call, so a read
+    /// that began just before the compaction still finds them.
     pub fn publish(&self, published: Published) {
-        // A view shows one `State` for its whole life, because a rebuilt store gets a new view. Even a restore of the
-        // journal only raises that state's revision.
-        let Published { revision, applied, .. } = published;
-        assert!(revision >= self.revision(), "the revision must not go back: {revision} after {}", self.revision());
-        assert!(applied >= self.applied(), "the position must not go back: {applied} after {}", self.applied());
+        // A view shows one `State` for its whole life, because a rebuilt store gets a new view.
+        // Even a restore of the journal only raises that state's revision.
+        let Published {
+            revision, applied, ..
+        } = published;
+        assert!(
+            revision >= self.revision(),
+            "the revision must not go back: {revision} after {}",
+            self.revision()
+        );
+        assert!(
+            applied >= self.applied(),
+            "the position must not go back: {applied} after {}",
+            self.applied()
+        );
         self.0.shown.store(applied.0, Ordering::Release);
-        self.0.logical_bytes.store(published.logical_bytes, Ordering::Relaxed);
-        self.0.written_bytes.store(published.written_bytes, Ordering::Release);
+        self.0
+            .logical_bytes
+            .store(published.logical_bytes, Ordering::Relaxed);
+        self.0
+            .written_bytes
+            .store(published.written_bytes, Ordering::Release);
         self.0.learners.store(published.learners, Ordering::Release);
-        // Store this before the revision, so that a reader that sees protected data also sees that it must check
-        // permissions.
+        // Store this before the revision, so that a reader that sees protected data also sees that
+        // it must check permissions.
         self.0.auth.store(published.auth, Ordering::Release);
         self.0.term.store(published.term, Ordering::Release);
-        // The revision is stored before the compact revision, because a reader that saw the new compact revision with
-        // the old current revision could conclude that the current revision is compacted.
+        // The revision is stored before the compact revision, because a reader that saw the new
+        // compact revision with the old current revision could conclude that the current revision
+        // is compacted.
         self.0.revision.store(published.revision, Ordering::Release);
-        self.0.compact_revision.store(published.compact_revision, Ordering::Release);
+        self.0
+            .compact_revision
+            .store(published.compact_revision, Ordering::Release);
         self.0.applied.store(published.applied.0, Ordering::Release);
     }
 
-    /// Announces that the versions which are visible only below revision `floor` will be deleted. Call it before
-    /// deleting them, because a read that misses a version checks this floor to tell whether the version was deleted on
-    /// purpose or the store is broken.
+    /// Announces that the versions which are visible only below revision `floor` will be deleted.
+    /// Call it before deleting them, because a read that misses a version checks this floor to tell
+    /// whether the version was deleted on purpose or the store is broken.
     pub fn will_forget(&self, floor: Revision) {
         self.0.forgotten.fetch_max(floor, Ordering::AcqRel);
     }
@@ -229,8 +261,9 @@ impl View {
         Position(self.0.applied.load(Ordering::Acquire))
     }
 
-    /// No reader has seen an entry at or above this position. It differs from [`View::applied`] during a publication,
-    /// in which a reader can see the new revision before the new applied position.
+    /// No reader has seen an entry at or above this position. It differs from [`View::applied`]
+    /// during a publication, in which a reader can see the new revision before the new applied
+    /// position.
     pub fn shown(&self) -> Position {
         Position(self.0.shown.load(Ordering::Acquire)).max(self.applied())
     }
@@ -239,7 +272,8 @@ impl View {
         self.0.compact_revision.load(Ordering::Acquire)
     }
 
-    /// Whether everything that compactions made unreadable is deleted, in the index and in the store.
+    /// Whether everything that compactions made unreadable is deleted, in the index and in the
+    /// store.
     pub fn is_swept(&self) -> bool {
         self.store().fully_swept() >= self.compact_revision()
     }
@@ -273,15 +307,17 @@ impl View {
         self.0.state.read().alarms().any(|alarm| alarm.kind == kind)
     }
 
-    /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is published, so use
-    /// [`View::published`] for data that clients see. `inspect` must be short, because apply waits for the lock.
+    /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is
+    /// published, so use [`View::published`] for data that clients see. `inspect` must be short,
+    /// because apply waits for the lock.
     pub fn with_state<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
         inspect(&self.0.state.read())
     }
 
-    /// Like [`View::with_state`], but returns only once what was read is published, or after a second at most. The wait
-    /// matters for a failover: a standby adapter catches up only to the served position, which covers what is
-    /// published. A client that had seen unpublished data might not find it on the standby adapter.
+    /// Like [`View::with_state`], but returns only once what was read is published, or after a
+    /// second at most. The wait matters for a failover: a standby adapter catches up only to the
+    /// served position, which covers what is published. A client that had seen unpublished data
+    /// might not find it on the standby adapter.
     pub async fn published<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
         let (seen, applied) = self.with_state(|state| (inspect(state), state.applied()));
         let is_published = async {
@@ -302,8 +338,8 @@ impl View {
         &self.0.store
     }
 
-    /// The first store error, if there was any. The applier checks this and ends the process, because a store error
-    /// must never become a response to a client.
+    /// The first store error, if there was any. The applier checks this and ends the process,
+    /// because a store error must never become a response to a client.
     pub fn broken(&self) -> Option<String> {
         self.0.broken.lock().clone()
     }
@@ -311,23 +347,30 @@ impl View {
     /// Records the error if the store failed, for [`View::broken`].
     pub fn record_failure<T>(&self, read: Result<T, ReadError>) -> Result<T, ReadError> {
         if let Err(error @ (ReadError::Store(_) | ReadError::Lost(_))) = &read {
-            self.0.broken.lock().get_or_insert_with(|| error.to_string());
+            self.0
+                .broken
+                .lock()
+                .get_or_insert_with(|| error.to_string());
         }
         read
     }
 
-    /// Answers a range request. `claim` reserves memory for the response. If that memory is refused, the page has no
-    /// keys and must not be sent.
+    /// Answers a range request. `claim` reserves memory for the response. If that memory is
+    /// refused, the page has no keys and must not be sent.
     pub async fn range(&self, request: &Range, claim: &mut Claim) -> Result<Page, ReadError> {
         loop {
             claim.restart();
             let published = self.revision();
-            let revision = if request.revision <= 0 { published } else { request.revision };
+            let revision = if request.revision <= 0 {
+                published
+            } else {
+                request.revision
+            };
             match self.range_at(request, revision, published, claim).await {
-                // The request asked for the current revision, and that revision was compacted during the read. Retry at
-                // the new current revision.
-                Err(ReadError::Refused(Refusal::Compacted)) if request.revision <= 0 && published < self.revision() => {
-                }
+                // The request asked for the current revision, and that revision was compacted
+                // during the read. Retry at the new current revision.
+                Err(ReadError::Refused(Refusal::Compacted))
+                    if request.revision <= 0 && published < self.revision() => {}
                 answer => return self.record_failure(answer),
             }
         }
@@ -342,34 +385,54 @@ impl View {
     ) -> Result<Page, ReadError> {
         self.check(revision, published)?;
         let page = async {
-            let selection = self.select(request.clone(), At::end_of(revision), claim).await?;
-            let kvs = self.fetch(&selection.found, request.keys_only, claim).await?;
+            let selection = self
+                .select(request.clone(), At::end_of(revision), claim)
+                .await?;
+            let kvs = self
+                .fetch(&selection.found, request.keys_only, claim)
+                .await?;
             self.expect_next_page(request, revision, &selection);
-            Ok(Page { revision: published, kvs, more: selection.more, count: selection.count })
+            Ok(Page {
+                revision: published,
+                kvs,
+                more: selection.more,
+                count: selection.count,
+            })
         };
-        // The read fails only if its versions may be deleted by now, which happens long after the compaction itself. If
-        // the read failed as soon as its revision was compacted, a client that compacts all the time would keep every
-        // long read from finishing.
+        // The read fails only if its versions may be deleted by now, which happens long after the
+        // compaction itself. If the read failed as soon as its revision was compacted, a client
+        // that compacts all the time would keep every long read from finishing.
         match self.in_time(At::end_of(revision), page.await) {
             Err(ReadError::Late) => Err(Refusal::Compacted.into()),
             page => page,
         }
     }
 
-    /// Reads a range that was part of an applied Txn. `bound` is the range's place within the Txn's revision, so the
-    /// read sees the Txn's earlier writes but not its later ones.
-    pub async fn range_in_txn(&self, request: Range, bound: At, claim: &mut Claim) -> Result<Page, ReadError> {
+    /// Reads a range that was part of an applied Txn. `bound` is the range's place within the Txn's
+    /// revision, so the read sees the Txn's earlier writes but not its later ones.
+    pub async fn range_in_txn(
+        &self,
+        request: Range,
+        bound: At,
+        claim: &mut Claim,
+    ) -> Result<Page, ReadError> {
         let keys_only = request.keys_only;
         let page = async {
             let selection = self.select(request, bound, claim).await?;
             let kvs = self.fetch(&selection.found, keys_only, claim).await?;
-            Ok(Page { revision: bound.main, kvs, more: selection.more, count: selection.count })
+            Ok(Page {
+                revision: bound.main,
+                kvs,
+                more: selection.more,
+                count: selection.count,
+            })
         };
         self.in_time(bound, page.await)
     }
 
-    /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. In that case `read` is
-    /// discarded, even if it is an error about a missing row, because the deletion explains that error.
+    /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. In that
+    /// case `read` is discarded, even if it is an error about a missing row, because the deletion
+    /// explains that error.
     pub(super) fn in_time<T>(&self, bound: At, read: Result<T, ReadError>) -> Result<T, ReadError> {
         if At::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
             Err(ReadError::Late)
@@ -378,21 +441,30 @@ impl View {
         }
     }
 
-    /// Answers a read-only Txn, all of it at one revision. If `claim` is refused the memory for the response, the pages
-    /// lack their keys.
+    /// Answers a read-only Txn, all of it at one revision. If `claim` is refused the memory for the
+    /// response, the pages lack their keys.
     pub async fn txn(&self, txn: &Txn, claim: &mut Claim) -> Result<TxnRead, ReadError> {
         loop {
             claim.restart();
             let revision = self.revision();
-            // If versions that the read needs were deleted meanwhile, retry at the current revision.
-            match self.in_time(At::end_of(revision), self.txn_at(txn, revision, claim).await) {
+            // If versions that the read needs were deleted meanwhile, retry at the current
+            // revision.
+            match self.in_time(
+                At::end_of(revision),
+                self.txn_at(txn, revision, claim).await,
+            ) {
                 Err(ReadError::Late) => {}
                 read => return read,
             }
         }
     }
 
-    async fn txn_at(&self, txn: &Txn, revision: Revision, claim: &mut Claim) -> Result<TxnRead, ReadError> {
+    async fn txn_at(
+        &self,
+        txn: &Txn,
+        revision: Revision,
+        claim: &mut Claim,
+    ) -> Result<TxnRead, ReadError> {
         self.0.state.read().check_budget(None, txn)?;
         let now = At::end_of(revision);
         let mut succeeded = true;
@@ -402,8 +474,20 @@ impl View {
                 break;
             }
         }
-        let branch = if succeeded { &txn.success } else { &txn.failure };
-        let ranges = || branch.iter().filter_map(|op| if let Op::Range(range) = op { Some(range) } else { None });
+        let branch = if succeeded {
+            &txn.success
+        } else {
+            &txn.failure
+        };
+        let ranges = || {
+            branch.iter().filter_map(|op| {
+                if let Op::Range(range) = op {
+                    Some(range)
+                } else {
+                    None
+                }
+            })
+        };
         ranges()
             .map(|range| range.revision)
             .filter(|requested| *requested != 0)
@@ -411,17 +495,34 @@ impl View {
         let pages = async {
             let mut pages = Vec::new();
             for range in ranges() {
-                let bound = if range.revision > 0 { At::end_of(range.revision) } else { now };
+                let bound = if range.revision > 0 {
+                    At::end_of(range.revision)
+                } else {
+                    now
+                };
                 let selection = self.select(range.clone(), bound, claim).await?;
                 let kvs = self.fetch(&selection.found, range.keys_only, claim).await?;
-                pages.push(Page { revision, kvs, more: selection.more, count: selection.count });
+                pages.push(Page {
+                    revision,
+                    kvs,
+                    more: selection.more,
+                    count: selection.count,
+                });
             }
             Ok::<_, ReadError>(pages)
         };
-        let oldest = ranges().map(|range| range.revision).filter(|requested| *requested > 0).min().unwrap_or(revision);
+        let oldest = ranges()
+            .map(|range| range.revision)
+            .filter(|requested| *requested > 0)
+            .min()
+            .unwrap_or(revision);
         match self.in_time(At::end_of(oldest), pages.await) {
             Err(ReadError::Late) if oldest < revision => Err(Refusal::Compacted.into()),
-            pages => Ok(TxnRead { revision, succeeded, pages: pages? }),
+            pages => Ok(TxnRead {
+                revision,
+                succeeded,
+                pages: pages?,
+            }),
         }
     }
 
@@ -431,9 +532,12 @@ impl View {
         loop {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
             let places = comparison.wanted();
-            self.0.store.visit(&places, &mut |_, row| comparison.compare_value(row.value))?;
-            // An empty `places` does not mean that the range has ended, because this step may have visited only deleted
-            // keys. So stop only after the last step, or once the comparison has failed.
+            self.0
+                .store
+                .visit(&places, &mut |_, row| comparison.compare_value(row.value))?;
+            // An empty `places` does not mean that the range has ended, because this step may have
+            // visited only deleted keys. So stop only after the last step, or once the comparison
+            // has failed.
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());
             }
@@ -448,26 +552,35 @@ impl View {
         revision: Revision,
         claim: &mut Claim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
-        // Return before the `in_time` check below, which assumes that the write created `revision`. A write that
-        // replaced nothing may have created no revision.
+        // Return before the `in_time` check below, which assumes that the write created `revision`.
+        // A write that replaced nothing may have created no revision.
         if places.is_empty() {
             return Ok(Vec::new());
         }
-        // Claim the memory before allocating it, because a delete may have replaced millions of versions. If the claim
-        // is refused, the loop below keeps no rows. It only adds their sizes to the claim, so that the caller knows how
-        // much memory to wait for.
-        let len = if claim.grow(KEY_BYTES * places.len()) { places.len() } else { 0 };
+        // Claim the memory before allocating it, because a delete may have replaced millions of
+        // versions. If the claim is refused, the loop below keeps no rows. It only adds their sizes
+        // to the claim, so that the caller knows how much memory to wait for.
+        let len = if claim.grow(KEY_BYTES * places.len()) {
+            places.len()
+        } else {
+            0
+        };
         // Filled by index, because the store visits the places in an order of its own.
         let mut kvs = vec![mvccpb::KeyValue::default(); len];
         for (number, part) in places.chunks(FETCH_ROWS).enumerate() {
-            // Claim twice the row's size, because the bytes are in memory as a row and again as they are sent. This
-            // cannot be claimed in advance, because the size is known only once the row is read.
+            // Claim twice the row's size, because the bytes are in memory as a row and again as
+            // they are sent. This cannot be claimed in advance, because the size is known only once
+            // the row is read.
             let mut visitor = |i: usize, row: RowRef<'_>| {
                 if claim.grow(2 * (row.key.len() + row.value.len())) {
                     kvs[number * FETCH_ROWS + i] = key_value(&row.to_row(part[i]));
                 }
             };
-            let read = self.0.store.visit(part, &mut visitor).map_err(ReadError::from);
+            let read = self
+                .0
+                .store
+                .visit(part, &mut visitor)
+                .map_err(ReadError::from);
             self.in_time(At::end_of(revision - 1), read)?;
             if part.len() == FETCH_ROWS {
                 yield_to_others().await;
@@ -480,15 +593,30 @@ impl View {
         if revision > published {
             return Err(Refusal::FutureRevision.into());
         }
-        if revision < self.compact_revision() { Err(Refusal::Compacted.into()) } else { Ok(()) }
+        if revision < self.compact_revision() {
+            Err(Refusal::Compacted.into())
+        } else {
+            Ok(())
+        }
     }
 
-    async fn select(&self, request: Range, bound: At, claim: &mut Claim) -> Result<Selection, ReadError> {
-        // Only a request with an explicit revision can have a cached count, because clients ask for further pages at
-        // the revision of the first page.
+    async fn select(
+        &self,
+        request: Range,
+        bound: At,
+        claim: &mut Claim,
+    ) -> Result<Selection, ReadError> {
+        // Only a request with an explicit revision can have a cached count, because clients ask for
+        // further pages at the revision of the first page.
         let cached_count = match request.revision {
             ..=0 => None,
-            revision => self.0.pages.lock().counts.get(&page_key(&request, revision)).copied(),
+            revision => self
+                .0
+                .pages
+                .lock()
+                .counts
+                .get(&page_key(&request, revision))
+                .copied(),
         };
         let mut scan = RangeScan::new(request, bound);
         if let Some(count) = cached_count {
@@ -496,8 +624,8 @@ impl View {
         }
         let mut claimed = 0;
         while !scan.step(self.0.state.read().index(), STEP_KEYS) {
-            // Claim the memory before the scan continues, because this scan and many concurrent ones may each find
-            // millions of keys.
+            // Claim the memory before the scan continues, because this scan and many concurrent
+            // ones may each find millions of keys.
             let found = scan.found_bytes();
             if !claim.grow(found - claimed) {
                 return Ok(Selection::default());
@@ -526,9 +654,15 @@ impl View {
         keys_only: bool,
         claim: &mut Claim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
-        let value = |found: &Found| if keys_only { 0 } else { found.version.size as usize };
-        // Claim twice the size of each key and value, because the bytes are in memory as they are read and again as
-        // they are sent.
+        let value = |found: &Found| {
+            if keys_only {
+                0
+            } else {
+                found.version.size as usize
+            }
+        };
+        // Claim twice the size of each key and value, because the bytes are in memory as they are
+        // read and again as they are sent.
         let cost = |found: &Found| 2 * (found.key.len() + value(found)) + KEY_BYTES;
         if !claim.grow(found.iter().map(cost).sum()) {
             return Ok(Vec::new());
@@ -548,16 +682,19 @@ impl View {
                 (part, left) = left.split_at(part_len(left));
                 parts.push_back(self.fetch_part(part));
             }
-            let Some(part) = parts.next().await else { return Ok(kvs) };
+            let Some(part) = parts.next().await else {
+                return Ok(kvs);
+            };
             kvs.extend(part?);
         }
     }
 
-    /// Reads one part of a long read, on another thread if one is free. Otherwise this thread reads it, so no read
-    /// waits for the threads that another client uses.
+    /// Reads one part of a long read, on another thread if one is free. Otherwise this thread reads
+    /// it, so no read waits for the threads that another client uses.
     ///
-    /// The caller has claimed the part's memory. A cancelled call releases its claim while its parts are still being
-    /// read. But each of them keeps its permit until it ends, so the permits limit that memory, too.
+    /// The caller has claimed the part's memory. A cancelled call releases its claim while its
+    /// parts are still being read. But each of them keeps its permit until it ends, so the permits
+    /// limit that memory, too.
     async fn fetch_part(&self, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
         if let Ok(permit) = self.0.fetchers.clone().try_acquire_owned() {
             let store = self.0.store.clone();
@@ -566,7 +703,8 @@ impl View {
                 let _permit = permit;
                 read_part(&store, &part)
             });
-            // A runtime that is ending runs no more threads. That must not count as a failure of the store.
+            // A runtime that is ending runs no more threads. That must not count as a failure of
+            // the store.
             if let Some(kvs) = read.await {
                 return kvs;
             }
@@ -576,12 +714,15 @@ impl View {
         kvs
     }
 
-    /// Caches how many keys remain after this page, because a client that got a page with `more` set asks for the
-    /// next one at the same revision.
+    /// Caches how many keys remain after this page, because a client that got a page with `more`
+    /// set asks for the next one at the same revision.
     fn expect_next_page(&self, request: &Range, revision: Revision, page: &Selection) {
-        let in_key_order = request.sort_target == SortTarget::Key && request.sort_order != SortOrder::Descend;
+        let in_key_order =
+            request.sort_target == SortTarget::Key && request.sort_order != SortOrder::Descend;
         let predictable = page.more && in_key_order && !request.has_filters();
-        let Some(last) = page.found.last().filter(|_| predictable) else { return };
+        let Some(last) = page.found.last().filter(|_| predictable) else {
+            return;
+        };
         if last.key.len() + request.range_end.len() > PAGE_KEY_BYTES_MAX {
             return;
         }
@@ -594,7 +735,10 @@ impl View {
             pages.order.push_back(key);
         }
         if pages.order.len() > PAGES_MAX {
-            let oldest = pages.order.pop_front().expect("the cache is above its limit");
+            let oldest = pages
+                .order
+                .pop_front()
+                .expect("the cache is above its limit");
             pages.counts.remove(&oldest);
         }
     }
@@ -611,13 +755,21 @@ fn part_len(found: &[Found]) -> usize {
     within.count()
 }
 
-/// Reads the keys and values of a part into one buffer, because a page has thousands of them, and allocating each
-/// separately would cost more than copying it.
+/// Reads the keys and values of a part into one buffer, because a page has thousands of them, and
+/// allocating each separately would cost more than copying it.
 fn read_part(store: &Store, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
     let places: Vec<At> = part.iter().map(|found| found.version.at).collect();
-    let mut kvs: Vec<_> =
-        places.iter().map(|at| mvccpb::KeyValue { mod_revision: at.main, ..Default::default() }).collect();
-    let bytes = part.iter().map(|found| found.key.len() + found.version.size as usize).sum();
+    let mut kvs: Vec<_> = places
+        .iter()
+        .map(|at| mvccpb::KeyValue {
+            mod_revision: at.main,
+            ..Default::default()
+        })
+        .collect();
+    let bytes = part
+        .iter()
+        .map(|found| found.key.len() + found.version.size as usize)
+        .sum();
     let mut buffer = Vec::with_capacity(bytes);
     let mut spans = vec![(0, 0, 0); places.len()];
     store.visit(&places, &mut |i, row| {
@@ -637,8 +789,9 @@ fn read_part(store: &Store, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, Sto
     Ok(kvs)
 }
 
-/// The values for a sort by value, which were read beforehand in steps. `values` can ignore its `places`, because the
-/// sort asks for all values in one call, in the order in which they were read.
+/// The values for a sort by value, which were read beforehand in steps. `values` can ignore its
+/// `places`, because the sort asks for all values in one call, in the order in which they were
+/// read.
 struct ValuesRead(Cell<Vec<Bytes>>);
 
 impl Values for ValuesRead {
@@ -686,11 +839,24 @@ mod tests {
         let row = |n: i64| {
             let at = At::start_of(n + 2);
             let key = format!("k{:05}", n * 97 % KEYS);
-            Row { at, key: key.as_bytes().into(), value: key.into(), create: at.main, version: 1, lease: 0 }
+            Row {
+                at,
+                key: key.as_bytes().into(),
+                value: key.into(),
+                create: at.main,
+                version: 1,
+                lease: 0,
+            }
         };
         let mut rows = (0..KEYS).map(row).collect::<Vec<_>>();
         let auth = State::new(1).auth().clone();
-        let imported = Imported { revision: KEYS + 1, compact_revision: -1, leases: vec![], alarms: vec![], auth };
+        let imported = Imported {
+            revision: KEYS + 1,
+            compact_revision: -1,
+            leases: vec![],
+            alarms: vec![],
+            auth,
+        };
         let mut restore = Restore::import(imported);
         rows.iter().for_each(|row| restore.row(row).unwrap());
         let dir = tempfile::tempdir().unwrap();
@@ -699,10 +865,18 @@ mod tests {
         let view = View::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
         rows.sort_by(|a, b| a.key.cmp(&b.key));
         let expected: Vec<_> = rows.iter().map(key_value).collect();
-        let all = Range { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let all = Range {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..Default::default()
+        };
         let permits = view.0.fetchers.available_permits();
         assert!(view.range(&all, &mut Claim::unbounded()).await.unwrap().kvs == expected);
-        assert_eq!(view.0.fetchers.forget_permits(permits), permits, "a permit was not returned");
+        assert_eq!(
+            view.0.fetchers.forget_permits(permits),
+            permits,
+            "a permit was not returned"
+        );
         assert!(view.range(&all, &mut Claim::unbounded()).await.unwrap().kvs == expected);
     }
 
@@ -712,7 +886,10 @@ mod tests {
         let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
         state.write().advance(Position(5));
         let mut shown = std::pin::pin!(view.published(State::applied));
-        assert!(timeout(PUBLISHED_MAX / 2, &mut shown).await.is_err(), "a standby adapter may not have it");
+        assert!(
+            timeout(PUBLISHED_MAX / 2, &mut shown).await.is_err(),
+            "a standby adapter may not have it"
+        );
         view.publish(Published::of(&state.read()));
         assert_eq!(timeout(2 * PUBLISHED_EVERY, shown).await, Ok(Position(5)));
     }
@@ -721,15 +898,39 @@ mod tests {
     fn a_remembered_page_keeps_no_message_alive() {
         let state = Arc::new(RwLock::new(State::new(1)));
         let view = View::new(state, Store::memory(Arc::new(Memory::new())));
-        let version = Version { at: At::end_of(1), create: 1, version: 1, lease: 0, size: 0, digest: 0 };
+        let version = Version {
+            at: At::end_of(1),
+            create: 1,
+            version: 1,
+            lease: 0,
+            size: 0,
+            digest: 0,
+        };
         let message = Bytes::from(vec![b'x'; 1 << 20]);
         let remembers = |last: &[u8], range_end: Bytes| {
-            let page = Selection { found: vec![Found { key: last.into(), version }], more: true, count: 9 };
-            view.expect_next_page(&Range { range_end, ..Default::default() }, 1, &page);
+            let page = Selection {
+                found: vec![Found {
+                    key: last.into(),
+                    version,
+                }],
+                more: true,
+                count: 9,
+            };
+            view.expect_next_page(
+                &Range {
+                    range_end,
+                    ..Default::default()
+                },
+                1,
+                &page,
+            );
             view.0.pages.lock().counts.len()
         };
         assert_eq!(remembers(b"a", message.slice(..10)), 1);
-        assert!(message.is_unique(), "the cache keeps the whole message alive for ten bytes of it");
+        assert!(
+            message.is_unique(),
+            "the cache keeps the whole message alive for ten bytes of it"
+        );
         assert_eq!(remembers(b"b", message.clone()), 1);
         assert_eq!(remembers(&message, Bytes::new()), 1);
     }

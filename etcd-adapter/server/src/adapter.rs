@@ -1,5 +1,5 @@
-//! The adapter: opens its listeners, replays the journal, serves clients, runs the background tasks, and shuts down
-//! gracefully.
+//! The adapter: opens its listeners, replays the journal, serves clients, runs the background
+//! tasks, and shuts down gracefully.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,18 +39,22 @@ use crate::front::self_signed;
 use crate::front::standby_service::{StandbyService, TunnelPages};
 use etcd_state::command::Command;
 
-/// At shutdown, connections get this long to finish their calls. Then the background tasks get this long to exit.
+/// At shutdown, connections get this long to finish their calls. Then the background tasks get this
+/// long to exit.
 const GRACE: Duration = Duration::from_secs(5);
-/// During a failover, standby adapters serve this adapter's clients. Before this adapter takes its clients back, it
-/// waits at most this long to catch up with the state that the clients saw on the standby adapters. After the timeout,
-/// it leaves the clients with a standby adapter if one is serving them, and otherwise accepts them anyway.
+/// During a failover, standby adapters serve this adapter's clients. Before this adapter takes its
+/// clients back, it waits at most this long to catch up with the state that the clients saw on the
+/// standby adapters. After the timeout, it leaves the clients with a standby adapter if one is
+/// serving them, and otherwise accepts them anyway.
 const FOLLOW_MAX: Duration = Duration::from_secs(2);
-/// Timeout at shutdown for appending this adapter's last entry, which ends its producer (its session in the journal).
+/// Timeout at shutdown for appending this adapter's last entry, which ends its producer (its
+/// session in the journal).
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// Pause between attempts to find the journal.
 const FIND_AGAIN: Duration = Duration::from_millis(500);
-/// If the journal cannot be reached for this long at a start, the adapter hands out its store, and refuses other calls.
-/// Until then clients wait in the accept queue, so that an election of the journal's leader fails no call.
+/// If the journal cannot be reached for this long at a start, the adapter hands out its store, and
+/// refuses other calls. Until then clients wait in the accept queue, so that an election of the
+/// journal's leader fails no call.
 const OFFLINE_AFTER: Duration = Duration::from_secs(5);
 
 /// A running adapter.
@@ -62,9 +66,9 @@ pub struct Adapter {
     pub shared: Arc<Shared>,
     /// The client listeners, each with the `Front` that serves its connections.
     listeners: Vec<(Arc<ClientListener>, Front)>,
-    /// The drain of the current clients' connections. A failover begins this drain, and so ends those connections.
-    /// [`Adapter::accept`] replaces it with a new drain that has not begun. So while the adapter accepts no clients,
-    /// this drain has already begun.
+    /// The drain of the current clients' connections. A failover begins this drain, and so ends
+    /// those connections. [`Adapter::accept`] replaces it with a new drain that has not begun. So
+    /// while the adapter accepts no clients, this drain has already begun.
     drain: Arc<Mutex<Drain>>,
     /// Cancelled first at shutdown: no new connections, and long streams end.
     closing: CancellationToken,
@@ -85,12 +89,15 @@ impl Adapter {
     }
 
     /// Like [`Adapter::start`], on a journal that is open already.
-    pub async fn start_on(config: Config, journal: Option<Arc<dyn Journal>>) -> Result<Adapter, End> {
+    pub async fn start_on(
+        config: Config,
+        journal: Option<Arc<dyn Journal>>,
+    ) -> Result<Adapter, End> {
         Adapter::start_in(config, Env::default(), journal, None).await
     }
 
-    /// Like [`Adapter::start_on`], with a replaceable environment (clocks, randomness, network) and listeners that
-    /// are open already.
+    /// Like [`Adapter::start_on`], with a replaceable environment (clocks, randomness, network) and
+    /// listeners that are open already.
     pub async fn start_in(
         config: Config,
         env: Env,
@@ -104,7 +111,8 @@ impl Adapter {
 
     /// Returns once clients could be served. No client is accepted before [`Adapter::accept`].
     ///
-    /// The future is boxed, because otherwise every program and test that awaits it compiles the whole adapter again.
+    /// The future is boxed, because otherwise every program and test that awaits it compiles the
+    /// whole adapter again.
     pub fn prepare(
         config: Config,
         env: Env,
@@ -121,29 +129,47 @@ impl Adapter {
         listeners: Option<OpenListeners>,
     ) -> Result<Adapter, End> {
         if !config.ignored.is_empty() {
-            tracing::warn!("these settings have no effect on an adapter: {}", config.ignored.join(", "));
+            tracing::warn!(
+                "these settings have no effect on an adapter: {}",
+                config.ignored.join(", ")
+            );
         }
         let closing = CancellationToken::new();
         let stop = CancellationToken::new();
         let mut tasks = Tasks::new(stop.clone());
-        let threads = Arc::new(Threads::start(config.serving_threads, GRACE, &env.liveness)?);
+        let threads = Arc::new(Threads::start(
+            config.serving_threads,
+            GRACE,
+            &env.liveness,
+        )?);
         warn_of_peers(&config);
         warn_of_plaintext(&config);
         self_signed::ensure(&config)?;
         let tls = certificates(config.tls.as_ref())?;
         let peer_tls = certificates(config.peers.tls.as_ref())?;
-        // The listeners open before anything that takes long, so that early clients wait in the accept queue instead
-        // of being refused.
+        // The listeners open before anything that takes long, so that early clients wait in the
+        // accept queue instead of being refused.
         let mut client_listeners = match listeners {
             Some(listeners) => listeners,
             None => ClientListener::open_all(&config.listen_client).await?,
         };
-        let metrics_listeners = given_or_open(&mut client_listeners, Role::Metrics, &config.listen_metrics).await?;
-        let peer_listeners = given_or_open(&mut client_listeners, Role::Peers, &config.peers.listen).await?;
-        if let Some(listener) = client_listeners.iter().find(|listener| listener.url.tls && tls.is_none()) {
-            return Err(End::Failed(anyhow!("no TLS certificate is configured for {}", listener.url.text)));
+        let metrics_listeners =
+            given_or_open(&mut client_listeners, Role::Metrics, &config.listen_metrics).await?;
+        let peer_listeners =
+            given_or_open(&mut client_listeners, Role::Peers, &config.peers.listen).await?;
+        if let Some(listener) = client_listeners
+            .iter()
+            .find(|listener| listener.url.tls && tls.is_none())
+        {
+            return Err(End::Failed(anyhow!(
+                "no TLS certificate is configured for {}",
+                listener.url.text
+            )));
         }
-        let addresses = client_listeners.iter().map(ClientListener::address).collect();
+        let addresses = client_listeners
+            .iter()
+            .map(ClientListener::address)
+            .collect();
 
         let metrics = Arc::new(Metrics::with_slow_from(config.slow));
         for (flag, certificates) in [("cert-file", &tls), ("peer-cert-file", &peer_tls)] {
@@ -158,7 +184,11 @@ impl Adapter {
         let data_directory = Some(boot::data_directory(&config, &env));
         let health = Arc::new(Health {
             name: config.name.clone(),
-            journal: if let Source::Cluster(it) = &config.source { it.name.to_string() } else { String::new() },
+            journal: if let Source::Cluster(it) = &config.source {
+                it.name.to_string()
+            } else {
+                String::new()
+            },
             metrics,
             data_directory,
             has_node: config.node.is_some(),
@@ -168,7 +198,11 @@ impl Adapter {
         let memory = Budget::new(config.memory_bytes);
         let http = Arc::new(config.http.clone());
         let front = |services: Option<Services>, listener: &ClientListener| Front {
-            pages: if services.is_some() { pages.clone() } else { pages.clone().alone() },
+            pages: if services.is_some() {
+                pages.clone()
+            } else {
+                pages.clone().alone()
+            },
             also_plain: false,
             services,
             metrics: health.metrics.clone(),
@@ -178,20 +212,36 @@ impl Adapter {
             memory: memory.clone(),
             standby_service: None,
         };
-        let metrics_addresses = metrics_listeners.iter().map(ClientListener::address).collect();
+        let metrics_addresses = metrics_listeners
+            .iter()
+            .map(ClientListener::address)
+            .collect();
         for listener in metrics_listeners {
-            let front =
-                Front { also_plain: listener.url.is_shared_in(&config.listen_metrics), ..front(None, &listener) };
-            serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
+            let front = Front {
+                also_plain: listener.url.is_shared_in(&config.listen_metrics),
+                ..front(None, &listener)
+            };
+            serve(
+                &mut tasks,
+                &threads,
+                Arc::new(listener),
+                front,
+                Drain::within(&closing),
+            );
         }
 
         let with_front = |listener: ClientListener| {
             let also_plain = listener.url.is_shared_in(&config.listen_client);
-            let front = Front { pages: pages.clone(), also_plain, ..front(None, &listener) };
+            let front = Front {
+                pages: pages.clone(),
+                also_plain,
+                ..front(None, &listener)
+            };
             (Arc::new(listener), front)
         };
         let mut listeners: Vec<_> = client_listeners.into_iter().map(with_front).collect();
-        let (shared, background) = begin(&config, &env, journal, &health, &memory, &stop, &listeners).await?;
+        let (shared, background) =
+            begin(&config, &env, journal, &health, &memory, &stop, &listeners).await?;
         let services = Services::new(shared.clone());
         let not_accepting = Drain::within(&closing);
         not_accepting.begin();
@@ -200,12 +250,24 @@ impl Adapter {
             let front = Front {
                 pages: Pages::new(Arc::new(TunnelPages(config.name.clone()))),
                 tls: peer_tls.clone().filter(|_| listener.url.tls),
-                standby_service: Some(StandbyService::new(shared.replica.journal_key, shared.clone(), drain.clone())),
+                standby_service: Some(StandbyService::new(
+                    shared.replica.journal_key,
+                    shared.clone(),
+                    drain.clone(),
+                )),
                 ..front(Some(services.clone()), &listener)
             };
-            serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
+            serve(
+                &mut tasks,
+                &threads,
+                Arc::new(listener),
+                front,
+                Drain::within(&closing),
+            );
         }
-        listeners.iter_mut().for_each(|(_, front)| front.services = Some(services.clone()));
+        listeners
+            .iter_mut()
+            .for_each(|(_, front)| front.services = Some(services.clone()));
         Ok(Adapter {
             addresses,
             metrics_addresses,
@@ -221,10 +283,10 @@ impl Adapter {
         })
     }
 
-    /// Ends a failover: accepts this adapter's own clients again, once it has applied everything that they may have
-    /// seen on standby adapters. If catching up fails or times out, `served_elsewhere` decides: the clients stay on a
-    /// standby adapter if one is serving them, and are accepted here otherwise. Returns whether this adapter accepts
-    /// its clients now.
+    /// Ends a failover: accepts this adapter's own clients again, once it has applied everything
+    /// that they may have seen on standby adapters. If catching up fails or times out,
+    /// `served_elsewhere` decides: the clients stay on a standby adapter if one is serving them,
+    /// and are accepted here otherwise. Returns whether this adapter accepts its clients now.
     pub async fn take_back(&mut self, served_elsewhere: bool) -> bool {
         self.shared.replica.reads.set_failed_over(false);
         let confirmed = tokio::time::timeout(FOLLOW_MAX, self.shared.replica.reads.confirm()).await;
@@ -244,15 +306,21 @@ impl Adapter {
         self.shared.replica.proposer.set_failed_over(false);
         self.shared.replica.reads.set_failed_over(false);
         for (listener, front) in &self.listeners {
-            serve(&mut self.tasks, &self.threads, listener.clone(), front.clone(), drain.clone());
+            serve(
+                &mut self.tasks,
+                &self.threads,
+                listener.clone(),
+                front.clone(),
+                drain.clone(),
+            );
         }
     }
 
-    /// Stops accepting clients, and drains the connected ones. Requests that have not been sent to the journal yet are
-    /// refused, so that the clients retry them on another adapter.
+    /// Stops accepting clients, and drains the connected ones. Requests that have not been sent to
+    /// the journal yet are refused, so that the clients retry them on another adapter.
     pub fn begin_failover(&self) {
-        // Begin the drain before refusing requests, because the drain tells clients to reconnect. Otherwise a client
-        // would retry a refused request on its old connection to this adapter.
+        // Begin the drain before refusing requests, because the drain tells clients to reconnect.
+        // Otherwise a client would retry a refused request on its old connection to this adapter.
         self.drain.lock().begin();
         self.shared.replica.proposer.set_failed_over(true);
         self.shared.replica.reads.set_failed_over(true);
@@ -272,11 +340,12 @@ impl Adapter {
         }
     }
 
-    /// Handles a failure. Rebuilding the store cures three failures: the store has diverged from those of the other
-    /// adapters, it needs entries that the journal has trimmed, or the journal was replaced. In these cases, stops this
-    /// adapter and returns `Ok`. The caller must then start a new `Adapter`, which rebuilds the store. Returns an
-    /// error, which ends the process, after any other failure, or if the diverged store cannot be dropped. A fork
-    /// returns `Ok`, too: the new `Adapter` keeps the store, and hands it out until the journal is replaced.
+    /// Handles a failure. Rebuilding the store cures three failures: the store has diverged from
+    /// those of the other adapters, it needs entries that the journal has trimmed, or the journal
+    /// was replaced. In these cases, stops this adapter and returns `Ok`. The caller must then
+    /// start a new `Adapter`, which rebuilds the store. Returns an error, which ends the process,
+    /// after any other failure, or if the diverged store cannot be dropped. A fork returns `Ok`,
+    /// too: the new `Adapter` keeps the store, and hands it out until the journal is replaced.
     pub async fn replace_store(self, config: &Config, end: End) -> Result<(), End> {
         let env = self.env.clone();
         let journal = self.background.journal.clone();
@@ -303,9 +372,12 @@ impl Adapter {
                 );
                 self.abandon().await;
                 let dropped = boot::drop_store(config, &env, &*journal).await;
-                dropped.context("the store has diverged and could not be dropped").map_err(End::Failed)
+                dropped
+                    .context("the store has diverged and could not be dropped")
+                    .map_err(End::Failed)
             }
-            // The store need not be dropped here, because the next start replaces its content with a newer checkpoint.
+            // The store need not be dropped here, because the next start replaces its content with
+            // a newer checkpoint.
             End::Gap { .. } => {
                 tracing::warn!("restarting the adapter from a newer checkpoint: {end}");
                 self.abandon().await;
@@ -316,7 +388,8 @@ impl Adapter {
                 boot::leave(config, &env, &*journal).await;
                 Err(end)
             }
-            // Returned without a graceful shutdown, because answers from a state that may be wrong must stop at once.
+            // Returned without a graceful shutdown, because answers from a state that may be wrong
+            // must stop at once.
             End::CannotContinue(_)
             | End::NoMember(_)
             | End::NameInUse(_)
@@ -345,13 +418,27 @@ impl Adapter {
         self.background.join().await;
     }
 
-    /// Shuts down gracefully: transfers the leadership, stops accepting connections, lets calls in progress finish, and
-    /// flushes the store.
+    /// Shuts down gracefully: transfers the leadership, stops accepting connections, lets calls in
+    /// progress finish, and flushes the store.
     pub async fn shutdown(self) {
-        let Adapter { shared, closing, stop, mut tasks, threads, background, .. } = self;
-        let (target, term) = shared.replica.view.with_state(|state| (state.next_leader(), state.term()));
+        let Adapter {
+            shared,
+            closing,
+            stop,
+            mut tasks,
+            threads,
+            background,
+            ..
+        } = self;
+        let (target, term) = shared
+            .replica
+            .view
+            .with_state(|state| (state.next_leader(), state.term()));
         if target != 0 && shared.replica.leads() {
-            shared.replica.proposer.submit(Command::MoveLeader { target, term });
+            shared
+                .replica
+                .proposer
+                .submit(Command::MoveLeader { target, term });
         }
         closing.cancel();
         threads.finish(GRACE).await;
@@ -368,15 +455,28 @@ impl Adapter {
 }
 
 /// Takes the listeners of this role out of `given`. If there are none, binds `urls`.
-async fn given_or_open(given: &mut OpenListeners, role: Role, urls: &[Url]) -> anyhow::Result<OpenListeners> {
-    let taken: OpenListeners = given.extract_if(.., |listener| listener.role == role).collect();
-    if taken.is_empty() { ClientListener::open_all(urls).await } else { Ok(taken) }
+async fn given_or_open(
+    given: &mut OpenListeners,
+    role: Role,
+    urls: &[Url],
+) -> anyhow::Result<OpenListeners> {
+    let taken: OpenListeners = given
+        .extract_if(.., |listener| listener.role == role)
+        .collect();
+    if taken.is_empty() {
+        ClientListener::open_all(urls).await
+    } else {
+        Ok(taken)
+    }
 }
 
 fn warn_of_plaintext(config: &Config) {
     if config.tls.as_ref().is_some_and(|tls| tls.clients.is_some()) {
         for url in config.listen_client.iter().filter(|url| !url.tls) {
-            tracing::warn!(url = url.text.as_str(), "this client URL has no TLS, so its clients need no certificate");
+            tracing::warn!(
+                url = url.text.as_str(),
+                "this client URL has no TLS, so its clients need no certificate"
+            );
         }
     }
 }
@@ -384,14 +484,30 @@ fn warn_of_plaintext(config: &Config) {
 fn warn_of_peers(config: &Config) {
     let peers = &config.peers;
     for (url, why) in &peers.closed {
-        tracing::warn!(url = url.text.as_str(), "not listening for peers, so there is no failover: {why}");
+        tracing::warn!(
+            url = url.text.as_str(),
+            "not listening for peers, so there is no failover: {why}"
+        );
     }
-    for url in peers.listen.iter().filter(|url| !peers.authenticates(url) && url.reach() == Reach::Network) {
-        tracing::warn!(url = url.text.as_str(), "the peer port is not authenticated, and serves any client");
+    for url in peers
+        .listen
+        .iter()
+        .filter(|url| !peers.authenticates(url) && url.reach() == Reach::Network)
+    {
+        tracing::warn!(
+            url = url.text.as_str(),
+            "the peer port is not authenticated, and serves any client"
+        );
     }
 }
 
-fn serve(tasks: &mut Tasks, threads: &Arc<Threads>, listener: Arc<ClientListener>, front: Front, drain: Drain) {
+fn serve(
+    tasks: &mut Tasks,
+    threads: &Arc<Threads>,
+    listener: Arc<ClientListener>,
+    front: Front,
+    drain: Drain,
+) {
     let serving = listener.serve(front, threads.clone(), drain);
     tasks.spawn(async move {
         serving.await;
@@ -399,7 +515,8 @@ fn serve(tasks: &mut Tasks, threads: &Arc<Threads>, listener: Arc<ClientListener
     });
 }
 
-/// Starts the replica on the caller's journal, or else on the configured one. Returns once the health checks pass.
+/// Starts the replica on the caller's journal, or else on the configured one. Returns once the
+/// health checks pass.
 async fn begin(
     config: &Config,
     env: &Env,
@@ -409,25 +526,42 @@ async fn begin(
     stop: &CancellationToken,
     listeners: &[(Arc<ClientListener>, Front)],
 ) -> Result<(Arc<Shared>, Background), End> {
-    // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. No other
-    // adapter reads that journal, so this adapter may trim the entries that it has applied.
+    // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in
+    // memory. No other adapter reads that journal, so this adapter may trim the entries that it has
+    // applied.
     let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
     let finder = match journal {
         Some(journal) => Finder::Given(journal),
         None => Finder::new(config, env, health.metrics.clone())?,
     };
     if let Finder::Cluster(nodes) = &finder {
-        // The status page has connections of its own, so that it cannot disturb those of the writes.
-        health.nodes.get_or_init(|| LiveView::new(nodes.0.fresh().admin()));
+        // The status page has connections of its own, so that it cannot disturb those of the
+        // writes.
+        health
+            .nodes
+            .get_or_init(|| LiveView::new(nodes.0.fresh().admin()));
     }
-    let process = Process { config, env, metrics: &health.metrics, memory, progress: &health.progress, stop };
+    let process = Process {
+        config,
+        env,
+        metrics: &health.metrics,
+        memory,
+        progress: &health.progress,
+        stop,
+    };
     let mut refused = None;
     let (record, (replica, mut background)) = loop {
-        let Found { journal, description, cluster } =
-            wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
+        let Found {
+            journal,
+            description,
+            cluster,
+        } = wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
         let record = Record::of(&description);
         let tried = description.clone();
-        let wrapped = env.wrap_journal.as_ref().map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
+        let wrapped = env
+            .wrap_journal
+            .as_ref()
+            .map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
         let nodes = cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), config)));
         let started = tokio::select! {
             biased;
@@ -464,8 +598,18 @@ async fn begin(
     health.progress.enter(Step::Finding);
     let replacement = finder.replacement(replica.clone(), record, health.progress.clone());
     let stop = stop.clone();
-    background.tasks.spawn(async move { stop.run_until_cancelled(replacement).await.map_or(Ok(()), Err) });
-    let shared = Arc::new(Shared::new(replica.clone(), config, env, memory.clone(), health.metrics.clone()));
+    background.tasks.spawn(async move {
+        stop.run_until_cancelled(replacement)
+            .await
+            .map_or(Ok(()), Err)
+    });
+    let shared = Arc::new(Shared::new(
+        replica.clone(),
+        config,
+        env,
+        memory.clone(),
+        health.metrics.clone(),
+    ));
     background.tasks.until_stop(capacity::watch(shared.clone()));
     replica.report_ready().await;
     let _ = health.shared.set(shared.clone());
@@ -476,13 +620,18 @@ async fn begin(
 }
 
 fn offers_nothing_new(found: &Description, tried: &Description) -> bool {
-    let newest = |it: &Description| it.checkpoints.iter().filter_map(|it| Some(it.registered?.position)).max();
+    let newest = |it: &Description| {
+        it.checkpoints
+            .iter()
+            .filter_map(|it| Some(it.registered?.position))
+            .max()
+    };
     found.identity() == tried.identity() && newest(found) <= newest(tried)
 }
 
-/// Looks for a journal that the adapter may run on, for as long as it takes, and hands out the store meanwhile.
-/// `refused` is a journal that the store does not fit, with the reason. Only another journal or a newer
-/// checkpoint can end that trouble.
+/// Looks for a journal that the adapter may run on, for as long as it takes, and hands out the
+/// store meanwhile. `refused` is a journal that the store does not fit, with the reason. Only
+/// another journal or a newer checkpoint can end that trouble.
 async fn wait_for_journal(
     finder: &Finder,
     refused: Option<(Description, CannotContinue)>,
@@ -490,7 +639,12 @@ async fn wait_for_journal(
     health: &Arc<Health>,
     listeners: &[(Arc<ClientListener>, Front)],
 ) -> anyhow::Result<Found> {
-    let Process { config, env, progress, .. } = process;
+    let Process {
+        config,
+        env,
+        progress,
+        ..
+    } = process;
     let began = Instant::now();
     let mut offline = None::<Offline>;
     let mut is_opened = false;
@@ -515,7 +669,8 @@ async fn wait_for_journal(
             Step::Forked(_) if !matches!(progress.step(), Step::Forked(_)) => {
                 tracing::error!(trouble = %Trouble::FORKED, "this adapter serves no client: {step}");
             }
-            // The details after the colon change from attempt to attempt, and are not worth a line each.
+            // The details after the colon change from attempt to attempt, and are not worth a line
+            // each.
             Step::Waiting(why) if why.split(':').next() != logged.split(':').next() => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {why}");
                 logged.clone_from(why);
@@ -525,10 +680,12 @@ async fn wait_for_journal(
         progress.enter(step);
         if !is_opened && (is_refused || began.elapsed() >= OFFLINE_AFTER) {
             is_opened = true;
-            offline = Offline::open(process, health, listeners).await.unwrap_or_else(|error| {
-                tracing::warn!("the store cannot be handed out: {error:#}");
-                None
-            });
+            offline = Offline::open(process, health, listeners)
+                .await
+                .unwrap_or_else(|error| {
+                    tracing::warn!("the store cannot be handed out: {error:#}");
+                    None
+                });
         }
         tokio::time::sleep(FIND_AGAIN).await;
     }
@@ -544,14 +701,32 @@ mod tests {
     #[tokio::test]
     async fn an_ephemeral_journal_is_trimmed_up_to_the_applied_position() {
         let listen = "http://127.0.0.1:0";
-        let flags = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
-        let adapter = Adapter::start(Config::load(flags, Default::default()).unwrap()).await.unwrap();
+        let flags = [
+            "etcd-adapter",
+            "--ephemeral",
+            "--listen-client-urls",
+            listen,
+            "--advertise-client-urls",
+            listen,
+        ];
+        let adapter = Adapter::start(Config::load(flags, Default::default()).unwrap())
+            .await
+            .unwrap();
         let applied = adapter.shared.replica.view.applied();
-        let trimmed = async || adapter.background.journal.check_tail().await.unwrap().start >= applied;
-        eventually("the applied entries are trimmed", trimmed).await.unwrap();
+        let trimmed =
+            async || adapter.background.journal.check_tail().await.unwrap().start >= applied;
+        eventually("the applied entries are trimmed", trimmed)
+            .await
+            .unwrap();
         assert!(applied > proto::Position::NONE.next());
         let lease = Command::LeaseGrant { id: 7, ttl: 60 };
-        adapter.shared.replica.proposer.propose(lease, None).await.expect("writes still work after a trim");
+        adapter
+            .shared
+            .replica
+            .proposer
+            .propose(lease, None)
+            .await
+            .expect("writes still work after a trim");
         adapter.shutdown().await;
     }
 }

@@ -1,12 +1,14 @@
-//! An etcd server on a replica (`etcd-replica`). This crate owns the sockets, etcd's services, and the supervisor. It
-//! may not know how entries are applied or stored, how a journal is recovered, or that it can be part of a member.
+//! An etcd server on a replica (`etcd-replica`). This crate owns the sockets, etcd's services, and
+//! the supervisor. It may not know how entries are applied or stored, how a journal is recovered,
+//! or that it can be part of a member.
 //!
-//! [`api`] implements etcd's services, and [`gateway`] serves them as JSON. [`front`] owns the sockets, HTTP/1.1 and
-//! the health and metrics pages. [`adapter`] starts and stops these parts in order. [`client`] reads such pages.
+//! [`api`] implements etcd's services, and [`gateway`] serves them as JSON. [`front`] owns the
+//! sockets, HTTP/1.1 and the health and metrics pages. [`adapter`] starts and stops these parts in
+//! order. [`client`] reads such pages.
 //!
-//! The process that an operator starts is a [`supervisor`]. It owns the sockets, runs the adapter as its child, and
-//! fails clients over to another machine's adapter while the local adapter cannot serve them. [`program`] has the main
-//! functions of both processes.
+//! The process that an operator starts is a [`supervisor`]. It owns the sockets, runs the adapter
+//! as its child, and fails clients over to another machine's adapter while the local adapter cannot
+//! serve them. [`program`] has the main functions of both processes.
 //!
 //! Imports go one way: `program → {supervisor, adapter} → front → gateway → api`.
 

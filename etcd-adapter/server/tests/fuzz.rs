@@ -1,6 +1,7 @@
-//! Fuzz tests with four targets: whole conversations over HTTP/2, requests to the JSON gateway, the readers of etcd's
-//! files, and the reader of Kubernetes' objects. Each target runs on random (but seeded) mutations of sample inputs,
-//! and on every input that was ever found to break it. `chaos/fuzz/` has the same targets for libFuzzer.
+//! Fuzz tests with four targets: whole conversations over HTTP/2, requests to the JSON gateway, the
+//! readers of etcd's files, and the reader of Kubernetes' objects. Each target runs on random (but
+//! seeded) mutations of sample inputs, and on every input that was ever found to break it.
+//! `chaos/fuzz/` has the same targets for libFuzzer.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -17,17 +18,30 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 fn number(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+    std::env::var(name).map_or(otherwise, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number"))
+    })
 }
 
 #[test]
 fn no_bytes_bring_a_connection_down() {
-    run("connection", etcd_http2::fuzz::corpus(), 10, etcd_http2::fuzz::session);
+    run(
+        "connection",
+        etcd_http2::fuzz::corpus(),
+        10,
+        etcd_http2::fuzz::session,
+    );
 }
 
 #[test]
 fn no_json_brings_the_gateway_down_or_changes_its_meaning() {
-    run("gateway", gateway::fuzz::corpus(), 10, gateway::fuzz::request);
+    run(
+        "gateway",
+        gateway::fuzz::corpus(),
+        10,
+        gateway::fuzz::request,
+    );
 }
 
 #[test]
@@ -36,14 +50,29 @@ fn no_bytes_bring_a_reader_of_etcds_files_down() {
     let mut saved = recorded(include_bytes!("../../tests/oracle/etcd-3.5/snapshot.zst"));
     // Remove the trailing checksum, because any mutation would invalidate it.
     saved.truncate(saved.len() - 32);
-    let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-    let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-    let txn = TxnRequest { success, ..Default::default() }.encode_to_vec();
+    let put = PutRequest {
+        key: "k".into(),
+        value: "v".into(),
+        ..Default::default()
+    };
+    let success = vec![RequestOp {
+        request: Some(Request::RequestPut(put)),
+    }];
+    let txn = TxnRequest {
+        success,
+        ..Default::default()
+    }
+    .encode_to_vec();
     let request = [&[1 << 3, 7, 6 << 3 | 2, txn.len() as u8][..], &txn].concat();
     let database = recorded(include_bytes!("../../tests/oracle/etcd-3.5/database.zst"));
     run(
         "etcd_file",
-        vec![saved, database, recorded(include_bytes!("../../tests/oracle/etcd-3.5/log.zst")), request],
+        vec![
+            saved,
+            database,
+            recorded(include_bytes!("../../tests/oracle/etcd-3.5/log.zst")),
+            request,
+        ],
         1,
         read,
     );
@@ -51,12 +80,20 @@ fn no_bytes_bring_a_reader_of_etcds_files_down() {
 
 #[test]
 fn no_value_brings_the_reader_of_objects_down() {
-    run("object", etcd_state::object::fuzz::corpus(), 10, etcd_state::object::fuzz::read);
+    run(
+        "object",
+        etcd_state::object::fuzz::corpus(),
+        10,
+        etcd_state::object::fuzz::read,
+    );
 }
 
-/// Runs a target on the corpus, on the inputs that broke it in the past, and on `times * FUZZ_CASES` mutations.
+/// Runs a target on the corpus, on the inputs that broke it in the past, and on
+/// `times * FUZZ_CASES` mutations.
 fn run(target: &str, mut corpus: Vec<Vec<u8>>, times: u64, run: fn(&[u8]) -> &'static str) {
-    let found = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../chaos/fuzz/found").join(target);
+    let found = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../chaos/fuzz/found")
+        .join(target);
     if let Ok(found) = std::fs::read_dir(found) {
         corpus.extend(found.map(|entry| std::fs::read(entry.unwrap().path()).unwrap()));
     }
@@ -72,15 +109,22 @@ fn run(target: &str, mut corpus: Vec<Vec<u8>>, times: u64, run: fn(&[u8]) -> &'s
             Err(_) => {
                 let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{target}-{seed}"));
                 std::fs::write(&path, &input).unwrap();
-                panic!("input {} fails; add it to chaos/fuzz/found/{target}/ with the fix", path.display());
+                panic!(
+                    "input {} fails; add it to chaos/fuzz/found/{target}/ with the fix",
+                    path.display()
+                );
             }
         }
     }
     println!("fuzz target {target}: {ends:?}");
-    assert!(ends.len() > 2, "the inputs reached too few different outcomes: {ends:?}");
+    assert!(
+        ends.len() > 2,
+        "the inputs reached too few different outcomes: {ends:?}"
+    );
 }
 
-/// One input of the corpus, changed at a few places. The result depends on the seed and the corpus alone.
+/// One input of the corpus, changed at a few places. The result depends on the seed and the corpus
+/// alone.
 fn mutated(corpus: &[Vec<u8>], seed: u64) -> Vec<u8> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut input = corpus[rng.random_range(0..corpus.len())].clone();
@@ -96,7 +140,8 @@ fn mutated(corpus: &[Vec<u8>], seed: u64) -> Vec<u8> {
                 let more: Vec<u8> = (0..len).map(|_| rng.random()).collect();
                 input.splice(at..at, more);
             }
-            // This arm repeats the end of the input. The last arm replaces the end with the end of another input.
+            // This arm repeats the end of the input. The last arm replaces the end with the end of
+            // another input.
             5 => {
                 let again = input[at..].to_vec();
                 input.extend(again);

@@ -1,4 +1,5 @@
-//! Calls to running adapters: their capacity, their members, and the key that holds the partition table.
+//! Calls to running adapters: their capacity, their members, and the key that holds the partition
+//! table.
 
 use anyhow::{Context, bail};
 use etcd_recovery::undelete::{Target, Write};
@@ -13,7 +14,12 @@ use crate::rescue::{Access, call, request};
 #[derive(clap::Args)]
 pub struct Connection {
     /// Client addresses of adapters
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(
+        long,
+        value_name = "HOST:PORT,..",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379"
+    )]
     pub endpoints: Vec<String>,
     #[command(flatten)]
     access: Access,
@@ -42,10 +48,15 @@ impl Stored {
     /// The text, with the built-in partitions written out if it stands for them.
     pub fn explicit(&self) -> String {
         let is_built_in = Table::parse(self.text.as_bytes()).is_ok_and(|table| {
-            table.partitions.is_empty() && (table.tier.is_some() || (self.revision == 0 && self.is_kubernetes))
+            table.partitions.is_empty()
+                && (table.tier.is_some() || (self.revision == 0 && self.is_kubernetes))
         });
         let own: String = self.text.lines().flat_map(|line| [line, "\n"]).collect();
-        if is_built_in { format!("{own}{}", Table::built_in()) } else { own }
+        if is_built_in {
+            format!("{own}{}", Table::built_in())
+        } else {
+            own
+        }
     }
 }
 
@@ -57,7 +68,10 @@ impl Connection {
             let opened = async {
                 let channel = self.access.channel(endpoint)?;
                 let token = self.access.log_in(channel.clone()).await?;
-                let client = Client { access: &self.access, target: Target { channel, token } };
+                let client = Client {
+                    access: &self.access,
+                    target: Target { channel, token },
+                };
                 let stored = client.read().await?;
                 anyhow::Ok((client, stored))
             };
@@ -72,9 +86,19 @@ impl Connection {
 
 impl Client<'_> {
     pub async fn capacity(&self, address: &str) -> anyhow::Result<Capacity> {
-        let token = self.target.token.as_ref().map(|token| token.to_str()).transpose()?;
-        let page = self.access.certificates.page(address, "/adapter/capacity", token).await?;
-        serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
+        let token = self
+            .target
+            .token
+            .as_ref()
+            .map(|token| token.to_str())
+            .transpose()?;
+        let page = self
+            .access
+            .certificates
+            .page(address, "/adapter/capacity", token)
+            .await?;
+        serde_json::from_str(&page)
+            .context("the adapter runs another release: use that release's etcd-adapter")
     }
 
     pub async fn members(&self) -> anyhow::Result<MemberListResponse> {
@@ -84,15 +108,31 @@ impl Client<'_> {
 
     async fn read(&self) -> anyhow::Result<Stored> {
         let mut kv = KvClient::new(self.target.channel.clone());
-        let get =
-            |key: &'static str| request(RangeRequest { key: key.into(), ..Default::default() }, &self.target.token);
-        let table = call(kv.range(get(TABLE_KEY))).await?.kvs.pop().unwrap_or_default();
+        let get = |key: &'static str| {
+            request(
+                RangeRequest {
+                    key: key.into(),
+                    ..Default::default()
+                },
+                &self.target.token,
+            )
+        };
+        let table = call(kv.range(get(TABLE_KEY)))
+            .await?
+            .kvs
+            .pop()
+            .unwrap_or_default();
         let is_kubernetes = call(kv.range(get(KUBERNETES_KEY))).await?.count > 0;
         let text = String::from_utf8_lossy(&table.value).into_owned();
-        Ok(Stored { text, revision: table.mod_revision, is_kubernetes })
+        Ok(Stored {
+            text,
+            revision: table.mod_revision,
+            is_kubernetes,
+        })
     }
 
-    /// Replaces the table if it is still `stored` (compare-and-swap), and says so. An empty text deletes the key.
+    /// Replaces the table if it is still `stored` (compare-and-swap), and says so. An empty text
+    /// deletes the key.
     pub async fn write(&self, stored: &Stored, text: &str) -> anyhow::Result<()> {
         Table::parse(text.as_bytes())?;
         if stored.text == text && (stored.revision == 0) == text.is_empty() {
@@ -100,9 +140,19 @@ impl Client<'_> {
             return Ok(());
         }
         let value = (!text.is_empty()).then(|| text.to_owned().into());
-        let answer = self.target.commit(&[Write { key: TABLE_KEY.into(), value, revision: stored.revision }]).await;
-        let answer = answer.context("the change is not confirmed, and it is safe to run this command again")?;
-        let revision = answer.context("another client changed the table meanwhile, so this command changed nothing")?;
+        let answer = self
+            .target
+            .commit(&[Write {
+                key: TABLE_KEY.into(),
+                value,
+                revision: stored.revision,
+            }])
+            .await;
+        let answer = answer
+            .context("the change is not confirmed, and it is safe to run this command again")?;
+        let revision = answer.context(
+            "another client changed the table meanwhile, so this command changed nothing",
+        )?;
         println!("The table is changed for all adapters, at revision {revision}.");
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! `etcd-adapter partitions`: shows the use of each partition, and changes the table. It never changes the tier,
-//! because only `tier set` checks that a tier fits.
+//! `etcd-adapter partitions`: shows the use of each partition, and changes the table. It never
+//! changes the tier, because only `tier set` checks that a tier fits.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -76,17 +76,29 @@ Examples:
     Reset(Connection),
 }
 
-pub async fn run(Args { command, connection }: Args) -> anyhow::Result<()> {
+pub async fn run(
+    Args {
+        command,
+        connection,
+    }: Args,
+) -> anyhow::Result<()> {
     match command {
         None => show(&connection).await,
         Some(Command::Table(connection)) => {
             let (_, stored) = connection.open().await?;
-            print!("{}", text::with_revision(&stored.explicit(), stored.revision));
+            print!(
+                "{}",
+                text::with_revision(&stored.explicit(), stored.revision)
+            );
             Ok(())
         }
         Some(Command::Set { file, connection }) => {
             let is_input = file.as_os_str() == "-";
-            let new = if is_input { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(&file) };
+            let new = if is_input {
+                std::io::read_to_string(std::io::stdin())
+            } else {
+                std::fs::read_to_string(&file)
+            };
             let new = new.with_context(|| format!("cannot read {}", file.display()))?;
             // Parse the file as it is, so that an error has the number of the line in the file.
             let table = Table::parse(new.as_bytes())?;
@@ -102,18 +114,35 @@ pub async fn run(Args { command, connection }: Args) -> anyhow::Result<()> {
             );
             change(&client, &stored, &new).await
         }
-        Some(Command::Put { name, quota, mut prefixes, connection }) => {
+        Some(Command::Put {
+            name,
+            quota,
+            mut prefixes,
+            connection,
+        }) => {
             let (client, stored) = connection.open().await?;
             let old = stored.explicit();
-            let table = Table::parse(old.as_bytes()).context("the stored table must be replaced as a whole")?;
-            if let Some(known) = table.partitions.into_iter().find(|known| known.name == name && prefixes.is_empty()) {
-                prefixes =
-                    known.is_essential.then(|| "essential".to_owned()).into_iter().chain(known.prefixes).collect();
+            let table = Table::parse(old.as_bytes())
+                .context("the stored table must be replaced as a whole")?;
+            if let Some(known) = table
+                .partitions
+                .into_iter()
+                .find(|known| known.name == name && prefixes.is_empty())
+            {
+                prefixes = known
+                    .is_essential
+                    .then(|| "essential".to_owned())
+                    .into_iter()
+                    .chain(known.prefixes)
+                    .collect();
             }
             let line = format!("{name} {quota} {}", prefixes.join(" "));
             let new = text::with_partition(&old, &name, Some(line.trim_end()));
             let table = Table::parse(new.as_bytes())?;
-            ensure!(table.partitions.iter().any(|known| known.name == name), "`{name}` is no name for a partition");
+            ensure!(
+                table.partitions.iter().any(|known| known.name == name),
+                "`{name}` is no name for a partition"
+            );
             change(&client, &stored, &new).await
         }
         Some(Command::Remove { name, connection }) => {
@@ -129,26 +158,53 @@ pub async fn run(Args { command, connection }: Args) -> anyhow::Result<()> {
                 stored.is_kubernetes || stored.tier().is_some() || stored.revision == 0,
                 "this store has no built-in table: to turn partitions off, run `etcdctl del {TABLE_KEY}`"
             );
-            client.write(&stored, &text::with_tier("", stored.tier())).await
+            client
+                .write(&stored, &text::with_tier("", stored.tier()))
+                .await
         }
     }
 }
 
 async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Result<()> {
     let table = Table::parse(new.as_bytes())?;
-    // An empty table turns partitions off. That must not be the effect of an empty file or a broken pipe.
-    ensure!(!table.partitions.is_empty(), "the table would have no partition: use `partitions reset`");
-    ensure!(table.tier == stored.tier(), "the table would have another tier: use `etcd-adapter tier set`");
-    // Words without a slash, and tiny quotas, are valid. But they come from typos such as `4 GiB` or `essentail`.
-    let old = Table::parse(stored.explicit().as_bytes()).unwrap_or_default().partitions;
-    for changed in table.partitions.iter().filter(|partition| !old.contains(partition)) {
+    // An empty table turns partitions off. That must not be the effect of an empty file or a broken
+    // pipe.
+    ensure!(
+        !table.partitions.is_empty(),
+        "the table would have no partition: use `partitions reset`"
+    );
+    ensure!(
+        table.tier == stored.tier(),
+        "the table would have another tier: use `etcd-adapter tier set`"
+    );
+    // Words without a slash, and tiny quotas, are valid. But they come from typos such as `4 GiB`
+    // or `essentail`.
+    let old = Table::parse(stored.explicit().as_bytes())
+        .unwrap_or_default()
+        .partitions;
+    for changed in table
+        .partitions
+        .iter()
+        .filter(|partition| !old.contains(partition))
+    {
         let name = &changed.name;
-        ensure!(!matches!(changed.quota, Quota::Bytes(..1024)), "`{name}`: write the quota with its unit, as in 4GiB");
+        ensure!(
+            !matches!(changed.quota, Quota::Bytes(..1024)),
+            "`{name}`: write the quota with its unit, as in 4GiB"
+        );
         if let Some(word) = changed.prefixes.iter().find(|prefix| !prefix.contains('/')) {
-            bail!("`{name}`: the prefix `{word}` has no `/`: if you mean it, put the table with etcdctl");
+            bail!(
+                "`{name}`: the prefix `{word}` has no `/`: if you mean it, put the table with etcdctl"
+            );
         }
         if let Some(before) = old.iter().find(|before| before.name == *name) {
-            print!("Before: {}", Table { tier: None, partitions: vec![before.clone()] });
+            print!(
+                "Before: {}",
+                Table {
+                    tier: None,
+                    partitions: vec![before.clone()]
+                }
+            );
         }
     }
     client.write(stored, new).await
@@ -163,29 +219,69 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     let earlier = counts(&before);
     let later = counts(&now);
-    let Capacity { origin, tier, partitions, leases, .. } = now.first().context("no endpoint is given")?;
+    let Capacity {
+        origin,
+        tier,
+        partitions,
+        leases,
+        ..
+    } = now.first().context("no endpoint is given")?;
     if !partitions.is_empty() {
-        let heads = format!("{:>10} {:>10} {:>5} {:>10}", "BYTES", "QUOTA", "USED", "KEYS");
+        let heads = format!(
+            "{:>10} {:>10} {:>5} {:>10}",
+            "BYTES", "QUOTA", "USED", "KEYS"
+        );
         println!("{heads} {:>10} {:>10}  PARTITION", "WRITES/S", "REFUSED/S");
-        for PartitionUsage { name, quota, is_essential, is_full_of_history, bytes, keys, .. } in partitions {
+        for PartitionUsage {
+            name,
+            quota,
+            is_essential,
+            is_full_of_history,
+            bytes,
+            keys,
+            ..
+        } in partitions
+        {
             let to = later[name.as_str()];
             let from = earlier.get(name.as_str()).copied().unwrap_or_default();
-            let [writes, refused] = [0, 1].map(|at| to[at].saturating_sub(from[at]) as f64 / seconds);
-            let used = quota.map_or("-".into(), |quota| format!("{} %", bytes * 100 / quota.max(1)));
+            let [writes, refused] =
+                [0, 1].map(|at| to[at].saturating_sub(from[at]) as f64 / seconds);
+            let used = quota.map_or("-".into(), |quota| {
+                format!("{} %", bytes * 100 / quota.max(1))
+            });
             let essential = if *is_essential { " (essential)" } else { "" };
-            let full = if quota.is_some_and(|quota| *bytes >= quota) { " FULL" } else { "" };
-            let full = if *is_full_of_history { " FULL of history" } else { full };
+            let full = if quota.is_some_and(|quota| *bytes >= quota) {
+                " FULL"
+            } else {
+                ""
+            };
+            let full = if *is_full_of_history {
+                " FULL of history"
+            } else {
+                full
+            };
             let bytes = size(*bytes);
             let quota = quota.map_or("no limit".into(), size);
             let rates = format!("{writes:>10.1} {refused:>10.1}");
-            println!("{bytes:>10} {quota:>10} {used:>5} {keys:>10} {rates}  {name}{essential}{full}");
+            println!(
+                "{bytes:>10} {quota:>10} {used:>5} {keys:>10} {rates}  {name}{essential}{full}"
+            );
         }
         let names: Vec<_> = now.iter().map(|adapter| adapter.name.as_str()).collect();
-        println!("BYTES counts all versions that are not compacted. Rates count the clients of {}.", names.join(", "));
+        println!(
+            "BYTES counts all versions that are not compacted. Rates count the clients of {}.",
+            names.join(", ")
+        );
     }
     if !leases.is_empty() {
-        let users: Vec<_> = leases.iter().map(|(user, count)| format!("{user} {count}")).collect();
-        println!("The users without the role root that have the most leases: {}.", users.join(", "));
+        let users: Vec<_> = leases
+            .iter()
+            .map(|(user, count)| format!("{user} {count}"))
+            .collect();
+        println!(
+            "The users without the role root that have the most leases: {}.",
+            users.join(", ")
+        );
     }
     println!("{origin}");
     if let Some(tier) = tier {
@@ -195,15 +291,25 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
 }
 
 async fn sample(client: &Client<'_>, endpoints: &[String]) -> anyhow::Result<Vec<Capacity>> {
-    let pages = endpoints.iter().map(|at| async move { client.capacity(at).await.with_context(|| at.clone()) });
+    let pages = endpoints
+        .iter()
+        .map(|at| async move { client.capacity(at).await.with_context(|| at.clone()) });
     try_join_all(pages).await
 }
 
-/// The writes and refusals of each partition, summed over adapters. An adapter with two addresses counts once.
+/// The writes and refusals of each partition, summed over adapters. An adapter with two addresses
+/// counts once.
 fn counts(adapters: &[Capacity]) -> BTreeMap<&str, [u64; 2]> {
-    let adapters: BTreeMap<u64, &Capacity> = adapters.iter().rev().map(|adapter| (adapter.member, adapter)).collect();
+    let adapters: BTreeMap<u64, &Capacity> = adapters
+        .iter()
+        .rev()
+        .map(|adapter| (adapter.member, adapter))
+        .collect();
     let mut counts: BTreeMap<&str, [u64; 2]> = BTreeMap::new();
-    for partition in adapters.into_values().flat_map(|adapter| &adapter.partitions) {
+    for partition in adapters
+        .into_values()
+        .flat_map(|adapter| &adapter.partitions)
+    {
         let [writes, refusals] = counts.entry(&partition.name).or_default();
         *writes += partition.writes;
         *refusals += partition.refusals;

@@ -1,8 +1,9 @@
 //! Judges a canary against its baselines. Pure: it does no I/O and reads no clock.
 //!
-//! The latency of clients' requests is not compared, because the load on adapters is uneven: among identical adapters,
-//! the busiest is slower in most windows. The measures are those that are the same for all processes. Each is compared
-//! window by window, so that a burst or a checkpoint, which affects only some windows, decides nothing.
+//! The latency of clients' requests is not compared, because the load on adapters is uneven: among
+//! identical adapters, the busiest is slower in most windows. The measures are those that are the
+//! same for all processes. Each is compared window by window, so that a burst or a checkpoint,
+//! which affects only some windows, decides nothing.
 
 use std::fmt;
 
@@ -12,17 +13,22 @@ use super::sample::{Calls, Sample};
 pub const WINDOWS: usize = 30;
 /// The canary is worse if one measure is too high in this many windows.
 const WORSE_WINDOWS: usize = 27;
-/// A measure is too high above this multiple of the worst baseline's value, plus the measure's margin.
+/// A measure is too high above this multiple of the worst baseline's value, plus the measure's
+/// margin.
 const FACTOR: f64 = 1.25;
-/// The canary is worse if it alone fails in this many windows. Fewer may be an election or a lost packet.
+/// The canary is worse if it alone fails in this many windows. Fewer may be an election or a lost
+/// packet.
 const FAILED_WINDOWS: usize = 3;
-/// The canary fails in a window if its share of successful reads or writes is this much below the usual one.
+/// The canary fails in a window if its share of successful reads or writes is this much below the
+/// usual one.
 const SHARE_MARGIN: f64 = 0.05;
-/// The fewest unsuccessful calls with which a share counts, because single calls fail for reasons of their own.
+/// The fewest unsuccessful calls with which a share counts, because single calls fail for reasons
+/// of their own.
 const UNSUCCESSFUL_MIN: f64 = 5.0;
 /// The fewest commands or syncs with which a window counts, because an idle cluster tests nothing.
 const LOAD_MIN: f64 = 5.0;
-/// Seconds by which the start time of one process may vary, because the kernel's boot time is rounded to a second.
+/// Seconds by which the start time of one process may vary, because the kernel's boot time is
+/// rounded to a second.
 const START_JITTER: f64 = 1.5;
 
 /// The samples of all processes at one moment. A process that does not answer has none.
@@ -51,52 +57,91 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// The name with its unit, and the margin of each measure, in the order of [`measures`]. A margin covers what differs
-/// between machines with the same release: their disks, their distance to the leader, and the age of a node's position
-/// gauge (half a second).
+/// The name with its unit, and the margin of each measure, in the order of [`measures`]. A margin
+/// covers what differs between machines with the same release: their disks, their distance to the
+/// leader, and the age of a node's position gauge (half a second).
 fn names_and_margins(is_node: bool) -> [(&'static str, f64); 4] {
-    let work = if is_node { ("sync time (ms)", 1.0) } else { ("apply time per entry (ms)", 0.01) };
-    [work, ("lag (ms)", 1000.0), ("memory (MiB)", 64.0), ("probe time (ms)", 10.0)]
+    let work = if is_node {
+        ("sync time (ms)", 1.0)
+    } else {
+        ("apply time per entry (ms)", 0.01)
+    };
+    [
+        work,
+        ("lag (ms)", 1000.0),
+        ("memory (MiB)", 64.0),
+        ("probe time (ms)", 10.0),
+    ]
 }
 
-/// The measures of one process in one window. `lag` converts a position to the seconds by which it is behind.
+/// The measures of one process in one window. `lag` converts a position to the seconds by which it
+/// is behind.
 fn measures(before: Sample, after: Sample, lag: impl Fn(f64) -> f64) -> Option<[f64; 4]> {
     let probe = before.probe.and(after.probe)?;
     let count = after.work_count - before.work_count;
     (after.load - before.load >= LOAD_MIN && count > 0.0).then(|| {
         let work = (after.work_time - before.work_time) / count;
-        [work * 1e3, lag(after.position) * 1e3, after.memory / f64::from(1 << 20), probe * 1e3]
+        [
+            work * 1e3,
+            lag(after.position) * 1e3,
+            after.memory / f64::from(1 << 20),
+            probe * 1e3,
+        ]
     })
 }
 
 impl Round {
-    /// The sample of a baseline, unless it is of the wrong kind, or is the canary under another address.
+    /// The sample of a baseline, unless it is of the wrong kind, or is the canary under another
+    /// address.
     fn baseline(&self, number: usize) -> Option<Sample> {
-        let is_other =
-            |it: &Sample| self.canary.is_none_or(|own| own.is_node == it.is_node && own.started != it.started);
-        self.baselines.get(number).copied().flatten().filter(is_other)
+        let is_other = |it: &Sample| {
+            self.canary
+                .is_none_or(|own| own.is_node == it.is_node && own.started != it.started)
+        };
+        self.baselines
+            .get(number)
+            .copied()
+            .flatten()
+            .filter(is_other)
     }
 
     /// The samples of each baseline that answered in this round and in `next`.
     fn baselines_until(&self, next: &Round) -> Vec<(Sample, Sample)> {
-        (0..self.baselines.len()).filter_map(|number| self.baseline(number).zip(next.baseline(number))).collect()
+        (0..self.baselines.len())
+            .filter_map(|number| self.baseline(number).zip(next.baseline(number)))
+            .collect()
     }
 
     fn furthest(&self) -> f64 {
-        let all = (0..self.baselines.len()).filter_map(|number| self.baseline(number)).chain(self.canary);
+        let all = (0..self.baselines.len())
+            .filter_map(|number| self.baseline(number))
+            .chain(self.canary);
         all.map(|sample| sample.position).fold(0.0, f64::max)
     }
 }
 
-/// Returns the verdict, and a line about each measure. Further rounds never undo [`Verdict::Worse`]. `old` is the
-/// canary before its upgrade, if that is known.
+/// Returns the verdict, and a line about each measure. Further rounds never undo
+/// [`Verdict::Worse`]. `old` is the canary before its upgrade, if that is known.
 pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
-    let windows: Vec<_> = rounds.windows(2).filter_map(|pair| window(&rounds[0], &pair[0], &pair[1])).collect();
-    let is_node = rounds.iter().filter_map(|round| round.canary).any(|canary| canary.is_node);
+    let windows: Vec<_> = rounds
+        .windows(2)
+        .filter_map(|pair| window(&rounds[0], &pair[0], &pair[1]))
+        .collect();
+    let is_node = rounds
+        .iter()
+        .filter_map(|round| round.canary)
+        .any(|canary| canary.is_node);
     let mut table = Vec::new();
     let mut highest = (0, "");
-    for (i, (name, margin)) in names_and_margins(is_node).into_iter().enumerate().filter(|_| !windows.is_empty()) {
-        let high = windows.iter().filter(|(canary, worst)| canary[i] > worst[i] * FACTOR + margin).count();
+    for (i, (name, margin)) in names_and_margins(is_node)
+        .into_iter()
+        .enumerate()
+        .filter(|_| !windows.is_empty())
+    {
+        let high = windows
+            .iter()
+            .filter(|(canary, worst)| canary[i] > worst[i] * FACTOR + margin)
+            .count();
         let canary = median(windows.iter().map(|it| it.0[i]));
         let worst = median(windows.iter().map(|it| it.1[i]));
         let all = windows.len();
@@ -116,57 +161,96 @@ pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
         Verdict::TooLittleData(format!(
             "{missing} of {WINDOWS} windows had too few writes, a failed request, or no ready pair to compare"
         ))
-    } else if rounds.last().and_then(|round| round.canary.filter(|it| !it.refuses)?.probe).is_none() {
-        Verdict::TooLittleData("the canary was not ready at the end, or failed a request".to_owned())
+    } else if rounds
+        .last()
+        .and_then(|round| round.canary.filter(|it| !it.refuses)?.probe)
+        .is_none()
+    {
+        Verdict::TooLittleData(
+            "the canary was not ready at the end, or failed a request".to_owned(),
+        )
     } else {
         Verdict::Pass
     };
     (verdict, table)
 }
 
-/// The measures of the canary, and the highest of each among the baselines. `None` if the window does not count.
+/// The measures of the canary, and the highest of each among the baselines. `None` if the window
+/// does not count.
 fn window(first: &Round, before: &Round, after: &Round) -> Option<([f64; 4], [f64; 4])> {
     let rate = (after.furthest() - first.furthest()) / (after.at - first.at);
-    let lag = |position: f64| if rate > 0.0 { (after.furthest() - position) / rate } else { 0.0 };
-    let baselines = before.baselines_until(after).into_iter().filter_map(|(from, to)| measures(from, to, lag));
+    let lag = |position: f64| {
+        if rate > 0.0 {
+            (after.furthest() - position) / rate
+        } else {
+            0.0
+        }
+    };
+    let baselines = before
+        .baselines_until(after)
+        .into_iter()
+        .filter_map(|(from, to)| measures(from, to, lag));
     let worst = baselines.reduce(|a, b| std::array::from_fn(|i| a[i].max(b[i])))?;
-    Some((measures(before.canary?, after.canary.filter(|it| !it.refuses)?, lag)?, worst))
+    Some((
+        measures(before.canary?, after.canary.filter(|it| !it.refuses)?, lag)?,
+        worst,
+    ))
 }
 
 /// An event that makes the canary worse whatever its measures are.
 fn fault(rounds: &[Round], old: Option<Sample>) -> Option<String> {
     let canary: Vec<_> = rounds.iter().filter_map(|round| round.canary).collect();
-    let is_restart = |it: &[Sample]| (it[1].started - it[0].started).abs() > START_JITTER || it[1].cpu < it[0].cpu;
+    let is_restart = |it: &[Sample]| {
+        (it[1].started - it[0].started).abs() > START_JITTER || it[1].cpu < it[0].cpu
+    };
     if canary.windows(2).any(is_restart) {
         return Some("the canary restarted".to_owned());
     }
     let mut disagrees = canary.iter().any(|sample| sample.disagrees);
     let mut failed = 0;
-    let has_failed =
-        |(from, to): &(Sample, Sample)| to.probe.is_none() || to.refuses || to.failed_calls > from.failed_calls;
+    let has_failed = |(from, to): &(Sample, Sample)| {
+        to.probe.is_none() || to.refuses || to.failed_calls > from.failed_calls
+    };
     for pair in rounds.windows(2) {
         let baselines = pair[0].baselines_until(&pair[1]);
         let own = pair[0].canary.zip(pair[1].canary);
-        // The baselines count too, because a canary that rebuilds its store forgets its disagreements.
-        disagrees |= baselines.iter().chain(&own).any(|(from, to)| to.disagreements > from.disagreements);
+        // The baselines count too, because a canary that rebuilds its store forgets its
+        // disagreements.
+        disagrees |= baselines
+            .iter()
+            .chain(&own)
+            .any(|(from, to)| to.disagreements > from.disagreements);
         // If all baselines fail as well, the cause is not the canary.
-        let own_failed = own.as_ref().map_or(pair[1].canary.is_none_or(|to| to.probe.is_none()), has_failed);
+        let own_failed = own.as_ref().map_or(
+            pair[1].canary.is_none_or(|to| to.probe.is_none()),
+            has_failed,
+        );
         let is_worse = own.is_some_and(|own| has_low_share(own, &baselines, old));
         failed += usize::from(is_worse || (own_failed && !baselines.iter().all(has_failed)));
     }
     if disagrees {
         return Some("adapters disagreed about the state".to_owned());
     }
-    (failed >= FAILED_WINDOWS).then(|| format!("the canary was not ready, or failed calls, in {failed} windows"))
+    (failed >= FAILED_WINDOWS)
+        .then(|| format!("the canary was not ready, or failed calls, in {failed} windows"))
 }
 
-/// Whether too few of the canary's reads or writes succeeded in a window. The usual share is the lowest among the
-/// baselines in this window and the canary before its upgrade, because the cause of a low share may also be the whole
-/// cluster, or a client that only the canary has.
-fn has_low_share((from, to): (Sample, Sample), baselines: &[(Sample, Sample)], old: Option<Sample>) -> bool {
+/// Whether too few of the canary's reads or writes succeeded in a window. The usual share is the
+/// lowest among the baselines in this window and the canary before its upgrade, because the cause
+/// of a low share may also be the whole cluster, or a client that only the canary has.
+fn has_low_share(
+    (from, to): (Sample, Sample),
+    baselines: &[(Sample, Sample)],
+    old: Option<Sample>,
+) -> bool {
     (0..to.calls.len()).any(|kind| {
-        let others = baselines.iter().map(|(from, to)| to.calls[kind].since(from.calls[kind]));
-        let usual = others.chain(old.map(|old| old.calls[kind])).map(Calls::share).fold(1.0, f64::min);
+        let others = baselines
+            .iter()
+            .map(|(from, to)| to.calls[kind].since(from.calls[kind]));
+        let usual = others
+            .chain(old.map(|old| old.calls[kind]))
+            .map(Calls::share)
+            .fold(1.0, f64::min);
         let own = to.calls[kind].since(from.calls[kind]);
         own.all - own.successful >= UNSUCCESSFUL_MIN && own.share() < usual - SHARE_MARGIN
     })
@@ -182,8 +266,8 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 mod tests {
     use super::*;
 
-    /// The verdict on a canary and two baselines that apply 100 entries a second, each in 1 ms. `change` gets the
-    /// number of each round, and alters the round.
+    /// The verdict on a canary and two baselines that apply 100 entries a second, each in 1 ms.
+    /// `change` gets the number of each round, and alters the round.
     fn verdict(change: impl Fn(f64, &mut Round)) -> String {
         verdict_after(None, change)
     }
@@ -194,14 +278,32 @@ mod tests {
             let sample = |started| {
                 let count = 100.0 * at;
                 let probe = Some(0.001);
-                let idle = Sample { started, cpu: at, memory: 1e9, probe, ..Sample::default() };
-                Some(Sample { position: count, work_time: count / 1e3, work_count: count, load: count, ..idle })
+                let idle = Sample {
+                    started,
+                    cpu: at,
+                    memory: 1e9,
+                    probe,
+                    ..Sample::default()
+                };
+                Some(Sample {
+                    position: count,
+                    work_time: count / 1e3,
+                    work_count: count,
+                    load: count,
+                    ..idle
+                })
             };
-            let mut round = Round { at, canary: sample(100.0), baselines: vec![sample(1.0), sample(2.0)] };
+            let mut round = Round {
+                at,
+                canary: sample(100.0),
+                baselines: vec![sample(1.0), sample(2.0)],
+            };
             change(at, &mut round);
             round
         };
-        judge(&(0..=WINDOWS).map(round).collect::<Vec<_>>(), old).0.to_string()
+        judge(&(0..=WINDOWS).map(round).collect::<Vec<_>>(), old)
+            .0
+            .to_string()
     }
 
     fn with_canary(change: impl Fn(f64, &mut Sample)) -> String {
@@ -219,18 +321,37 @@ mod tests {
             ("apply time", |canary, by| canary.work_time *= by, 1.25, 1.3),
             ("lag", |canary, by| canary.position -= by, 90.0, 110.0),
             ("memory", |canary, by| canary.memory *= by, 1.3, 1.4),
-            ("probe time", |canary, to| canary.probe = Some(to), 0.011, 0.012),
+            (
+                "probe time",
+                |canary, to| canary.probe = Some(to),
+                0.011,
+                0.012,
+            ),
         ];
         for (name, change, allowed, too_high) in cases {
-            assert_eq!(with_canary(|_, canary| change(canary, allowed)), "pass", "{name}");
-            assert!(with_canary(|_, canary| change(canary, too_high)).starts_with(&format!("worse: {name}")), "{name}");
+            assert_eq!(
+                with_canary(|_, canary| change(canary, allowed)),
+                "pass",
+                "{name}"
+            );
+            assert!(
+                with_canary(|_, canary| change(canary, too_high))
+                    .starts_with(&format!("worse: {name}")),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_measure_must_be_too_high_in_27_windows() {
-        assert_eq!(with_canary(|at, canary| canary.work_time += at.min(26.0)), "pass");
-        assert!(with_canary(|at, canary| canary.work_time += at.min(27.0)).starts_with("worse: apply time"));
+        assert_eq!(
+            with_canary(|at, canary| canary.work_time += at.min(26.0)),
+            "pass"
+        );
+        assert!(
+            with_canary(|at, canary| canary.work_time += at.min(27.0))
+                .starts_with("worse: apply time")
+        );
     }
 
     #[test]
@@ -254,25 +375,43 @@ mod tests {
     #[test]
     fn one_restart_or_disagreement_is_worse() {
         let from_10 = |at: f64| f64::from(u8::from(at >= 10.0));
-        assert!(with_canary(|at, canary| canary.started += 10.0 * from_10(at)).contains("restarted"));
-        assert_eq!(with_canary(|at, canary| canary.started += from_10(at)), "pass");
+        assert!(
+            with_canary(|at, canary| canary.started += 10.0 * from_10(at)).contains("restarted")
+        );
+        assert_eq!(
+            with_canary(|at, canary| canary.started += from_10(at)),
+            "pass"
+        );
         assert!(with_canary(|at, canary| canary.disagrees = at == 10.0).contains("disagreed"));
         assert!(
-            verdict(|at, round| round.baselines[0].as_mut().unwrap().disagreements = from_10(at)).contains("disagreed")
+            verdict(|at, round| round.baselines[0].as_mut().unwrap().disagreements = from_10(at))
+                .contains("disagreed")
         );
-        assert_eq!(with_canary(|_, canary| canary.disagreements = 4.0), "pass", "these were before the comparison");
+        assert_eq!(
+            with_canary(|_, canary| canary.disagreements = 4.0),
+            "pass",
+            "these were before the comparison"
+        );
     }
 
     #[test]
     fn an_outage_is_worse_only_if_it_is_the_canarys_own() {
-        let silent =
-            |rounds: f64| verdict(|at, round| round.canary = round.canary.filter(|_| at < 5.0 || at >= 5.0 + rounds));
+        let silent = |rounds: f64| {
+            verdict(|at, round| {
+                round.canary = round.canary.filter(|_| at < 5.0 || at >= 5.0 + rounds)
+            })
+        };
         assert_eq!(silent(2.0), "pass");
         assert!(silent(3.0).starts_with("worse: the canary was not ready"));
         assert!(with_canary(|at, canary| canary.failed_calls = at.min(3.0)).starts_with("worse"));
         let all_unready = |at: f64, round: &mut Round| {
-            let all = round.baselines.iter_mut().chain([&mut round.canary]).flatten();
-            all.filter(|_| at < 5.0).for_each(|sample| sample.probe = None);
+            let all = round
+                .baselines
+                .iter_mut()
+                .chain([&mut round.canary])
+                .flatten();
+            all.filter(|_| at < 5.0)
+                .for_each(|sample| sample.probe = None);
         };
         assert_eq!(verdict(all_unready), "pass");
     }
@@ -283,7 +422,11 @@ mod tests {
         assert!(with_canary(|_, canary| canary.refuses = true).starts_with("worse"));
         let baselines_fail_too = |at: f64, round: &mut Round| {
             round.canary.as_mut().unwrap().refuses = at < 30.0;
-            round.baselines.iter_mut().flatten().for_each(|baseline| baseline.failed_calls = at);
+            round
+                .baselines
+                .iter_mut()
+                .flatten()
+                .for_each(|baseline| baseline.failed_calls = at);
         };
         assert!(verdict(baselines_fail_too).starts_with("too little data"));
     }
@@ -291,13 +434,28 @@ mod tests {
     #[test]
     fn the_share_of_successful_writes_must_not_fall() {
         let calls = |at: f64, share: f64| {
-            [Calls { all: 1e4 * at, successful: 1e4 * at }, Calls { all: 200.0 * at, successful: 200.0 * at * share }]
+            [
+                Calls {
+                    all: 1e4 * at,
+                    successful: 1e4 * at,
+                },
+                Calls {
+                    all: 200.0 * at,
+                    successful: 200.0 * at * share,
+                },
+            ]
         };
         let is_worse = |own: f64, baseline: f64, old: f64| {
-            let verdict = verdict_after(Some(Sample { calls: calls(9.0, old), ..Sample::default() }), |at, round| {
-                round.canary.as_mut().unwrap().calls = calls(at, own);
-                round.baselines[0].as_mut().unwrap().calls = calls(at, baseline);
-            });
+            let verdict = verdict_after(
+                Some(Sample {
+                    calls: calls(9.0, old),
+                    ..Sample::default()
+                }),
+                |at, round| {
+                    round.canary.as_mut().unwrap().calls = calls(at, own);
+                    round.baselines[0].as_mut().unwrap().calls = calls(at, baseline);
+                },
+            );
             verdict != "pass"
         };
         assert!(is_worse(0.9, 1.0, 1.0) && !is_worse(0.97, 1.0, 1.0));

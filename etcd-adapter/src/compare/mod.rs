@@ -1,6 +1,7 @@
 //! `etcd-adapter compare`: canary analysis. Judges one upgraded adapter or node against the others.
 //!
-//! This file fetches the pages, `sample` reads them, `requests` tries an adapter's client port, and `judge` decides.
+//! This file fetches the pages, `sample` reads them, `requests` tries an adapter's client port, and
+//! `judge` decides.
 
 mod judge;
 mod requests;
@@ -49,7 +50,8 @@ pub struct Args {
     /// The client address of the upgraded adapter [default: port 2379 at the host of --canary]
     #[arg(long, value_name = "URL")]
     client: Option<String>,
-    /// The canary's page /metrics from before the upgrade, which has its usual share of successful calls
+    /// The canary's page /metrics from before the upgrade, which has its usual share of successful
+    /// calls
     #[arg(long, value_name = "FILE")]
     before: Option<PathBuf>,
     /// Only try the client port once, to check the address and the login before an upgrade
@@ -59,10 +61,26 @@ pub struct Args {
     access: Access,
 }
 
-pub async fn run(Args { canary, baseline, length, client, before, check, access }: Args) -> anyhow::Result<Conclusion> {
-    // An address without a scheme means plain HTTP, because the certificates are usually meant for the client port.
-    let url =
-        |url: &String| if url.contains("://") { url.trim_end_matches('/').into() } else { format!("http://{url}") };
+pub async fn run(
+    Args {
+        canary,
+        baseline,
+        length,
+        client,
+        before,
+        check,
+        access,
+    }: Args,
+) -> anyhow::Result<Conclusion> {
+    // An address without a scheme means plain HTTP, because the certificates are usually meant for
+    // the client port.
+    let url = |url: &String| {
+        if url.contains("://") {
+            url.trim_end_matches('/').into()
+        } else {
+            format!("http://{url}")
+        }
+    };
     let certificates = &access.certificates;
     let addresses = [&canary].into_iter().chain(&baseline).map(url);
     let addresses: Vec<String> = addresses.collect();
@@ -70,24 +88,39 @@ pub async fn run(Args { canary, baseline, length, client, before, check, access 
     for address in addresses.iter().chain(&client) {
         certificates.address(address).map_err(invalid)?;
     }
-    let host = addresses[0].parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned()));
-    let client = client.or(host.map(|host| format!("{host}:2379"))).context("--canary is no URL").map_err(invalid)?;
+    let host = addresses[0]
+        .parse::<http::Uri>()
+        .ok()
+        .and_then(|url| Some(url.host()?.to_owned()));
+    let client = client
+        .or(host.map(|host| format!("{host}:2379")))
+        .context("--canary is no URL")
+        .map_err(invalid)?;
     let requests = Requests::new(&access, client);
     if check {
         requests.send().await?;
         return Ok(Conclusion::Done);
     }
-    let read =
-        |file: PathBuf| std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()));
-    let old = before.map(read).transpose().map_err(invalid)?.and_then(|page| Sample::read(&page));
+    let read = |file: PathBuf| {
+        std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))
+    };
+    let old = before
+        .map(read)
+        .transpose()
+        .map_err(invalid)?
+        .and_then(|page| Sample::read(&page));
     let began = Instant::now();
     let mut rounds = Vec::new();
     let mut problems = vec![None; addresses.len()];
     let (verdict, table) = loop {
         let at = began.elapsed().as_secs_f64();
-        // Finish all probes first, because writing and reading the metrics would add to their times.
+        // Finish all probes first, because writing and reading the metrics would add to their
+        // times.
         let probes = join_all(addresses.iter().map(|address| probe(certificates, address))).await;
-        let fetching = addresses.iter().zip(probes).map(|(address, probe)| fetch(certificates, address, probe));
+        let fetching = addresses
+            .iter()
+            .zip(probes)
+            .map(|(address, probe)| fetch(certificates, address, probe));
         let mut fetched = join_all(fetching).await;
         if let (Some(sample @ Sample { is_node: false, .. }), problem) = &mut fetched[0]
             && let Err(error) = requests.send().await
@@ -102,8 +135,13 @@ pub async fn run(Args { canary, baseline, length, client, before, check, access 
             last.clone_from(problem);
         }
         let mut samples = fetched.into_iter().map(|(sample, _)| sample);
-        rounds.push(Round { at, canary: samples.next().flatten(), baselines: samples.collect() });
-        // Stop early, because later windows cannot undo "worse", and clients depend on the canary meanwhile.
+        rounds.push(Round {
+            at,
+            canary: samples.next().flatten(),
+            baselines: samples.collect(),
+        });
+        // Stop early, because later windows cannot undo "worse", and clients depend on the canary
+        // meanwhile.
         let judged = judge(&rounds, old);
         if rounds.len() > WINDOWS || matches!(judged.0, Verdict::Worse(_)) {
             break judged;
@@ -126,19 +164,35 @@ async fn probe(certificates: &Certificates, address: &str) -> anyhow::Result<f64
     Ok(began.elapsed().as_secs_f64())
 }
 
-/// Reads a process's metrics, and adds the result of its probe. Also returns why one of the two failed.
+/// Reads a process's metrics, and adds the result of its probe. Also returns why one of the two
+/// failed.
 async fn fetch(
     certificates: &Certificates,
     address: &str,
     probe: anyhow::Result<f64>,
 ) -> (Option<Sample>, Option<String>) {
-    let sample = match certificates.page(address, "/metrics", None).await.map(|page| Sample::read(&page)) {
+    let sample = match certificates
+        .page(address, "/metrics", None)
+        .await
+        .map(|page| Sample::read(&page))
+    {
         Ok(Some(sample)) => sample,
-        Ok(None) => return (None, Some("these are not the metrics of an adapter or a node".to_owned())),
+        Ok(None) => {
+            return (
+                None,
+                Some("these are not the metrics of an adapter or a node".to_owned()),
+            );
+        }
         Err(error) => return (None, Some(format!("{error:#}"))),
     };
     match probe {
-        Ok(seconds) => (Some(Sample { probe: Some(seconds), ..sample }), None),
+        Ok(seconds) => (
+            Some(Sample {
+                probe: Some(seconds),
+                ..sample
+            }),
+            None,
+        ),
         Err(error) => (Some(sample), Some(format!("not ready: {error:#}"))),
     }
 }

@@ -1,4 +1,5 @@
-//! Real requests through an adapter's client port, because no metric shows a port or a login that does not work.
+//! Real requests through an adapter's client port, because no metric shows a port or a login that
+//! does not work.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use tokio::time::timeout;
 
 use crate::rescue::{Access, call, request};
 
-/// The prefix of the key that is written. A random number follows, because two canaries may be compared at once.
+/// The prefix of the key that is written. A random number follows, because two canaries may be
+/// compared at once.
 const PREFIX: &str = "/etcd-adapter/canary/";
 /// Size of the value, which is that of a typical object of Kubernetes.
 const VALUE_BYTES: usize = 4 << 10;
@@ -29,12 +31,19 @@ pub struct Requests<'a> {
 
 impl<'a> Requests<'a> {
     pub fn new(access: &'a Access, url: String) -> Requests<'a> {
-        Requests { access, url, key: format!("{PREFIX}{:08x}", rand::random::<u32>()).into() }
+        Requests {
+            access,
+            url,
+            key: format!("{PREFIX}{:08x}", rand::random::<u32>()).into(),
+        }
     }
 
     /// Connects, logs in, and writes, reads, watches and deletes a key.
     pub async fn send(&self) -> anyhow::Result<()> {
-        let sent = timeout(ROUND_MAX, self.round()).await.context("no answer").and_then(|sent| sent);
+        let sent = timeout(ROUND_MAX, self.round())
+            .await
+            .context("no answer")
+            .and_then(|sent| sent);
         sent.with_context(|| format!("a request to the client port {} failed", self.url))
     }
 
@@ -45,32 +54,76 @@ impl<'a> Requests<'a> {
         let value = Bytes::from(rand::random::<u64>().to_le_bytes().repeat(VALUE_BYTES / 8));
         let mut kv = KvClient::new(channel.clone());
 
-        let put = PutRequest { key: key(), value: value.clone(), ..Default::default() };
-        let revision = call(kv.put(request(put, &token))).await.context("write")?.header.unwrap_or_default().revision;
+        let put = PutRequest {
+            key: key(),
+            value: value.clone(),
+            ..Default::default()
+        };
+        let revision = call(kv.put(request(put, &token)))
+            .await
+            .context("write")?
+            .header
+            .unwrap_or_default()
+            .revision;
 
-        let get = RangeRequest { key: key(), ..Default::default() };
-        let read = call(kv.range(request(get, &token))).await.context("read")?.kvs.pop();
-        ensure!(read.is_some_and(|it| it.value == value), "read: it returned another value than was written");
+        let get = RangeRequest {
+            key: key(),
+            ..Default::default()
+        };
+        let read = call(kv.range(request(get, &token)))
+            .await
+            .context("read")?
+            .kvs
+            .pop();
+        ensure!(
+            read.is_some_and(|it| it.value == value),
+            "read: it returned another value than was written"
+        );
 
-        let create = WatchCreateRequest { key: key(), start_revision: revision, ..Default::default() };
-        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let create = WatchCreateRequest {
+            key: key(),
+            start_revision: revision,
+            ..Default::default()
+        };
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         let requests = request(stream::iter([create]).chain(stream::pending()), &token);
-        let mut answers = call(WatchClient::new(channel).watch(requests)).await.context("watch")?;
+        let mut answers = call(WatchClient::new(channel).watch(requests))
+            .await
+            .context("watch")?;
         let mut events = Vec::new();
         let mut wait_for = async |count: usize| {
             while events.len() < count {
                 let answer = answers.message().await?.context("the stream has ended")?;
-                ensure!(!answer.canceled, "it was canceled: {}", answer.cancel_reason);
-                events.extend(answer.events.into_iter().filter_map(|event| Some(event.kv?.value)));
+                ensure!(
+                    !answer.canceled,
+                    "it was canceled: {}",
+                    answer.cancel_reason
+                );
+                events.extend(
+                    answer
+                        .events
+                        .into_iter()
+                        .filter_map(|event| Some(event.kv?.value)),
+                );
             }
             Ok(())
         };
         // The first event comes from the history, and the second is delivered as it happens.
         wait_for(1).await.context("watch")?;
-        let delete = DeleteRangeRequest { key: key(), ..Default::default() };
-        call(kv.delete_range(request(delete, &token))).await.context("delete")?;
+        let delete = DeleteRangeRequest {
+            key: key(),
+            ..Default::default()
+        };
+        call(kv.delete_range(request(delete, &token)))
+            .await
+            .context("delete")?;
         wait_for(2).await.context("watch")?;
-        ensure!(events == [value, Bytes::new()], "watch: it delivered other events than the write and the delete");
+        ensure!(
+            events == [value, Bytes::new()],
+            "watch: it delivered other events than the write and the delete"
+        );
         Ok(())
     }
 }

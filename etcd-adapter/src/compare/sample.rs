@@ -7,7 +7,8 @@ pub struct Sample {
     /// When the process started, in Unix time.
     pub started: f64,
     pub cpu: f64,
-    /// Resident bytes, without those that an adapter holds for its clients, because the clients differ.
+    /// Resident bytes, without those that an adapter holds for its clients, because the clients
+    /// differ.
     pub memory: f64,
     /// The applied position. For a node, the sum over its journals.
     pub position: f64,
@@ -19,7 +20,8 @@ pub struct Sample {
     pub load: f64,
     /// Calls that failed on the server's side.
     pub failed_calls: f64,
-    /// The reads and the writes of clients, with any code. They are kept apart, because reads may be far more frequent.
+    /// The reads and the writes of clients, with any code. They are kept apart, because reads may
+    /// be far more frequent.
     pub calls: [Calls; 2],
     /// Comparisons in which states differed, and stores that were rebuilt for that reason.
     pub disagreements: f64,
@@ -39,33 +41,55 @@ pub struct Calls {
 impl Calls {
     fn read(page: &str, methods: &[&str]) -> Calls {
         let mut calls = Calls::default();
-        let is_counted = |labels: &str| methods.iter().any(|method| labels.contains(&format!("method=\"{method}\"")));
-        let series = page.lines().filter_map(|line| line.strip_prefix("grpc_server_handled_total{")?.rsplit_once(' '));
+        let is_counted = |labels: &str| {
+            methods
+                .iter()
+                .any(|method| labels.contains(&format!("method=\"{method}\"")))
+        };
+        let series = page.lines().filter_map(|line| {
+            line.strip_prefix("grpc_server_handled_total{")?
+                .rsplit_once(' ')
+        });
         for (labels, count) in series.filter(|(labels, _)| is_counted(labels)) {
             let count = count.parse::<u64>().unwrap_or(0) as f64;
             calls.all += count;
-            calls.successful += if labels.contains("grpc_code=\"OK\"") { count } else { 0.0 };
+            calls.successful += if labels.contains("grpc_code=\"OK\"") {
+                count
+            } else {
+                0.0
+            };
         }
         calls
     }
 
     pub fn since(self, earlier: Calls) -> Calls {
-        Calls { all: self.all - earlier.all, successful: self.successful - earlier.successful }
+        Calls {
+            all: self.all - earlier.all,
+            successful: self.successful - earlier.successful,
+        }
     }
 
     /// The share of successful calls, which is 1 if there were no calls.
     pub fn share(self) -> f64 {
-        if self.all > 0.0 { self.successful / self.all } else { 1.0 }
+        if self.all > 0.0 {
+            self.successful / self.all
+        } else {
+            1.0
+        }
     }
 }
 
 impl Sample {
-    /// `None` for the page of another program. A metric that the page lacks, as during a start, counts as 0.
+    /// `None` for the page of another program. A metric that the page lacks, as during a start,
+    /// counts as 0.
     pub fn read(page: &str) -> Option<Sample> {
         let sum = |name: &str| -> f64 {
             let series = page.lines().filter_map(|line| line.strip_prefix(name));
             let values = series.filter(|rest| rest.starts_with([' ', '{']));
-            values.filter_map(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok()).filter(|it| it.is_finite()).sum()
+            values
+                .filter_map(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok())
+                .filter(|it| it.is_finite())
+                .sum()
         };
         let process = Sample {
             started: sum("process_start_time_seconds"),
@@ -90,7 +114,10 @@ impl Sample {
             work_count: sum("adapter_entries_applied_total"),
             load: sum("adapter_commands_applied_total"),
             failed_calls: sum("adapter_kv_calls_failed_total"),
-            calls: [Calls::read(page, &["Range"]), Calls::read(page, &["Put", "Txn", "DeleteRange"])],
+            calls: [
+                Calls::read(page, &["Range"]),
+                Calls::read(page, &["Put", "Txn", "DeleteRange"]),
+            ],
             disagreements: sum("adapter_hash_disagreements_total") + sum("adapter_replays_total"),
             disagrees: sum("adapter_disagrees") > 0.0,
             ..process
@@ -116,8 +143,21 @@ mod tests {
             r#"grpc_server_handled_total{grpc_code="InvalidArgument",grpc_method="Txn",grpc_type="unary"} 4"#,
             r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch",grpc_type="bidi_stream"} 5"#,
         ];
-        let calls = [Calls::default(), Calls { all: 7.0, successful: 3.0 }];
-        assert_eq!(Sample::read(&lines.join("\n")), Some(Sample { memory: 70.0, calls, ..Sample::default() }));
+        let calls = [
+            Calls::default(),
+            Calls {
+                all: 7.0,
+                successful: 3.0,
+            },
+        ];
+        assert_eq!(
+            Sample::read(&lines.join("\n")),
+            Some(Sample {
+                memory: 70.0,
+                calls,
+                ..Sample::default()
+            })
+        );
         assert_eq!(Sample::read(&lines[2..].join("\n")), None);
     }
 
@@ -130,7 +170,12 @@ mod tests {
         let calls = source.split(concat!("sum", "(\"")).skip(1);
         for name in calls.filter_map(|call| call.split('"').next()) {
             let name = name.trim_end_matches("_sum").trim_end_matches("_count");
-            assert!(['`', '{'].iter().any(|end| register.contains(&format!("`{name}{end}"))), "{name}");
+            assert!(
+                ['`', '{']
+                    .iter()
+                    .any(|end| register.contains(&format!("`{name}{end}"))),
+                "{name}"
+            );
         }
     }
 }

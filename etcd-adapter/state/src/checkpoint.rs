@@ -1,10 +1,11 @@
-//! The format of a checkpoint: an adapter's state as a stream of bytes. It holds everything that can be read at or
-//! above the state's compact revision.
+//! The format of a checkpoint: an adapter's state as a stream of bytes. It holds everything that
+//! can be read at or above the state's compact revision.
 //!
-//! The stream begins with the records, in any order: leases, members and the other parts of the state that have no
-//! revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by main and sub revision ([`At`]). The stream
-//! is compressed with zstd and cut into pieces at any byte, so a row may be larger than a piece. The last piece is the
-//! [`Manifest`], with the counts and hashes that a reader verifies.
+//! The stream begins with the records, in any order: leases, members and the other parts of the
+//! state that have no revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by
+//! main and sub revision ([`At`]). The stream is compressed with zstd and cut into pieces at any
+//! byte, so a row may be larger than a piece. The last piece is the [`Manifest`], with the counts
+//! and hashes that a reader verifies.
 //!
 //! ```text
 //! piece    = 1, a part of the compressed stream  |  2, the manifest
@@ -14,8 +15,9 @@
 //! deletion = 3, revision delta, sub, key
 //! ```
 //!
-//! `revision delta` is the row's revision minus that of the previous row, and `sub` is the row's number within its
-//! revision. `±` marks a signed number. Numbers and lengths are written as in entries ([`crate::command::wire`]).
+//! `revision delta` is the row's revision minus that of the previous row, and `sub` is the row's
+//! number within its revision. `±` marks a signed number. Numbers and lengths are written as in
+//! entries ([`crate::command::wire`]).
 
 use std::io;
 
@@ -29,13 +31,14 @@ use crate::mvcc::{At, Key, MetaKey, Revision, Row};
 
 /// The largest piece, in bytes.
 pub const PIECE_BYTES: usize = 256 << 10;
-/// The zstd level. Level 1 is fast enough for a store of some gigabytes, and halves the size of Kubernetes' objects.
+/// The zstd level. Level 1 is fast enough for a store of some gigabytes, and halves the size of
+/// Kubernetes' objects.
 const COMPRESSION_LEVEL: i32 = 1;
-/// Limit on one record or row when reading, in bytes. Every valid row is below this limit, because a row comes from a
-/// journal entry, and entries are shorter.
+/// Limit on one record or row when reading, in bytes. Every valid row is below this limit, because
+/// a row comes from a journal entry, and entries are shorter.
 const ITEM_BYTES_MAX: usize = 256 << 20;
-/// Approximate number of bytes that the decoder decompresses before it parses them. It does not decompress a whole
-/// piece at once, because a small piece may expand to very many bytes.
+/// Approximate number of bytes that the decoder decompresses before it parses them. It does not
+/// decompress a whole piece at once, because a small piece may expand to very many bytes.
 const STEP_BYTES: usize = 256 << 10;
 
 const PART: u8 = 1;
@@ -46,15 +49,16 @@ const RECORD: u8 = 1;
 const VERSION: u8 = 2;
 const DELETION: u8 = 3;
 
-/// The version of the manifest and of the stream. A newer one may be written only from the feature level that brings
-/// it, because adapters of the previous release must load every checkpoint until the level rises.
+/// The version of the manifest and of the stream. A newer one may be written only from the feature
+/// level that brings it, because adapters of the previous release must load every checkpoint until
+/// the level rises.
 const FORMAT: u8 = 1;
 
 /// The last piece of a checkpoint: its position, and the counts and hashes of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The position of the last entry that the checkpoint covers. An imported state has no such entry, and its journal
-    /// begins right after this position.
+    /// The position of the last entry that the checkpoint covers. An imported state has no such
+    /// entry, and its journal begins right after this position.
     pub position: Position,
     /// The checksum of that entry's payload; 0 for an imported state.
     pub checksum: u32,
@@ -80,7 +84,11 @@ pub enum Unreadable {
     #[error("it is of format {0}, which this program does not know: upgrade this program")]
     Format(u8),
     #[error("it has {found} {what}, but its manifest lists {expected}")]
-    Incomplete { what: &'static str, found: u64, expected: u64 },
+    Incomplete {
+        what: &'static str,
+        found: u64,
+        expected: u64,
+    },
     #[error("it has data after its end marker")]
     Longer,
 }
@@ -101,12 +109,20 @@ impl Encoder {
         Encoder::with_pieces_of(PIECE_BYTES)
     }
 
-    /// Like [`Encoder::new`], but with pieces of at most `bytes_max`. Needed if a journal limits its entries to less
-    /// than [`PIECE_BYTES`].
+    /// Like [`Encoder::new`], but with pieces of at most `bytes_max`. Needed if a journal limits
+    /// its entries to less than [`PIECE_BYTES`].
     pub fn with_pieces_of(bytes_max: usize) -> io::Result<Encoder> {
         let stream = Compressor::new(vec![PART], COMPRESSION_LEVEL)?;
         let piece_bytes = bytes_max.clamp(2, PIECE_BYTES);
-        Ok(Encoder { piece_bytes, stream, item: Vec::new(), last: 0, records: 0, rows: 0, bytes: 0 })
+        Ok(Encoder {
+            piece_bytes,
+            stream,
+            item: Vec::new(),
+            last: 0,
+            records: 0,
+            rows: 0,
+            bytes: 0,
+        })
     }
 
     /// Adds one record. All records come before the first row.
@@ -119,12 +135,17 @@ impl Encoder {
         self.write()
     }
 
-    /// Adds one row. Rows must be added in order: by revision, then by their number within the revision.
+    /// Adds one row. Rows must be added in order: by revision, then by their number within the
+    /// revision.
     pub fn row(&mut self, row: &Row) -> io::Result<()> {
         debug_assert!(row.at.main >= self.last, "rows come in order");
         self.rows += 1;
         let out = &mut self.item;
-        out.push(if row.is_tombstone() { DELETION } else { VERSION });
+        out.push(if row.is_tombstone() {
+            DELETION
+        } else {
+            VERSION
+        });
         put_uint(out, (row.at.main - self.last) as u64);
         put_uint(out, row.at.sub.into());
         put_bytes(out, &row.key);
@@ -155,19 +176,34 @@ impl Encoder {
     pub fn finish(mut self, manifest: Manifest) -> io::Result<Vec<Bytes>> {
         self.item.push(END);
         self.write()?;
-        let Encoder { piece_bytes, stream, records, rows, bytes, .. } = self;
+        let Encoder {
+            piece_bytes,
+            stream,
+            records,
+            rows,
+            bytes,
+            ..
+        } = self;
         let mut written = stream.finish()?;
         let mut pieces = Vec::new();
         while written.len() > 1 {
             pieces.push(cut(&mut written, piece_bytes));
         }
-        pieces.push(Manifest { records, rows, bytes, ..manifest }.encode());
+        pieces.push(
+            Manifest {
+                records,
+                rows,
+                bytes,
+                ..manifest
+            }
+            .encode(),
+        );
         Ok(pieces)
     }
 }
 
-/// Cuts a piece off the front of `written`, which begins with the tag `PART`. The rest gets the same tag in front,
-/// because it will become the next piece.
+/// Cuts a piece off the front of `written`, which begins with the tag `PART`. The rest gets the
+/// same tag in front, because it will become the next piece.
 fn cut(written: &mut Vec<u8>, piece_bytes: usize) -> Bytes {
     let mut rest = vec![PART];
     rest.extend_from_slice(&written[written.len().min(piece_bytes)..]);
@@ -241,11 +277,19 @@ impl Decoder {
         let stream = Decompressor::new()?;
         let rest = Vec::new();
         let last = At::default();
-        Ok(Decoder { stream, rest, last, records: 0, rows: 0, bytes: 0, ended: false })
+        Ok(Decoder {
+            stream,
+            rest,
+            last,
+            records: 0,
+            rows: 0,
+            bytes: 0,
+            ended: false,
+        })
     }
 
-    /// Decodes the next piece, and calls `take` with each item that is now complete. For the last piece, checks that
-    /// nothing is missing and returns the manifest.
+    /// Decodes the next piece, and calls `take` with each item that is now complete. For the last
+    /// piece, checks that nothing is missing and returns the manifest.
     pub fn piece<E: From<Unreadable>>(
         &mut self,
         piece: &Bytes,
@@ -263,7 +307,9 @@ impl Decoder {
             self.rest.reserve(STEP_BYTES);
             let length = self.rest.len();
             let mut out = OutBuffer::around_pos(&mut self.rest, length);
-            self.stream.run(&mut from, &mut out).map_err(Unreadable::from)?;
+            self.stream
+                .run(&mut from, &mut out)
+                .map_err(Unreadable::from)?;
             let is_full = out.pos() == out.capacity();
             self.items(take)?;
             // If the buffer was filled, the decompressor may hold more output.
@@ -273,7 +319,10 @@ impl Decoder {
         }
     }
 
-    fn items<E: From<Unreadable>>(&mut self, take: &mut dyn FnMut(Item) -> Result<(), E>) -> Result<(), E> {
+    fn items<E: From<Unreadable>>(
+        &mut self,
+        take: &mut dyn FnMut(Item) -> Result<(), E>,
+    ) -> Result<(), E> {
         let rest = std::mem::take(&mut self.rest);
         let mut left = &rest[..];
         while !left.is_empty() {
@@ -300,7 +349,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Decodes the item at the beginning of `bytes`. Returns the item (`None` at the end of the stream) and its length.
+    /// Decodes the item at the beginning of `bytes`. Returns the item (`None` at the end of the
+    /// stream) and its length.
     fn item(&mut self, bytes: &[u8]) -> Result<(Option<Item>, usize), Malformed> {
         let mut reader = FieldReader::new(bytes);
         let kind = reader.byte()?;
@@ -310,14 +360,27 @@ impl Decoder {
                 let key = reader.slice()?;
                 let value = reader.slice()?;
                 self.records += 1;
-                Some(Item::Record(MetaKey::from_bytes(key)?, Bytes::copy_from_slice(value)))
+                Some(Item::Record(
+                    MetaKey::from_bytes(key)?,
+                    Bytes::copy_from_slice(value),
+                ))
             }
             VERSION | DELETION => {
                 let above = i64::try_from(reader.uint()?).map_err(|_| Malformed::Number)?;
                 let main = self.last.main.checked_add(above).ok_or(Malformed::Number)?;
-                let at = At { main, sub: reader.u32()? };
+                let at = At {
+                    main,
+                    sub: reader.u32()?,
+                };
                 let key = Key::from(reader.slice()?);
-                let mut row = Row { at, key, value: Bytes::new(), create: 0, version: 0, lease: 0 };
+                let mut row = Row {
+                    at,
+                    key,
+                    value: Bytes::new(),
+                    create: 0,
+                    version: 0,
+                    lease: 0,
+                };
                 if kind == VERSION {
                     row.create = reader.int()?;
                     row.version = i64::try_from(reader.uint()?).map_err(|_| Malformed::Number)?;
@@ -345,8 +408,15 @@ impl Decoder {
             ("records", self.records, manifest.records),
             ("rows", self.rows, manifest.rows),
         ];
-        match counts.into_iter().find(|(_, found, expected)| found != expected) {
-            Some((what, found, expected)) => Err(Unreadable::Incomplete { what, found, expected }),
+        match counts
+            .into_iter()
+            .find(|(_, found, expected)| found != expected)
+        {
+            Some((what, found, expected)) => Err(Unreadable::Incomplete {
+                what,
+                found,
+                expected,
+            }),
             None if !self.ended => Err(Malformed::Short.into()),
             None => Ok(()),
         }
@@ -359,17 +429,41 @@ mod tests {
     use proptest::prelude::*;
 
     fn row() -> impl Strategy<Value = (u32, Row)> {
-        let value = prop_oneof![proptest::collection::vec(any::<u8>(), 0..40), Just(vec![7; 700_000])];
-        (1..u32::MAX, any::<Vec<u8>>(), value, any::<i64>(), 0..i64::MAX, any::<i64>()).prop_map(
-            |(above, key, value, create, version, lease)| {
+        let value = prop_oneof![
+            proptest::collection::vec(any::<u8>(), 0..40),
+            Just(vec![7; 700_000])
+        ];
+        (
+            1..u32::MAX,
+            any::<Vec<u8>>(),
+            value,
+            any::<i64>(),
+            0..i64::MAX,
+            any::<i64>(),
+        )
+            .prop_map(|(above, key, value, create, version, lease)| {
                 let at = At::default();
-                let row = Row { at, key: Key::from(key), value: value.into(), create, version, lease };
+                let row = Row {
+                    at,
+                    key: Key::from(key),
+                    value: value.into(),
+                    create,
+                    version,
+                    lease,
+                };
                 match version {
-                    0 => (above, Row { value: Bytes::new(), create: 0, lease: 0, ..row }),
+                    0 => (
+                        above,
+                        Row {
+                            value: Bytes::new(),
+                            create: 0,
+                            lease: 0,
+                            ..row
+                        },
+                    ),
                     _ => (above, row),
                 }
-            },
-        )
+            })
     }
 
     fn read(pieces: &[Bytes]) -> Result<(Vec<Item>, Option<Manifest>), Unreadable> {
@@ -434,7 +528,9 @@ mod tests {
     fn noise(bytes: usize) -> Bytes {
         let mut n = 1u64;
         let next = |_| {
-            n = n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            n = n
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (n >> 56) as u8
         };
         (0..bytes).map(next).collect::<Vec<_>>().into()
@@ -445,8 +541,17 @@ mod tests {
         let noise = noise(3 * PIECE_BYTES);
         let row = |main| {
             let key = Key::from(&b"k"[..]);
-            let value = noise.slice((main as usize - 1) * PIECE_BYTES..).slice(..PIECE_BYTES);
-            Item::Row(Row { at: At::start_of(main), key, value, create: 1, version: 1, lease: 0 })
+            let value = noise
+                .slice((main as usize - 1) * PIECE_BYTES..)
+                .slice(..PIECE_BYTES);
+            Item::Row(Row {
+                at: At::start_of(main),
+                key,
+                value,
+                create: 1,
+                version: 1,
+                lease: 0,
+            })
         };
         let pieces = write(&[row(1), row(2), row(3)], Manifest::default());
         assert!(pieces.len() > 3, "{} pieces", pieces.len());
@@ -458,25 +563,70 @@ mod tests {
         assert_eq!(read(&pieces[..pieces.len() - 1]).unwrap().1, None);
     }
 
-    /// If this test fails, the change needs a new format, which is written only from a new feature level on.
+    /// If this test fails, the change needs a new format, which is written only from a new feature
+    /// level on.
     #[test]
     fn a_checkpoint_of_level_1_keeps_its_bytes() {
         let at = At { main: 5, sub: 1 };
         let key = Key::from(&b"k"[..]);
-        let row = Row { at, key, value: "v".into(), create: 3, version: 2, lease: 4 };
+        let row = Row {
+            at,
+            key,
+            value: "v".into(),
+            create: 3,
+            version: 2,
+            lease: 4,
+        };
         let at = At { main: 7, sub: 0 };
-        let deletion = Row { at, value: Bytes::new(), create: 0, version: 0, lease: 0, ..row.clone() };
-        let items = [Item::Record(MetaKey::Scalars, "r".into()), Item::Row(row), Item::Row(deletion)];
+        let deletion = Row {
+            at,
+            value: Bytes::new(),
+            create: 0,
+            version: 0,
+            lease: 0,
+            ..row.clone()
+        };
+        let items = [
+            Item::Record(MetaKey::Scalars, "r".into()),
+            Item::Row(row),
+            Item::Row(deletion),
+        ];
         let position = Position(9);
         let state_hash = 10;
         let content_hash = 11;
-        let manifest = Manifest { position, checksum: 8, revision: 7, compact_revision: -1, ..Manifest::default() };
-        let pieces = write(&items, Manifest { state_hash, content_hash, ..manifest });
-        let stream: [&[u8]; 4] = [b"\x01\x01s\x01r", b"\x02\x05\x01\x01k\x06\x02\x08\x01v", b"\x03\x02\0\x01k", b"\0"];
-        assert_eq!((pieces[0][0], zstd::decode_all(&pieces[0][1..]).unwrap()), (1, stream.concat()));
+        let manifest = Manifest {
+            position,
+            checksum: 8,
+            revision: 7,
+            compact_revision: -1,
+            ..Manifest::default()
+        };
+        let pieces = write(
+            &items,
+            Manifest {
+                state_hash,
+                content_hash,
+                ..manifest
+            },
+        );
+        let stream: [&[u8]; 4] = [
+            b"\x01\x01s\x01r",
+            b"\x02\x05\x01\x01k\x06\x02\x08\x01v",
+            b"\x03\x02\0\x01k",
+            b"\0",
+        ];
+        assert_eq!(
+            (pieces[0][0], zstd::decode_all(&pieces[0][1..]).unwrap()),
+            (1, stream.concat())
+        );
         let state_hash = state_hash.to_be_bytes();
         let content_hash = content_hash.to_be_bytes();
-        let manifest: [&[u8]; 4] = [&[2, 1, 9, 8, 14, 1], &state_hash, &content_hash, &[1, 2, 21]];
+        let manifest: [&[u8]; 4] = [
+            &[2, 1, 9, 8, 14, 1],
+            &state_hash,
+            &content_hash,
+            &[1, 2, 21],
+        ];
         assert_eq!(pieces[1..], [Bytes::from(manifest.concat())]);
     }
 
@@ -484,7 +634,14 @@ mod tests {
     #[test]
     fn pieces_respect_a_smaller_size_limit() {
         let at = At::start_of(1);
-        let row = Row { at, key: Key::from(&b"k"[..]), value: noise(10_000), create: 1, version: 1, lease: 0 };
+        let row = Row {
+            at,
+            key: Key::from(&b"k"[..]),
+            value: noise(10_000),
+            create: 1,
+            version: 1,
+            lease: 0,
+        };
         let mut encoder = Encoder::with_pieces_of(1000).unwrap();
         encoder.row(&row).unwrap();
         let mut pieces: Vec<Bytes> = std::iter::from_fn(|| encoder.piece()).collect();

@@ -1,18 +1,20 @@
-//! etcd's semantics as a pure function of the journal (a replicated state machine): the format of entries
-//! ([`command`]), their effect ([`mvcc`]), and the format in which a state is stored and transferred ([`checkpoint`]).
-//! This crate owns these formats and effects. It may not know how entries arrive, which database holds the rows, or any
-//! setting of an adapter. For the tools of operators, [`object`] reads a few fields of Kubernetes' values.
+//! etcd's semantics as a pure function of the journal (a replicated state machine): the format of
+//! entries ([`command`]), their effect ([`mvcc`]), and the format in which a state is stored and
+//! transferred ([`checkpoint`]). This crate owns these formats and effects. It may not know how
+//! entries arrive, which database holds the rows, or any setting of an adapter. For the tools of
+//! operators, [`object`] reads a few fields of Kubernetes' values.
 //!
-//! Nothing here is async, reads a clock, draws randomness, or does input or output, so every adapter that applies
-//! the same entries computes the same state.
+//! Nothing here is async, reads a clock, draws randomness, or does input or output, so every
+//! adapter that applies the same entries computes the same state.
 //!
-//! **The effect of an entry never changes.** An adapter that begins with an empty store applies the journal from its
-//! beginning, and it must compute the same revisions that clients received years ago, even if those revisions were the
-//! result of a bug. So any change to a command's effect, to a refusal or to a hash needs a new feature level, even if
-//! the change is a bug fix. Entries whose level ([`command::EntryBody::level`]) is below the new level keep the old
-//! effect. Two checks guard this rule. A test replays recorded journals
-//! (`etcd-adapter/replica/tests/mvcc/recorded.rs`), and an adapter that replays its journal compares its state hashes
-//! with those in the journal's status reports.
+//! **The effect of an entry never changes.** An adapter that begins with an empty store applies the
+//! journal from its beginning, and it must compute the same revisions that clients received years
+//! ago, even if those revisions were the result of a bug. So any change to a command's effect, to a
+//! refusal or to a hash needs a new feature level, even if the change is a bug fix. Entries whose
+//! level ([`command::EntryBody::level`]) is below the new level keep the old effect. Two checks
+//! guard this rule. A test replays recorded journals
+//! (`etcd-adapter/replica/tests/mvcc/recorded.rs`), and an adapter that replays its journal
+//! compares its state hashes with those in the journal's status reports.
 
 pub mod checkpoint;
 pub mod command;

@@ -1,12 +1,14 @@
-//! What the command lines of all programs share: the version, shell completions, and examples in the help.
+//! What the command lines of all programs share: the version, shell completions, and examples in
+//! the help.
 
 use std::io::Write;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-/// What `--version` prints. `make dist` sets the variable to the version and the commit. Other builds leave it unset,
-/// because a value that changes with each commit would recompile every crate above this one.
+/// What `--version` prints. `make dist` sets the variable to the version and the commit. Other
+/// builds leave it unset, because a value that changes with each commit would recompile every crate
+/// above this one.
 pub const RELEASE: &str = match option_env!("BUILD_RELEASE") {
     Some(release) => release,
     None => concat!(env!("CARGO_PKG_VERSION"), "+dev"),
@@ -19,13 +21,22 @@ pub const COMPLETIONS: &str = "completions";
 pub fn completions(program: &str) -> Command {
     Command::new(COMPLETIONS)
         .about("Print shell completions")
-        .after_help(format!("Example:\n  {program} completions bash > /etc/bash_completion.d/{program}"))
-        .arg(Arg::new("shell").value_name("SHELL").required(true).value_parser(value_parser!(Shell)))
+        .after_help(format!(
+            "Example:\n  {program} completions bash > /etc/bash_completion.d/{program}"
+        ))
+        .arg(
+            Arg::new("shell")
+                .value_name("SHELL")
+                .required(true)
+                .value_parser(value_parser!(Shell)),
+        )
 }
 
 /// Prints the completions of `program` if the command line asks for them. Returns whether it does.
 pub fn print_completions(program: impl FnOnce() -> Command, matches: &ArgMatches) -> bool {
-    let shell = matches.subcommand_matches(COMPLETIONS).and_then(|matches| matches.get_one::<Shell>("shell"));
+    let shell = matches
+        .subcommand_matches(COMPLETIONS)
+        .and_then(|matches| matches.get_one::<Shell>("shell"));
     let Some(&shell) = shell else { return false };
     let mut program = program();
     let mut script = Vec::new();
@@ -36,25 +47,41 @@ pub fn print_completions(program: impl FnOnce() -> Command, matches: &ArgMatches
     true
 }
 
-/// For tests: the faults in the help of a program. Every command must have a description and an example of itself, and
-/// every example must parse. An example is an indented line of the help that calls the program.
+/// For tests: the faults in the help of a program. Every command must have a description and an
+/// example of itself, and every example must parse. An example is an indented line of the help that
+/// calls the program.
 pub fn help_faults(program: &Command) -> Vec<String> {
     let mut faults = Vec::new();
     let mut commands = vec![(Vec::new(), program)];
     while let Some((path, command)) = commands.pop() {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default().replace("\\\n", "");
-        let calls = help.lines().filter(|line| line.starts_with("  ")).flat_map(calls);
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+            .replace("\\\n", "");
+        let calls = help
+            .lines()
+            .filter(|line| line.starts_with("  "))
+            .flat_map(calls);
         let mut has_example = false;
-        for call in calls.filter(|call| call.first().is_some_and(|name| name == program.get_name())) {
+        for call in calls.filter(|call| call.first().is_some_and(|name| name == program.get_name()))
+        {
             match program.clone().try_get_matches_from(&call) {
                 Ok(matches) => {
-                    has_example |= path.iter().copied().try_fold(&matches, ArgMatches::subcommand_matches).is_some();
+                    has_example |= path
+                        .iter()
+                        .copied()
+                        .try_fold(&matches, ArgMatches::subcommand_matches)
+                        .is_some();
                 }
                 Err(error) => faults.push(format!("`{}` does not parse: {error}", call.join(" "))),
             }
         }
         if !has_example || command.get_about().is_none() {
-            faults.push(format!("`{}` lacks a description or an example", command.get_name()));
+            faults.push(format!(
+                "`{}` lacks a description or an example",
+                command.get_name()
+            ));
         }
         let visible = command.get_subcommands().filter(|sub| !sub.is_hide_set());
         commands.extend(visible.map(|sub| ([&path[..], &[sub.get_name()]].concat(), sub)));
@@ -62,8 +89,8 @@ pub fn help_faults(program: &Command) -> Vec<String> {
     faults
 }
 
-/// Splits a line of shell into its calls, and each call into its words. Knows single quotes, pipes, redirections and
-/// comments.
+/// Splits a line of shell into its calls, and each call into its words. Knows single quotes, pipes,
+/// redirections and comments.
 fn calls(line: &str) -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     let mut call = Vec::new();
@@ -94,11 +121,27 @@ mod tests {
     #[test]
     fn a_missing_or_invalid_example_is_a_fault() {
         let faults = |help: &'static str| {
-            let say = Command::new("say").about("Says").arg(Arg::new("text")).after_help(help);
-            help_faults(&Command::new("tool").about("A tool").after_help("  tool").subcommand(say))
+            let say = Command::new("say")
+                .about("Says")
+                .arg(Arg::new("text"))
+                .after_help(help);
+            help_faults(
+                &Command::new("tool")
+                    .about("A tool")
+                    .after_help("  tool")
+                    .subcommand(say),
+            )
         };
-        assert_eq!(faults("  yes | tool say \\\n  'a # b' > file  # tool shout"), [""; 0]);
-        assert_eq!(faults("  tool"), ["`say` lacks a description or an example"]);
-        assert!(faults("  tool say a\n  tool say a b")[0].starts_with("`tool say a b` does not parse"));
+        assert_eq!(
+            faults("  yes | tool say \\\n  'a # b' > file  # tool shout"),
+            [""; 0]
+        );
+        assert_eq!(
+            faults("  tool"),
+            ["`say` lacks a description or an example"]
+        );
+        assert!(
+            faults("  tool say a\n  tool say a b")[0].starts_with("`tool say a b` does not parse")
+        );
     }
 }

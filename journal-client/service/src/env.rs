@@ -22,7 +22,12 @@ impl WallClock {
 impl Default for WallClock {
     /// The clock of the operating system.
     fn default() -> WallClock {
-        WallClock::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
+        WallClock::new(|| {
+            SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_millis() as u64
+        })
     }
 }
 
@@ -44,7 +49,10 @@ pub enum Drive {
 
 impl Drive {
     /// Runs blocking work and waits for it. Returns `None` if the runtime ends or the work panics.
-    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub async fn run<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
         match self {
             Drive::Threads => tokio::task::spawn_blocking(work).await.ok(),
             Drive::Tasks => Some(work()),

@@ -1,5 +1,6 @@
-//! What every server of this project needs, whatever it serves. This crate owns the reading of settings, the log's
-//! output, the format of metrics pages, and the messages to systemd. It may not know the journal, or etcd's API.
+//! What every server of this project needs, whatever it serves. This crate owns the reading of
+//! settings, the log's output, the format of metrics pages, and the messages to systemd. It may not
+//! know the journal, or etcd's API.
 
 pub mod command_line;
 pub mod env;

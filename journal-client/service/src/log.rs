@@ -37,15 +37,24 @@ pub fn is_json(format: &str) -> Result<bool, String> {
 }
 
 impl Log {
-    /// Begins the log, in plain text or as JSON. The first line names the `process` and the release. The process must
-    /// call [`crate::stderr::flush`] before it exits.
+    /// Begins the log, in plain text or as JSON. The first line names the `process` and the
+    /// release. The process must call [`crate::stderr::flush`] before it exits.
     pub fn begin(&self, process: &str) -> io::Result<()> {
-        let writers = self.outputs.iter().map(writer).collect::<io::Result<Vec<_>>>()?;
-        let all = writers.into_iter().reduce(|one, other| BoxMakeWriter::new(Tee::new(one, other)));
+        let writers = self
+            .outputs
+            .iter()
+            .map(writer)
+            .collect::<io::Result<Vec<_>>>()?;
+        let all = writers
+            .into_iter()
+            .reduce(|one, other| BoxMakeWriter::new(Tee::new(one, other)));
         let all = all.map_or_else(|| writer(&Output::Stderr), Ok)?;
-        let builder = tracing_subscriber::fmt().with_env_filter(&self.level).with_writer(all).with_ansi(false);
-        // Ignore failed writes to the log, which occur if its reader is gone. The subscriber would report them on
-        // stderr, and if that write failed too, the process would end.
+        let builder = tracing_subscriber::fmt()
+            .with_env_filter(&self.level)
+            .with_writer(all)
+            .with_ansi(false);
+        // Ignore failed writes to the log, which occur if its reader is gone. The subscriber would
+        // report them on stderr, and if that write failed too, the process would end.
         let builder = builder.log_internal_errors(false);
         IS_JSON.store(self.json, Ordering::Relaxed);
         if self.json {
@@ -66,10 +75,15 @@ fn writer(output: &Output) -> io::Result<BoxMakeWriter> {
         }
         Output::Stdout => BoxMakeWriter::new(io::stdout),
         Output::File(path) => {
-            // Open in append mode, because log rotation may truncate the file. The next line then goes to the file's
-            // new end, and not to the old offset.
+            // Open in append mode, because log rotation may truncate the file. The next line then
+            // goes to the file's new end, and not to the old offset.
             let file = File::options().create(true).append(true).open(path);
-            let explain = |error| io::Error::other(format!("the log {} cannot be written: {error}", path.display()));
+            let explain = |error| {
+                io::Error::other(format!(
+                    "the log {} cannot be written: {error}",
+                    path.display()
+                ))
+            };
             BoxMakeWriter::new(file.map_err(explain)?)
         }
     })

@@ -1,5 +1,5 @@
-//! Log lines as JSON with etcd's field names (`level`, `ts`, `caller`, `msg`), so that tools that parse etcd's log can
-//! parse the logs of all servers, too.
+//! Log lines as JSON with etcd's field names (`level`, `ts`, `caller`, `msg`), so that tools that
+//! parse etcd's log can parse the logs of all servers, too.
 
 use std::fmt::{self, Write};
 
@@ -17,18 +17,34 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         let metadata = event.metadata();
         let mut fields = Fields::default();
         event.record(&mut fields);
-        write!(writer, r#"{{"level":"{}","ts":""#, metadata.level().as_str().to_ascii_lowercase())?;
+        write!(
+            writer,
+            r#"{{"level":"{}","ts":""#,
+            metadata.level().as_str().to_ascii_lowercase()
+        )?;
         SystemTime.format_time(&mut writer)?;
         // Keep only the last folder and the file name of the source path, as etcd does.
         let file = metadata.file().unwrap_or_default();
-        let file = file.rmatch_indices('/').nth(1).map_or(file, |(slash, _)| &file[slash + 1..]);
+        let file = file
+            .rmatch_indices('/')
+            .nth(1)
+            .map_or(file, |(slash, _)| &file[slash + 1..]);
         let caller = format!("{file}:{}", metadata.line().unwrap_or_default());
         let [caller, message] = [caller, fields.message].map(serde_json::Value::from);
-        writeln!(writer, r#"","caller":{caller},"msg":{message}{}}}"#, fields.others)
+        writeln!(
+            writer,
+            r#"","caller":{caller},"msg":{message}{}}}"#,
+            fields.others
+        )
     }
 }
 
@@ -105,18 +121,30 @@ mod tests {
     fn srv_4_a_line_has_etcds_fields_and_those_of_the_event() {
         let written = Written::default();
         let writer = written.clone();
-        let subscriber = tracing_subscriber::fmt().event_format(JsonLines).with_writer(move || writer.clone()).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .event_format(JsonLines)
+            .with_writer(move || writer.clone())
+            .finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(took = ?std::time::Duration::from_secs(2), keys = 7, name = "a \"b\"", "a request took too long");
         });
         let line = String::from_utf8(written.0.lock().unwrap().clone()).unwrap();
-        assert!(line.starts_with(r#"{"level":"warn","ts":"20"#) && line.ends_with("}\n"), "{line}");
+        assert!(
+            line.starts_with(r#"{"level":"warn","ts":"20"#) && line.ends_with("}\n"),
+            "{line}"
+        );
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(
             (&line["msg"], &line["took"], &line["keys"]),
             (&"a request took too long".into(), &"2s".into(), &7.into())
         );
         assert_eq!(line["name"], r#"a "b""#);
-        assert!(line["caller"].as_str().unwrap().starts_with("src/log_format.rs:"), "{line}");
+        assert!(
+            line["caller"]
+                .as_str()
+                .unwrap()
+                .starts_with("src/log_format.rs:"),
+            "{line}"
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! Writes `/metrics` pages with `metrics-exporter-prometheus`, from values that are read at scrape time.
+//! Writes `/metrics` pages with `metrics-exporter-prometheus`, from values that are read at scrape
+//! time.
 //!
-//! A [`Page`] accepts only declared metrics (see [`proto::metric`]), and gives each its `# HELP` and `# TYPE` line. It
-//! calls the exporter's `formatting` functions directly. The exporter's recorder cannot take the bucket counts of a
-//! [`Histogram`], only every single sample, so a scrape would cost more the more requests were served (ADR 26).
+//! A [`Page`] accepts only declared metrics (see [`proto::metric`]), and gives each its `# HELP`
+//! and `# TYPE` line. It calls the exporter's `formatting` functions directly. The exporter's
+//! recorder cannot take the bucket counts of a [`Histogram`], only every single sample, so a scrape
+//! would cost more the more requests were served (ADR 26).
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +12,9 @@ use std::time::Duration;
 
 use metrics::{Key, Label};
 use metrics_exporter_prometheus::LabelSet;
-use metrics_exporter_prometheus::formatting::{write_help_line, write_metric_line, write_type_line};
+use metrics_exporter_prometheus::formatting::{
+    write_help_line, write_metric_line, write_type_line,
+};
 use proto::metric::{self, Family, Metric};
 
 /// The content type of a page.
@@ -27,7 +31,8 @@ impl Page {
         value.write(self, family.metric.name, &label_set(&family.metric, &[]));
     }
 
-    /// Writes a metric with labels. Each item has the values of the labels, and the value of that series.
+    /// Writes a metric with labels. Each item has the values of the labels, and the value of that
+    /// series.
     pub fn each<K, const N: usize>(
         &mut self,
         family: Family<K, N>,
@@ -35,7 +40,11 @@ impl Page {
     ) {
         self.head(&family.metric);
         for (labels, value) in series {
-            value.write(self, family.metric.name, &label_set(&family.metric, &labels.each_ref().map(AsRef::as_ref)));
+            value.write(
+                self,
+                family.metric.name,
+                &label_set(&family.metric, &labels.each_ref().map(AsRef::as_ref)),
+            );
         }
     }
 
@@ -48,20 +57,41 @@ impl Page {
         write_type_line(&mut self.0, metric.name, None, None, metric.kind.as_str());
     }
 
-    fn line(&mut self, name: &str, suffix: Option<&'static str>, labels: &LabelSet, value: &dyn Display) {
+    fn line(
+        &mut self,
+        name: &str,
+        suffix: Option<&'static str>,
+        labels: &LabelSet,
+        value: &dyn Display,
+    ) {
         write_metric_line::<&str, _>(&mut self.0, name, suffix, labels, None, value, None);
     }
 
     fn bucket(&mut self, name: &str, labels: &LabelSet, bound: &dyn Display, count: u64) {
-        write_metric_line(&mut self.0, name, Some("bucket"), labels, Some(("le", bound)), count, None);
+        write_metric_line(
+            &mut self.0,
+            name,
+            Some("bucket"),
+            labels,
+            Some(("le", bound)),
+            count,
+            None,
+        );
     }
 }
 
 fn label_set(metric: &Metric, values: &[&str]) -> LabelSet {
-    // The exporter takes a backslash before a quote or a backslash for an escape, and drops it. Two keys of a client
-    // could then become the same series, so escape the backslashes first.
-    let labels = metric.labels.iter().zip(values).map(|(label, value)| Label::new(*label, value.replace('\\', r"\\")));
-    LabelSet::from_key_and_global(&Key::from_parts(metric.name, labels.collect::<Vec<_>>()), &Default::default())
+    // The exporter takes a backslash before a quote or a backslash for an escape, and drops it. Two
+    // keys of a client could then become the same series, so escape the backslashes first.
+    let labels = metric
+        .labels
+        .iter()
+        .zip(values)
+        .map(|(label, value)| Label::new(*label, value.replace('\\', r"\\")));
+    LabelSet::from_key_and_global(
+        &Key::from_parts(metric.name, labels.collect::<Vec<_>>()),
+        &Default::default(),
+    )
 }
 
 /// The value of a series of kind `K`: a number, or a [`Histogram`].
@@ -107,14 +137,21 @@ pub struct Histogram {
 impl Histogram {
     pub fn new(bounds: &'static [f64]) -> Histogram {
         let buckets = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
-        Histogram { bounds, buckets, nanos: AtomicU64::new(0) }
+        Histogram {
+            bounds,
+            buckets,
+            nanos: AtomicU64::new(0),
+        }
     }
 
     #[inline]
     pub fn observe(&self, took: Duration) {
-        let bucket = self.bounds.partition_point(|bound| *bound < took.as_secs_f64());
+        let bucket = self
+            .bounds
+            .partition_point(|bound| *bound < took.as_secs_f64());
         self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
+        self.nanos
+            .fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
     }
 
     /// Like [`Histogram::observe`], for bounds in milliseconds.
@@ -129,7 +166,10 @@ impl Histogram {
 
     /// The number of observations.
     pub fn count(&self) -> u64 {
-        self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum()
+        self.buckets
+            .iter()
+            .map(|bucket| bucket.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
@@ -152,8 +192,8 @@ pub struct Process {
     pub resident_bytes: u64,
     /// The highest resident size so far.
     pub peak_bytes: u64,
-    /// The resident size without mapped files, such as those of a store. If the kernel does not tell them apart, this
-    /// is the resident size.
+    /// The resident size without mapped files, such as those of a store. If the kernel does not
+    /// tell them apart, this is the resident size.
     pub own_bytes: u64,
     pub open_fds: usize,
     pub max_fds: u64,
@@ -166,18 +206,26 @@ impl Process {
         const TICKS: f64 = 100.0;
         let read = |path: &str| std::fs::read_to_string(path).ok();
         let number_after = |text: &str, start: &str| {
-            text.lines().find_map(|line| line.strip_prefix(start)?.split_whitespace().next()?.parse::<u64>().ok())
+            text.lines().find_map(|line| {
+                line.strip_prefix(start)?
+                    .split_whitespace()
+                    .next()?
+                    .parse::<u64>()
+                    .ok()
+            })
         };
         let stat = read("/proc/self/stat")?;
         let status = read("/proc/self/status")?;
-        // The second field is the command's name in parentheses, and may contain blanks. So split only the text after
-        // its closing parenthesis. That drops two fields, so field N of proc_pid_stat(5) is at index N - 3.
+        // The second field is the command's name in parentheses, and may contain blanks. So split
+        // only the text after its closing parenthesis. That drops two fields, so field N of
+        // proc_pid_stat(5) is at index N - 3.
         let (_, fields) = stat.rsplit_once(") ")?;
         let ticks = |field: usize| fields.split(' ').nth(field - 3)?.parse::<f64>().ok();
         let resident_kib = number_after(&status, "VmRSS:")?;
         Some(Process {
             cpu_seconds: (ticks(14)? + ticks(15)?) / TICKS,
-            start_time_seconds: number_after(&read("/proc/stat")?, "btime ")? as f64 + ticks(22)? / TICKS,
+            start_time_seconds: number_after(&read("/proc/stat")?, "btime ")? as f64
+                + ticks(22)? / TICKS,
             virtual_bytes: number_after(&status, "VmSize:")? << 10,
             resident_bytes: resident_kib << 10,
             peak_bytes: number_after(&status, "VmHWM:").unwrap_or(resident_kib) << 10,
@@ -225,7 +273,12 @@ mod tests {
     /// This program's own code is a mapped file.
     #[test]
     fn mapped_files_are_not_own_memory() {
-        let Process { own_bytes, resident_bytes, peak_bytes, .. } = Process::read().unwrap();
+        let Process {
+            own_bytes,
+            resident_bytes,
+            peak_bytes,
+            ..
+        } = Process::read().unwrap();
         assert!(0 < own_bytes && own_bytes < resident_bytes && resident_bytes <= peak_bytes);
     }
 
@@ -233,8 +286,17 @@ mod tests {
     fn different_label_values_stay_different_series() {
         proto::declare_metrics! { _LIST: Gauge t(a) "Help"; }
         let mut page = Page::default();
-        page.each(t, ["\"", "\\\"", "\\", "\\\\", "\\\n"].map(|value| ([value], 1)));
-        let lines = [r#"t{a="\""} 1"#, r#"t{a="\\\""} 1"#, r#"t{a="\\"} 1"#, r#"t{a="\\\\"} 1"#, r#"t{a="\\\n"} 1"#];
+        page.each(
+            t,
+            ["\"", "\\\"", "\\", "\\\\", "\\\n"].map(|value| ([value], 1)),
+        );
+        let lines = [
+            r#"t{a="\""} 1"#,
+            r#"t{a="\\\""} 1"#,
+            r#"t{a="\\"} 1"#,
+            r#"t{a="\\\\"} 1"#,
+            r#"t{a="\\\n"} 1"#,
+        ];
         assert_eq!(page.into_text().lines().skip(2).collect::<Vec<_>>(), lines);
     }
 }

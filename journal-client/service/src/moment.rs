@@ -7,10 +7,15 @@ pub const FORMS: &str = "`yesterday 14:03` or `2026-12-24 14:03:00` (both UTC), 
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Parses an age (`2 hours ago`), or a day followed by a time of day, into milliseconds since 1970. Seconds are
-/// optional. All days and times are in UTC, including `today` and `yesterday`.
+/// Parses an age (`2 hours ago`), or a day followed by a time of day, into milliseconds since 1970.
+/// Seconds are optional. All days and times are in UTC, including `today` and `yesterday`.
 pub fn time_ms(text: &str, now: SystemTime) -> Option<u64> {
-    Some(parse(text, now)?.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
+    Some(
+        parse(text, now)?
+            .duration_since(UNIX_EPOCH)
+            .ok()?
+            .as_millis() as u64,
+    )
 }
 
 fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
@@ -19,12 +24,20 @@ fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
     }
     let date = |at: SystemTime| {
         let at = Some(at).filter(|at| *at >= UNIX_EPOCH)?;
-        Some(humantime::format_rfc3339_seconds(at).to_string().split_once('T')?.0.to_owned())
+        Some(
+            humantime::format_rfc3339_seconds(at)
+                .to_string()
+                .split_once('T')?
+                .0
+                .to_owned(),
+        )
     };
     let text = match text.split_once(' ') {
         Some(("today", clock)) => format!("{} {clock}", date(now)?),
         Some(("yesterday", clock)) => format!("{} {clock}", date(now.checked_sub(DAY)?)?),
         _ => text.to_owned(),
     };
-    humantime::parse_rfc3339_weak(&text).or_else(|_| humantime::parse_rfc3339_weak(&format!("{text}:00"))).ok()
+    humantime::parse_rfc3339_weak(&text)
+        .or_else(|_| humantime::parse_rfc3339_weak(&format!("{text}:00")))
+        .ok()
 }

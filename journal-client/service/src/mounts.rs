@@ -2,26 +2,33 @@
 
 use std::path::{Path, PathBuf};
 
-/// The type of the file system that holds `dir`, or will hold it once it is created: `ext4`, `tmpfs`.
+/// The type of the file system that holds `dir`, or will hold it once it is created: `ext4`,
+/// `tmpfs`.
 pub fn file_system_of(dir: &Path) -> Option<String> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
-    kind_of(&table, &dir.ancestors().find_map(|dir| dir.canonicalize().ok())?)
+    kind_of(
+        &table,
+        &dir.ancestors().find_map(|dir| dir.canonicalize().ok())?,
+    )
 }
 
-/// The type of the file system that holds `dir`. The longest mount point that is a prefix of `dir` decides.
+/// The type of the file system that holds `dir`. The longest mount point that is a prefix of `dir`
+/// decides.
 ///
 /// `table` is the content of `/proc/self/mountinfo`. A line of it looks like this:
-/// `36 35 98:0 /root /mount/point rw,noatime shared:1 - ext4 /dev/root rw`, with any number of fields before the dash.
+/// `36 35 98:0 /root /mount/point rw,noatime shared:1 - ext4 /dev/root rw`, with any number of
+/// fields before the dash.
 fn kind_of(table: &str, dir: &Path) -> Option<String> {
     let mounts = table.lines().filter_map(|line| {
         let (before, after) = line.split_once(" - ")?;
         let point = PathBuf::from(unescape(before.split(' ').nth(4)?));
         Some((point, after.split(' ').next()?))
     });
-    // A later mount on the same point hides the earlier one. `max_by_key` agrees, because in a tie it returns the last
-    // item.
-    let (_, kind) =
-        mounts.filter(|(point, _)| dir.starts_with(point)).max_by_key(|(point, _)| point.components().count())?;
+    // A later mount on the same point hides the earlier one. `max_by_key` agrees, because in a tie
+    // it returns the last item.
+    let (_, kind) = mounts
+        .filter(|(point, _)| dir.starts_with(point))
+        .max_by_key(|(point, _)| point.components().count())?;
     Some(kind.to_owned())
 }
 
@@ -31,7 +38,9 @@ fn unescape(text: &str) -> String {
     let mut rest = text;
     while let Some(at) = rest.find('\\') {
         out.push_str(&rest[..at]);
-        let code = rest.get(at + 1..at + 4).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        let code = rest
+            .get(at + 1..at + 4)
+            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
         match code {
             Some(code) => {
                 out.push(char::from(code));
@@ -69,7 +78,11 @@ mod tests {
             ("/tmp/x", "ramfs"),
         ];
         for (dir, kind) in table {
-            assert_eq!(kind_of(TABLE, Path::new(dir)).as_deref(), Some(kind), "{dir}");
+            assert_eq!(
+                kind_of(TABLE, Path::new(dir)).as_deref(),
+                Some(kind),
+                "{dir}"
+            );
         }
         assert_eq!(kind_of("nonsense\n- -\n", Path::new("/")), None);
     }

@@ -1,5 +1,5 @@
-//! Notifications to the service manager (systemd's `sd_notify`): starting, ready, stopping. A unit of `Type=notify`
-//! waits for them.
+//! Notifications to the service manager (systemd's `sd_notify`): starting, ready, stopping. A unit
+//! of `Type=notify` waits for them.
 //!
 //! A server does not depend on their delivery. A notification that cannot be sent is logged.
 
@@ -9,19 +9,20 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::time::Duration;
 
-/// Time between two requests for a longer start timeout. Each request asks for 60 more seconds, so the timeout does not
-/// expire even if the next request is late.
+/// Time between two requests for a longer start timeout. Each request asks for 60 more seconds, so
+/// the timeout does not expire even if the next request is late.
 pub const STARTING_EVERY: Duration = Duration::from_secs(10);
 const STARTING: &str = "EXTEND_TIMEOUT_USEC=60000000";
 /// How long sending a notification may block.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The socket on which the service manager listens, if there is one: a path, or `@` and an abstract name.
+/// The socket on which the service manager listens, if there is one: a path, or `@` and an abstract
+/// name.
 pub struct ServiceManager(pub Option<String>);
 
 impl ServiceManager {
-    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start, such as an adapter's replay
-    /// of the journal, can take any length of time.
+    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start, such as an
+    /// adapter's replay of the journal, can take any length of time.
     pub async fn extend_timeout_during<T>(&self, start: impl Future<Output = T>) -> T {
         let mut start = pin!(start);
         loop {

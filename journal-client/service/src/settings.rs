@@ -1,7 +1,8 @@
 //! A server's settings: a table of flags, and the values that were given for them.
 //!
-//! Each server decides which of flag, variable and file wins, because the adapter has to follow etcd there. Values from
-//! all sources then go through the same parsers, and all problems are reported together, each with what to change.
+//! Each server decides which of flag, variable and file wins, because the adapter has to follow
+//! etcd there. Values from all sources then go through the same parsers, and all problems are
+//! reported together, each with what to change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,7 +31,13 @@ pub const fn flag(
     default: &'static str,
     help: &'static str,
 ) -> Flag {
-    Flag { heading, name, value, default, help }
+    Flag {
+        heading,
+        name,
+        value,
+        default,
+        help,
+    }
 }
 
 impl Flag {
@@ -41,7 +48,10 @@ impl Flag {
         if !self.default.is_empty() {
             help.push_str(&format!(" [default: {}]", self.default));
         }
-        let arg = Arg::new(self.name).long(self.name).help(help).help_heading(self.heading);
+        let arg = Arg::new(self.name)
+            .long(self.name)
+            .help(help)
+            .help_heading(self.heading);
         match self.value {
             "" => switch(arg).value_name("BOOL"),
             value => arg.value_name(value),
@@ -51,7 +61,9 @@ impl Flag {
 
 /// Makes a flag a boolean that may be given without a value: `--join` or `--join=false`.
 pub fn switch(arg: Arg) -> Arg {
-    arg.num_args(0..=1).require_equals(true).default_missing_value("true")
+    arg.num_args(0..=1)
+        .require_equals(true)
+        .default_missing_value("true")
 }
 
 /// The variable of a flag: `JOURNAL_DATA_DIR` for `JOURNAL_` and `data-dir`.
@@ -62,11 +74,17 @@ pub fn variable(prefix: &str, name: &str) -> String {
 /// The environment variables of this process.
 pub fn environment() -> BTreeMap<String, String> {
     std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())))
+        .filter_map(|(name, value)| {
+            Some((
+                name.into_string().ok()?,
+                value.to_string_lossy().into_owned(),
+            ))
+        })
         .collect()
 }
 
-/// The values that were given, by flag, variable or file, and the problems that were found in them so far.
+/// The values that were given, by flag, variable or file, and the problems that were found in them
+/// so far.
 #[derive(Default)]
 pub struct GivenValues {
     /// For each flag name: the value's text, and where the value came from, for error messages.
@@ -77,7 +95,8 @@ pub struct GivenValues {
 }
 
 impl GivenValues {
-    /// Stores the value unless the flag already has one. So read the sources from the highest precedence to the lowest.
+    /// Stores the value unless the flag already has one. So read the sources from the highest
+    /// precedence to the lowest.
     pub fn set(&mut self, flag: &Flag, text: String, place: String) {
         self.values.entry(flag.name).or_insert((text, place));
     }
@@ -100,29 +119,46 @@ impl GivenValues {
     }
 
     pub fn text(&self, name: &str) -> Option<&str> {
-        self.values.get(name).map(|(text, _)| text.trim()).filter(|text| !text.is_empty())
+        self.values
+            .get(name)
+            .map(|(text, _)| text.trim())
+            .filter(|text| !text.is_empty())
     }
 
-    /// The value as a path. An empty value is a path too, so that it fails later instead of turning a setting off.
+    /// The value as a path. An empty value is a path too, so that it fails later instead of turning
+    /// a setting off.
     pub fn path(&self, name: &str) -> Option<PathBuf> {
         self.values.get(name).map(|(text, _)| text.trim().into())
     }
 
-    /// Parses one value. Returns `None` if the flag has no value, or if the value is invalid. An invalid value is also
-    /// recorded as a problem.
+    /// Parses one value. Returns `None` if the flag has no value, or if the value is invalid. An
+    /// invalid value is also recorded as a problem.
     pub fn get<T>(&mut self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         let (text, place) = self.values.get(name)?;
-        parse(text.trim()).map_err(|advice| self.problems.push(format!("{name}: `{text}` ({place}): {advice}"))).ok()
+        parse(text.trim())
+            .map_err(|advice| {
+                self.problems
+                    .push(format!("{name}: `{text}` ({place}): {advice}"))
+            })
+            .ok()
     }
 
     /// Parses the values of a comma-separated list. Invalid values are recorded as problems.
     pub fn list<T>(&mut self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Vec<T> {
-        let Some((text, place)) = self.values.get(name) else { return Vec::new() };
+        let Some((text, place)) = self.values.get(name) else {
+            return Vec::new();
+        };
         let mut values = Vec::new();
-        for text in text.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+        for text in text
+            .split(',')
+            .map(str::trim)
+            .filter(|text| !text.is_empty())
+        {
             match parse(text) {
                 Ok(value) => values.push(value),
-                Err(advice) => self.problems.push(format!("{name}: `{text}` ({place}): {advice}")),
+                Err(advice) => self
+                    .problems
+                    .push(format!("{name}: `{text}` ({place}): {advice}")),
             }
         }
         values
@@ -130,7 +166,11 @@ impl GivenValues {
 
     /// Returns `config`, unless a problem was found.
     pub fn finish<T>(self, config: T) -> Result<T, LoadError> {
-        if self.problems.is_empty() { Ok(config) } else { Err(LoadError::Invalid(self.problems)) }
+        if self.problems.is_empty() {
+            Ok(config)
+        } else {
+            Err(LoadError::Invalid(self.problems))
+        }
     }
 }
 
@@ -149,7 +189,9 @@ impl fmt::Display for LoadError {
             LoadError::Usage(usage) => usage.fmt(f),
             LoadError::Invalid(problems) => {
                 write!(f, "the configuration has {} problem(s)", problems.len())?;
-                problems.iter().try_for_each(|problem| write!(f, "\n  - {problem}"))
+                problems
+                    .iter()
+                    .try_for_each(|problem| write!(f, "\n  - {problem}"))
             }
         }
     }

@@ -1,12 +1,13 @@
 //! Writes log lines to stderr without ever blocking the process.
 //!
-//! A log collector may hold the pipe open without reading it. The process must still be able to run and, above all, to
-//! shut down. So a dedicated thread writes the lines, and when too many bytes are queued, new lines are dropped and
-//! counted.
+//! A log collector may hold the pipe open without reading it. The process must still be able to run
+//! and, above all, to shut down. So a dedicated thread writes the lines, and when too many bytes
+//! are queued, new lines are dropped and counted.
 //!
-//! This module does not use the crate `tracing-appender`, because that crate limits the number of lines and not their
-//! bytes, does not report dropped lines, and flushes only when a guard is dropped, which `process::exit` never does.
-//! Here, the process calls [`flush`] before it exits (`docs/adr/0027-own-log-writer.md`).
+//! This module does not use the crate `tracing-appender`, because that crate limits the number of
+//! lines and not their bytes, does not report dropped lines, and flushes only when a guard is
+//! dropped, which `process::exit` never does. Here, the process calls [`flush`] before it exits
+//! (`docs/adr/0027-own-log-writer.md`).
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -38,22 +39,27 @@ struct Waiting {
 }
 
 impl Lines {
-    /// Creates the log queue of this process. Call it only once, because a process has only one queue.
+    /// Creates the log queue of this process. Call it only once, because a process has only one
+    /// queue.
     pub fn to_stderr() -> io::Result<Lines> {
         let report = |dropped: u64| tracing::warn!(dropped, "log lines dropped: output blocked");
         let lines = Lines::to(io::stderr(), report)?;
         Ok(LINES.get_or_init(|| lines).clone())
     }
 
-    /// Starts the thread that writes queued lines to `out`. If lines were dropped, the thread calls `report` with their
-    /// number as soon as the queue is empty again.
-    fn to(mut out: impl Write + Send + 'static, report: impl Fn(u64) + Send + 'static) -> io::Result<Lines> {
+    /// Starts the thread that writes queued lines to `out`. If lines were dropped, the thread calls
+    /// `report` with their number as soon as the queue is empty again.
+    fn to(
+        mut out: impl Write + Send + 'static,
+        report: impl Fn(u64) + Send + 'static,
+    ) -> io::Result<Lines> {
         let (queue, lines) = mpsc::channel::<Vec<u8>>();
         let waiting = Arc::new(Waiting::default());
         let waits = waiting.clone();
         let write = move || {
             for line in lines {
-                // Ignore errors, because the reader of the pipe may be gone and there is nowhere else to report that.
+                // Ignore errors, because the reader of the pipe may be gone and there is nowhere
+                // else to report that.
                 let _ = out.write_all(&line);
                 if waits.bytes.fetch_sub(line.len(), Ordering::AcqRel) == line.len() {
                     let dropped = waits.dropped.swap(0, Ordering::Relaxed);
@@ -63,7 +69,9 @@ impl Lines {
                 }
             }
         };
-        std::thread::Builder::new().name("log".to_owned()).spawn(write)?;
+        std::thread::Builder::new()
+            .name("log".to_owned())
+            .spawn(write)?;
         Ok(Lines { queue, waiting })
     }
 }
@@ -83,16 +91,25 @@ impl Write for Lines {
     }
 }
 
-/// The log queue of this process, if stderr is a terminal and the log is plain text. A JSON log must contain nothing
-/// else, because a program reads it, even from a terminal such as a container's.
+/// The log queue of this process, if stderr is a terminal and the log is plain text. A JSON log
+/// must contain nothing else, because a program reads it, even from a terminal such as a
+/// container's.
 pub fn terminal() -> Option<Lines> {
-    LINES.get().filter(|_| !IS_JSON.load(Ordering::Relaxed) && io::stderr().is_terminal()).cloned()
+    LINES
+        .get()
+        .filter(|_| !IS_JSON.load(Ordering::Relaxed) && io::stderr().is_terminal())
+        .cloned()
 }
 
-/// Waits until the queued lines are written, at most `FLUSH_TIMEOUT`. Call it when the process ends.
+/// Waits until the queued lines are written, at most `FLUSH_TIMEOUT`. Call it when the process
+/// ends.
 pub fn flush() {
     let deadline = Instant::now() + FLUSH_TIMEOUT;
-    let waits = || LINES.get().is_some_and(|lines| lines.waiting.bytes.load(Ordering::Acquire) > 0);
+    let waits = || {
+        LINES
+            .get()
+            .is_some_and(|lines| lines.waiting.bytes.load(Ordering::Acquire) > 0)
+    };
     while waits() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -1,8 +1,10 @@
-//! Parsers of the values that all programs have. Each returns a value, or advice on what to write instead.
+//! Parsers of the values that all programs have. Each returns a value, or advice on what to write
+//! instead.
 
 use std::time::Duration;
 
-/// A duration in Go's notation, as etcd reads it: `5s`, `1m30s`, `100ms`, `1.5h`. Days (`14d`) are accepted, too.
+/// A duration in Go's notation, as etcd reads it: `5s`, `1m30s`, `100ms`, `1.5h`. Days (`14d`) are
+/// accepted, too.
 pub fn duration(text: &str) -> Result<Duration, String> {
     const UNITS: [(&str, f64); 8] = [
         ("ns", 1e-9),
@@ -21,15 +23,27 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let mut rest = text;
     let mut seconds = 0.0;
     while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(advice)?;
+        let number = rest
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .ok_or_else(advice)?;
         let (value, with_unit) = rest.split_at(number);
-        let unit = with_unit.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(with_unit.len());
+        let unit = with_unit
+            .find(|c: char| c.is_ascii_digit() || c == '.')
+            .unwrap_or(with_unit.len());
         let (name, next) = with_unit.split_at(unit);
-        let factor = UNITS.iter().find(|(unit, _)| *unit == name).ok_or_else(advice)?.1;
+        let factor = UNITS
+            .iter()
+            .find(|(unit, _)| *unit == name)
+            .ok_or_else(advice)?
+            .1;
         seconds += value.parse::<f64>().map_err(|_| advice())? * factor;
         rest = next;
     }
-    if text.is_empty() { Err(advice()) } else { Duration::try_from_secs_f64(seconds).map_err(|_| advice()) }
+    if text.is_empty() {
+        Err(advice())
+    } else {
+        Duration::try_from_secs_f64(seconds).map_err(|_| advice())
+    }
 }
 
 const SIZE_UNITS: [(&str, u64); 12] = [
@@ -50,18 +64,30 @@ const SIZE_UNITS: [(&str, u64); 12] = [
 /// A number of bytes, with or without a unit: `4096`, `4KiB`, `4k`, `2 MB`. Case does not matter.
 pub fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let text = text.trim();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (number, unit) = text.split_at(
+        text.find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(text.len()),
+    );
     let unit = match unit.trim_start() {
         "" => Some(1),
-        unit => SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)).map(|(_, bytes)| *bytes),
+        unit => SIZE_UNITS
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(unit))
+            .map(|(_, bytes)| *bytes),
     };
-    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit?)?.try_into().ok());
+    let bytes = number
+        .parse::<u64>()
+        .ok()
+        .and_then(|number| number.checked_mul(unit?)?.try_into().ok());
     bytes.ok_or_else(|| "write bytes, such as 512KiB, 4MiB or 1GiB".into())
 }
 
 /// Formats a size in the largest binary unit that divides it evenly.
 pub fn size_text(bytes: u64) -> String {
-    let unit = SIZE_UNITS[..4].iter().rev().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
+    let unit = SIZE_UNITS[..4]
+        .iter()
+        .rev()
+        .find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
     match unit {
         Some((name, unit)) => format!("{}{name}", bytes / unit),
         None => bytes.to_string(),
@@ -83,8 +109,14 @@ mod tests {
 
     #[test]
     fn times_are_written_as_go_writes_them() {
-        let table =
-            [("5s", 5_000), ("1m30s", 90_000), ("600ms", 600), ("1.5h", 5_400_000), ("2d", 172_800_000), ("0", 0)];
+        let table = [
+            ("5s", 5_000),
+            ("1m30s", 90_000),
+            ("600ms", 600),
+            ("1.5h", 5_400_000),
+            ("2d", 172_800_000),
+            ("0", 0),
+        ];
         for (text, millis) in table {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
@@ -98,7 +130,10 @@ mod tests {
         for bytes in [0, 1, 1023, 1024, 1 << 20, 3 << 20, (1 << 30) + 1, 5 << 40] {
             assert_eq!(size(&size_text(bytes)), Ok(bytes));
         }
-        assert_eq!(["2 MB", "4k", "10gib"].map(size), [2_000_000_u64, 4096, 10 << 30].map(Ok));
+        assert_eq!(
+            ["2 MB", "4k", "10gib"].map(size),
+            [2_000_000_u64, 4096, 10 << 30].map(Ok)
+        );
         for bad in ["", "MiB", "-1", "1.5GiB", "99999999999TiB", "1 XiB"] {
             assert!(size::<u64>(bad).is_err(), "{bad} was taken for a size");
         }

@@ -1,8 +1,8 @@
 //! The operator's calls to a cluster: journals, node status, membership, leadership.
 //!
-//! A call goes to the leader of the Raft group that it changes. The client finds that leader by following the leader
-//! hints in refusals. It repeats a call only if the first attempt certainly had no effect, or if a repetition is
-//! harmless.
+//! A call goes to the leader of the Raft group that it changes. The client finds that leader by
+//! following the leader hints in refusals. It repeats a call only if the first attempt certainly
+//! had no effect, or if a repetition is harmless.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,7 +27,8 @@ use crate::identity::FilledFrom;
 use crate::journal::TrimPolicy;
 use crate::refusal::{error_of_status, never_sent};
 
-/// The status that a node reports about itself. This is the wire type, because programs only display the status.
+/// The status that a node reports about itself. This is the wire type, because programs only
+/// display the status.
 pub use proto::journal::StatusReply as NodeStatus;
 
 /// A journal as the catalogue records it.
@@ -71,18 +72,26 @@ pub struct NewJournal {
     pub quota_bytes: u64,
     /// The limits beyond which the nodes trim the journal. Only for [`TrimPolicy::Free`].
     pub retention: Retention,
-    /// The position at which the journal begins, as if everything below had been trimmed. The first entry comes after
-    /// this position, because every new leader uses one position for a Raft record of its own.
+    /// The position at which the journal begins, as if everything below had been trimmed. The first
+    /// entry comes after this position, because every new leader uses one position for a Raft
+    /// record of its own.
     pub first: Position,
-    /// The parent of this journal. A caller has the same permissions for the child as for the parent, and deleting the
-    /// parent also deletes the child.
+    /// The parent of this journal. A caller has the same permissions for the child as for the
+    /// parent, and deleting the parent also deletes the child.
     pub parent: Option<JournalId>,
 }
 
 impl NewJournal {
     /// A journal that starts at position 1 and has no parent.
     pub fn new(name: JournalName, policy: TrimPolicy) -> NewJournal {
-        NewJournal { name, policy, quota_bytes: 0, retention: Retention::default(), first: Position(1), parent: None }
+        NewJournal {
+            name,
+            policy,
+            quota_bytes: 0,
+            retention: Retention::default(),
+            first: Position(1),
+            parent: None,
+        }
     }
 
     pub(super) fn to_wire(&self) -> wire::CreateRequest {
@@ -91,9 +100,14 @@ impl NewJournal {
             policy: wire::TrimPolicy::from(self.policy).into(),
             quota_bytes: self.quota_bytes,
             retention: Some(self.retention),
-            // For the default of 1, send 0 (unspecified). If a journal of this name exists and began at another
-            // position, the node then returns that journal. With an explicit 1, the node would refuse the request.
-            first: if self.first > Position(1) { self.first.0 } else { 0 },
+            // For the default of 1, send 0 (unspecified). If a journal of this name exists and
+            // began at another position, the node then returns that journal. With an explicit 1,
+            // the node would refuse the request.
+            first: if self.first > Position(1) {
+                self.first.0
+            } else {
+                0
+            },
             parent: self.parent.map_or(0, |parent| parent.0),
         }
     }
@@ -113,7 +127,8 @@ pub enum Change {
     Remove {
         node: NodeId,
     },
-    /// Adds the node at the new address, and removes the old one once the new one has nearly caught up.
+    /// Adds the node at the new address, and removes the old one once the new one has nearly caught
+    /// up.
     Replace {
         old: NodeId,
         new_address: String,
@@ -124,7 +139,8 @@ pub enum Change {
     },
 }
 
-/// A membership change that the catalogue has recorded. The cluster executes it without further calls.
+/// A membership change that the catalogue has recorded. The cluster executes it without further
+/// calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedChange {
     /// The node that is added, removed or changed.
@@ -147,19 +163,27 @@ impl Admin {
     }
 
     pub(super) fn cluster(&self) -> Cluster {
-        Cluster { nodes: self.nodes.clone(), settings: self.settings.clone() }
+        Cluster {
+            nodes: self.nodes.clone(),
+            settings: self.settings.clone(),
+        }
     }
 
     // ---- the catalogue ---------------------------------------------------------------------
 
-    /// Creates a journal. The second value is `false` if a journal with that name and policy already existed.
+    /// Creates a journal. The second value is `false` if a journal with that name and policy
+    /// already existed.
     pub async fn create(
         &self,
         name: &JournalName,
         policy: TrimPolicy,
         quota_bytes: u64,
     ) -> Result<(JournalInfo, bool), Error> {
-        self.create_as(&NewJournal { quota_bytes, ..NewJournal::new(name.clone(), policy) }).await
+        self.create_as(&NewJournal {
+            quota_bytes,
+            ..NewJournal::new(name.clone(), policy)
+        })
+        .await
     }
 
     /// Like `create`, but with all options of a new journal.
@@ -178,7 +202,11 @@ impl Admin {
     pub async fn delete(&self, name: &JournalName) -> Result<(), Error> {
         let name = name.as_str();
         self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
-            catalogue.delete(wire::DeleteRequest { name: name.to_owned() }).await
+            catalogue
+                .delete(wire::DeleteRequest {
+                    name: name.to_owned(),
+                })
+                .await
         })
         .await?;
         Ok(())
@@ -187,34 +215,56 @@ impl Admin {
     /// All journals, including fillings and closed journals, sorted by name.
     pub async fn list(&self) -> Result<Vec<JournalInfo>, Error> {
         let reply = self
-            .ask_catalogue(Repeat::Always, |mut catalogue| async move { catalogue.list(wire::ListRequest {}).await })
+            .ask_catalogue(Repeat::Always, |mut catalogue| async move {
+                catalogue.list(wire::ListRequest {}).await
+            })
             .await?;
-        // The ids are valid only in this cluster, and some endpoints may still belong to a lost one.
+        // The ids are valid only in this cluster, and some endpoints may still belong to a lost
+        // one.
         self.nodes.check_cluster(&reply.cluster_id)?;
-        let mut journals =
-            reply.journals.into_iter().map(|journal| journal_info(Some(journal))).collect::<Result<Vec<_>, _>>()?;
+        let mut journals = reply
+            .journals
+            .into_iter()
+            .map(|journal| journal_info(Some(journal)))
+            .collect::<Result<Vec<_>, _>>()?;
         journals.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(journals)
     }
 
     /// Sets the limit of a journal on each node's disk in bytes; 0 removes the limit.
-    pub async fn set_quota(&self, name: &JournalName, quota_bytes: u64) -> Result<JournalInfo, Error> {
+    pub async fn set_quota(
+        &self,
+        name: &JournalName,
+        quota_bytes: u64,
+    ) -> Result<JournalInfo, Error> {
         let name = name.as_str();
         let reply = self
             .ask_catalogue(Repeat::Always, |mut catalogue| async move {
                 let name = name.to_owned();
-                catalogue.set_quota(wire::SetQuotaRequest { name, quota_bytes }).await
+                catalogue
+                    .set_quota(wire::SetQuotaRequest { name, quota_bytes })
+                    .await
             })
             .await?;
         journal_info(reply.journal)
     }
 
-    /// Replaces both limits of a journal's retention. The nodes soon delete the entries beyond a lower limit, for good.
-    pub async fn set_retention(&self, name: &JournalName, retention: Retention) -> Result<JournalInfo, Error> {
+    /// Replaces both limits of a journal's retention. The nodes soon delete the entries beyond a
+    /// lower limit, for good.
+    pub async fn set_retention(
+        &self,
+        name: &JournalName,
+        retention: Retention,
+    ) -> Result<JournalInfo, Error> {
         let name = name.as_str();
         let retention = Some(retention);
         let reply = self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
-            catalogue.set_retention(wire::SetRetentionRequest { name: name.to_owned(), retention }).await
+            catalogue
+                .set_retention(wire::SetRetentionRequest {
+                    name: name.to_owned(),
+                    retention,
+                })
+                .await
         });
         journal_info(reply.await?.journal)
     }
@@ -226,7 +276,11 @@ impl Admin {
         bytes_max: u64,
     ) -> Result<JournalId, Error> {
         let replaces = replaces.map_or(0, |id| id.0);
-        let request = wire::BeginCheckpointRequest { journal_id: journal.0, replaces, bytes_max };
+        let request = wire::BeginCheckpointRequest {
+            journal_id: journal.0,
+            replaces,
+            bytes_max,
+        };
         let reply = self
             .ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
                 catalogue.begin_checkpoint(request).await
@@ -244,7 +298,11 @@ impl Admin {
         let journal_id = journal.0;
         let checkpoint_id = id.0;
         let checkpoint = Some(checkpoint.to_wire());
-        let request = wire::FinishCheckpointRequest { journal_id, checkpoint_id, checkpoint };
+        let request = wire::FinishCheckpointRequest {
+            journal_id,
+            checkpoint_id,
+            checkpoint,
+        };
         self.ask_catalogue(Repeat::Always, |mut catalogue| {
             let request = request.clone();
             async move { catalogue.finish_checkpoint(request).await }
@@ -257,10 +315,15 @@ impl Admin {
 
     /// The status of the node at this address.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, Error> {
-        self.ask_status(address, wire::StatusRequest::default()).await
+        self.ask_status(address, wire::StatusRequest::default())
+            .await
     }
 
-    async fn ask_status(&self, address: &str, request: wire::StatusRequest) -> Result<NodeStatus, Error> {
+    async fn ask_status(
+        &self,
+        address: &str,
+        request: wire::StatusRequest,
+    ) -> Result<NodeStatus, Error> {
         let mut cluster = self.nodes.cluster(address)?;
         let timeout = self.settings.attempt_timeout;
         match tokio::time::timeout(timeout, cluster.status(request)).await {
@@ -270,22 +333,35 @@ impl Admin {
         }
     }
 
-    /// The status of all nodes, by address. Asks the nodes that this client knows, and then every other member that
-    /// appears in an answer.
+    /// The status of all nodes, by address. Asks the nodes that this client knows, and then every
+    /// other member that appears in an answer.
     pub async fn status_of_all(&self) -> BTreeMap<String, Result<NodeStatus, Error>> {
         self.ask_all(&wire::StatusRequest::default()).await
     }
 
-    /// Tells all nodes that answer when the last archived entry of a journal was admitted, for their status.
+    /// Tells all nodes that answer when the last archived entry of a journal was admitted, for
+    /// their status.
     pub async fn report_archived(&self, journal: &JournalName, archived_ms: u64) {
-        self.ask_all(&wire::StatusRequest { archived_journal: journal.to_string(), archived_ms }).await;
+        self.ask_all(&wire::StatusRequest {
+            archived_journal: journal.to_string(),
+            archived_ms,
+        })
+        .await;
     }
 
-    async fn ask_all(&self, request: &wire::StatusRequest) -> BTreeMap<String, Result<NodeStatus, Error>> {
+    async fn ask_all(
+        &self,
+        request: &wire::StatusRequest,
+    ) -> BTreeMap<String, Result<NodeStatus, Error>> {
         let mut all = BTreeMap::new();
         let mut to_ask = self.nodes.addresses();
         while !to_ask.is_empty() {
-            let replies = join_all(to_ask.iter().map(|address| self.ask_status(address, request.clone()))).await;
+            let replies = join_all(
+                to_ask
+                    .iter()
+                    .map(|address| self.ask_status(address, request.clone())),
+            )
+            .await;
             all.extend(to_ask.drain(..).zip(replies));
             let members = all.values().flatten().flat_map(|status| &status.members);
             to_ask = members
@@ -301,7 +377,9 @@ impl Admin {
 
     /// Requests a membership change. [`Admin::remaining`] reports its progress.
     pub async fn change_members(&self, change: Change) -> Result<RecordedChange, Error> {
-        let request = wire::ChangeMembersRequest { change: Some(change.into()) };
+        let request = wire::ChangeMembersRequest {
+            change: Some(change.into()),
+        };
         let reply = self
             .ask_cluster(None, Repeat::IfNothingHappened, |mut cluster| {
                 let request = request.clone();
@@ -309,22 +387,31 @@ impl Admin {
             })
             .await?;
         if reply.position == 0 {
-            return Err(Error::Protocol("the node's reply has no position for the change".into()));
+            return Err(Error::Protocol(
+                "the node's reply has no position for the change".into(),
+            ));
         }
-        Ok(RecordedChange { node: NodeId(reply.node_id), position: reply.position, message: reply.message })
+        Ok(RecordedChange {
+            node: NodeId(reply.node_id),
+            position: reply.position,
+            message: reply.message,
+        })
     }
 
-    /// Describes the remaining steps of a change; `None` once it is complete. Asks all nodes, but a node's answer
-    /// counts only on two conditions. The node must have applied the catalogue entry that records the change. And the
-    /// node must be a member or lead the catalogue, because only such nodes still receive the catalogue's updates.
+    /// Describes the remaining steps of a change; `None` once it is complete. Asks all nodes, but a
+    /// node's answer counts only on two conditions. The node must have applied the catalogue entry
+    /// that records the change. And the node must be a member or lead the catalogue, because only
+    /// such nodes still receive the catalogue's updates.
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
-        remaining_of(change.position, &answers)
-            .ok_or_else(|| Error::Unavailable("no current member that has applied the change was reached".into()))
+        remaining_of(change.position, &answers).ok_or_else(|| {
+            Error::Unavailable("no current member that has applied the change was reached".into())
+        })
     }
 
-    /// Raises the cluster's feature level now, if every member supports `level`. Returns the level in force.
+    /// Raises the cluster's feature level now, if every member supports `level`. Returns the level
+    /// in force.
     pub async fn raise_level(&self, level: u32) -> Result<u32, Error> {
         let raised = self.ask_cluster(None, Repeat::Always, |mut cluster| async move {
             cluster.raise_level(wire::RaiseLevelRequest { level }).await
@@ -332,26 +419,41 @@ impl Admin {
         Ok(raised.await?.level)
     }
 
-    /// Moves the leadership of one journal, or of the catalogue, to the given node or to the healthiest one.
-    /// Returns what was done, as text.
-    pub async fn transfer_leader(&self, journal: JournalId, to: Option<NodeId>) -> Result<Vec<String>, Error> {
+    /// Moves the leadership of one journal, or of the catalogue, to the given node or to the
+    /// healthiest one. Returns what was done, as text.
+    pub async fn transfer_leader(
+        &self,
+        journal: JournalId,
+        to: Option<NodeId>,
+    ) -> Result<Vec<String>, Error> {
         let request = wire::TransferLeaderRequest {
             journal_id: journal.0,
             to_node: to_node(to),
             only_system: journal == JournalId::SYSTEM,
         };
-        let transferred = self.ask_cluster(None, Repeat::IfNothingHappened, |mut cluster| async move {
-            cluster.transfer_leader(request).await
-        });
+        let transferred =
+            self.ask_cluster(None, Repeat::IfNothingHappened, |mut cluster| async move {
+                cluster.transfer_leader(request).await
+            });
         Ok(transferred.await?.moved)
     }
 
     /// Moves all leaderships away from the node at this address.
-    pub async fn transfer_all_leaders(&self, address: &str, to: Option<NodeId>) -> Result<Vec<String>, Error> {
-        let request = wire::TransferLeaderRequest { journal_id: 0, to_node: to_node(to), only_system: false };
-        let transferred = self.ask_cluster(Some(address), Repeat::IfNothingHappened, |mut cluster| async move {
-            cluster.transfer_leader(request).await
-        });
+    pub async fn transfer_all_leaders(
+        &self,
+        address: &str,
+        to: Option<NodeId>,
+    ) -> Result<Vec<String>, Error> {
+        let request = wire::TransferLeaderRequest {
+            journal_id: 0,
+            to_node: to_node(to),
+            only_system: false,
+        };
+        let transferred = self.ask_cluster(
+            Some(address),
+            Repeat::IfNothingHappened,
+            |mut cluster| async move { cluster.transfer_leader(request).await },
+        );
         Ok(transferred.await?.moved)
     }
 
@@ -365,7 +467,10 @@ impl Admin {
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        self.ask(None, repeat, |address| Ok(call(self.nodes.catalogue(address)?))).await
+        self.ask(None, repeat, |address| {
+            Ok(call(self.nodes.catalogue(address)?))
+        })
+        .await
     }
 
     async fn ask_cluster<T, F>(
@@ -377,10 +482,14 @@ impl Admin {
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        self.ask(only, repeat, |address| Ok(call(self.nodes.cluster(address)?))).await
+        self.ask(only, repeat, |address| {
+            Ok(call(self.nodes.cluster(address)?))
+        })
+        .await
     }
 
-    /// Calls the node `only`. If `only` is `None`, calls one node after another and follows their leader hints.
+    /// Calls the node `only`. If `only` is `None`, calls one node after another and follows their
+    /// leader hints.
     pub(super) async fn ask<T, F>(
         &self,
         only: Option<&str>,
@@ -398,14 +507,21 @@ impl Admin {
             let hinted = hint.take();
             let address = match only {
                 Some(only) => only.to_owned(),
-                None => hinted.clone().or_else(|| round_robin.next()).expect("some node is configured"),
+                None => hinted
+                    .clone()
+                    .or_else(|| round_robin.next())
+                    .expect("some node is configured"),
             };
             let timeout = self.settings.admin_timeout;
-            let (error, nothing_happened) = match tokio::time::timeout(timeout, call(&address)?).await {
-                Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                Ok(Err(status)) => (error_of_status(&status), never_sent(&status)),
-                Err(_) => (Error::Unavailable(format!("{address}: no answer in {timeout:?}")), false),
-            };
+            let (error, nothing_happened) =
+                match tokio::time::timeout(timeout, call(&address)?).await {
+                    Ok(Ok(reply)) => return Ok(reply.into_inner()),
+                    Ok(Err(status)) => (error_of_status(&status), never_sent(&status)),
+                    Err(_) => (
+                        Error::Unavailable(format!("{address}: no answer in {timeout:?}")),
+                        false,
+                    ),
+                };
             let retry = match &error {
                 Error::Refused(refusal) => {
                     hint = refusal.leader.clone().filter(|leader| *leader != address);
@@ -414,13 +530,19 @@ impl Admin {
                 Error::Unavailable(_) => nothing_happened || repeat == Repeat::Always,
                 Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => false,
             };
-            // Follow a leader hint at once, but pause if the hinted node answers with another hint, because stale nodes
-            // may point at each other in a circle.
+            // Follow a leader hint at once, but pause if the hinted node answers with another hint,
+            // because stale nodes may point at each other in a circle.
             let follow_now = hint.is_some() && hinted.is_none();
-            let wait = if follow_now { Default::default() } else { backoff.next_delay() };
+            let wait = if follow_now {
+                Default::default()
+            } else {
+                backoff.next_delay()
+            };
             if !retry || Instant::now() + wait >= deadline {
                 return Err(match error {
-                    Error::Unavailable(why) if !nothing_happened && repeat == Repeat::IfNothingHappened => {
+                    Error::Unavailable(why)
+                        if !nothing_happened && repeat == Repeat::IfNothingHappened =>
+                    {
                         Error::Unconfirmed(why)
                     }
                     error => error,
@@ -443,17 +565,19 @@ fn to_node(to: Option<NodeId>) -> u64 {
     to.map_or(0, |node| node.0)
 }
 
-/// The remaining steps of the change recorded at `position`, according to these nodes. Returns `Some(None)` if the
-/// change is complete, and `None` if no node's answer counts (see [`Admin::remaining`]).
+/// The remaining steps of the change recorded at `position`, according to these nodes. Returns
+/// `Some(None)` if the change is complete, and `None` if no node's answer counts (see
+/// [`Admin::remaining`]).
 fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>> {
     let informed = |status: &NodeStatus| {
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
     };
-    // `change_position` is the position of the change that a node is working on, or 0 for none. Our change is over if
-    // that value is 0. It is also over if the value is above `position`, because the next change begins only after ours
-    // has ended or was replaced.
-    let is_over = |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
+    // `change_position` is the position of the change that a node is working on, or 0 for none. Our
+    // change is over if that value is 0. It is also over if the value is above `position`, because
+    // the next change begins only after ours has ended or was replaced.
+    let is_over =
+        |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
     let informed_nodes: Vec<_> = answers.iter().filter(|status| informed(status)).collect();
     let first = informed_nodes.first()?;
     let over = informed_nodes.iter().any(|status| is_over(status));
@@ -461,19 +585,28 @@ fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>
 }
 
 pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<JournalInfo, Error> {
-    let journal = journal.ok_or_else(|| Error::Protocol("the reply describes no journal".into()))?;
+    let journal =
+        journal.ok_or_else(|| Error::Protocol("the reply describes no journal".into()))?;
     let policy = match journal.policy() {
         wire::TrimPolicy::Free => TrimPolicy::Free,
         wire::TrimPolicy::Checkpointed => TrimPolicy::Checkpointed,
         wire::TrimPolicy::Unspecified => {
-            return Err(Error::Protocol(format!("{} has no known trim policy", journal.name)));
+            return Err(Error::Protocol(format!(
+                "{} has no known trim policy",
+                journal.name
+            )));
         }
     };
     let stage = match wire::Stage::try_from(journal.stage) {
         Ok(wire::Stage::Published) => Stage::Published,
         Ok(wire::Stage::Filling) => Stage::Filling,
         Ok(wire::Stage::Replaced) => Stage::Replaced,
-        Err(_) => return Err(Error::Protocol(format!("{} has no known stage", journal.name))),
+        Err(_) => {
+            return Err(Error::Protocol(format!(
+                "{} has no known stage",
+                journal.name
+            )));
+        }
     };
     Ok(JournalInfo {
         id: JournalId(journal.id),
@@ -484,7 +617,10 @@ pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<Journal
         lineage: Lineage(journal.lineage),
         generation: journal.generation,
         replaces: journal.replaces.into_iter().map(Lineage).collect(),
-        filled_from: journal.filled_from.map(|from| FilledFrom { key: from.key, position: Position(from.position) }),
+        filled_from: journal.filled_from.map(|from| FilledFrom {
+            key: from.key,
+            position: Position(from.position),
+        }),
         stage,
         parent: Some(JournalId(journal.parent)).filter(|parent| parent.0 > 0),
     })
@@ -505,12 +641,14 @@ impl From<Change> for change::Change {
             Change::AddLearner { address } => change::Change::AddLearner(address),
             Change::Promote { node } => change::Change::Promote(node.0),
             Change::Remove { node } => change::Change::Remove(node.0),
-            Change::Replace { old, new_address } => {
-                change::Change::Replace(wire::ReplaceMember { old_node: old.0, new_address })
-            }
-            Change::SetAddress { node, address } => {
-                change::Change::SetAddress(wire::SetAddress { node_id: node.0, address })
-            }
+            Change::Replace { old, new_address } => change::Change::Replace(wire::ReplaceMember {
+                old_node: old.0,
+                new_address,
+            }),
+            Change::SetAddress { node, address } => change::Change::SetAddress(wire::SetAddress {
+                node_id: node.0,
+                address,
+            }),
         }
     }
 }
@@ -519,16 +657,27 @@ impl From<Change> for change::Change {
 mod tests {
     use super::*;
 
-    /// The status of a node that has applied the catalogue's entries below `applied`. `change` is the position of the
-    /// membership change that the node reports, or 0 for none.
+    /// The status of a node that has applied the catalogue's entries below `applied`. `change` is
+    /// the position of the membership change that the node reports, or 0 for none.
     fn node(member: bool, role: &str, applied: u64, change: u64) -> NodeStatus {
-        let member = wire::MemberStatus { node_id: if member { 1 } else { 2 }, ..Default::default() };
-        let system = wire::GroupStatus { role: role.into(), applied, ..Default::default() };
+        let member = wire::MemberStatus {
+            node_id: if member { 1 } else { 2 },
+            ..Default::default()
+        };
+        let system = wire::GroupStatus {
+            role: role.into(),
+            applied,
+            ..Default::default()
+        };
         NodeStatus {
             node_id: 1,
             members: vec![member],
             groups: vec![system],
-            change: if change == 0 { String::new() } else { format!("change {change}") },
+            change: if change == 0 {
+                String::new()
+            } else {
+                format!("change {change}")
+            },
             change_position: change,
             ..Default::default()
         }
@@ -543,11 +692,15 @@ mod tests {
             assert_eq!(remaining_of(22, &[&uninformed]), None);
             assert_eq!(remaining_of(22, &[&uninformed, &in_progress]), remaining);
         }
-        for finished in [node(true, "follower", 31, 0), node(false, "leader", 31, 0), node(true, "leader", 40, 35)] {
+        for finished in [
+            node(true, "follower", 31, 0),
+            node(false, "leader", 31, 0),
+            node(true, "leader", 40, 35),
+        ] {
             assert_eq!(remaining_of(22, &[&in_progress, &finished]), Some(None));
         }
-        // A repeated request gets a new position (25), but the nodes keep reporting the position of the original
-        // request (22). The change must still count as in progress.
+        // A repeated request gets a new position (25), but the nodes keep reporting the position of
+        // the original request (22). The change must still count as in progress.
         assert_eq!(remaining_of(25, &[&in_progress]), remaining);
     }
 }

@@ -1,6 +1,6 @@
-//! The two kinds of appender: one that many callers share, and one that belongs to a single caller. An appender puts
-//! entries into a queue, and its driver task sends them. The task ends once the appender is dropped and every entry is
-//! answered.
+//! The two kinds of appender: one that many callers share, and one that belongs to a single caller.
+//! An appender puts entries into a queue, and its driver task sends them. The task ends once the
+//! appender is dropped and every entry is answered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +25,9 @@ pub(super) struct Bounds {
 
 // ---- many callers --------------------------------------------------------------------------
 
-/// One append stream for many callers. The driver task opens the stream when the first entry arrives. After the stream
-/// ends, the task opens another one at the current leader as soon as entries are waiting.
+/// One append stream for many callers. The driver task opens the stream when the first entry
+/// arrives. After the stream ends, the task opens another one at the current leader as soon as
+/// entries are waiting.
 pub(super) struct SharedAppender {
     queue: Arc<Queue>,
 }
@@ -58,7 +59,8 @@ async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
                 stream.run().await;
-                // Back off if the stream ended right after it was opened, to avoid a busy reconnect loop.
+                // Back off if the stream ended right after it was opened, to avoid a busy reconnect
+                // loop.
                 if opened.elapsed() < backoff.longest() {
                     tokio::time::sleep(backoff.next_delay()).await;
                 } else {
@@ -71,17 +73,24 @@ async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
     }
 }
 
-/// Opens a stream for the waiting entries, and retries until a leader accepts it. An entry that reaches its deadline
-/// meanwhile is rejected with the refusal of the latest attempt. A permanent refusal is returned as the error, and
-/// applies to all waiting entries. Returns `None` once no entry is waiting.
-async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<Option<AppendStream>, Refusal> {
+/// Opens a stream for the waiting entries, and retries until a leader accepts it. An entry that
+/// reaches its deadline meanwhile is rejected with the refusal of the latest attempt. A permanent
+/// refusal is returned as the error, and applies to all waiting entries. Returns `None` once no
+/// entry is waiting.
+async fn open_for_waiting_entries(
+    queue: &Arc<Queue>,
+    leader: &Arc<Leader>,
+) -> Result<Option<AppendStream>, Refusal> {
     let mut backoff = Backoff::LEADER;
     let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");
     loop {
         let mut wait = std::time::Duration::ZERO;
         let attempt = async {
             let attempt = stream::open(queue, leader, None).await;
-            if attempt.as_ref().is_err_and(|failure| !failure.retry_at_once && !failure.is_final()) {
+            if attempt
+                .as_ref()
+                .is_err_and(|failure| !failure.retry_at_once && !failure.is_final())
+            {
                 wait = backoff.next_delay();
             }
             attempt
@@ -101,7 +110,12 @@ async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> R
 }
 
 /// Runs `work`. Meanwhile, each waiting entry that reaches its deadline is rejected with `why`.
-async fn expiring<T>(queue: &Queue, leader: &Leader, why: &Refusal, work: impl Future<Output = T>) -> T {
+async fn expiring<T>(
+    queue: &Queue,
+    leader: &Leader,
+    why: &Refusal,
+    work: impl Future<Output = T>,
+) -> T {
     tokio::pin!(work);
     loop {
         queue.expire(leader.leader_timeout, why);
@@ -115,14 +129,18 @@ async fn expiring<T>(queue: &Queue, leader: &Leader, why: &Refusal, work: impl F
     }
 }
 
-/// The driver task's handle to its queue. Dropping the handle fails all unanswered entries. This is needed because a
-/// runtime shutdown can drop the task at any time, even before its first poll.
+/// The driver task's handle to its queue. Dropping the handle fails all unanswered entries. This is
+/// needed because a runtime shutdown can drop the task at any time, even before its first poll.
 struct DriverGuard(Arc<Queue>);
 
 impl Drop for DriverGuard {
     fn drop(&mut self) {
-        self.0.finish(End::Lost("the appender's runtime was shut down".into()));
-        self.0.end(Refusal::new(Reason::StreamEnded, "the appender's runtime was shut down"));
+        self.0
+            .finish(End::Lost("the appender's runtime was shut down".into()));
+        self.0.end(Refusal::new(
+            Reason::StreamEnded,
+            "the appender's runtime was shut down",
+        ));
     }
 }
 
@@ -135,12 +153,25 @@ pub(super) struct OwnAppender {
 }
 
 impl OwnAppender {
-    /// Opens the stream, which is conditional if `at` is set. Waits for a leader until the configured deadline.
-    pub async fn open(leader: Arc<Leader>, bounds: Bounds, at: Option<Position>) -> Result<Self, Error> {
+    /// Opens the stream, which is conditional if `at` is set. Waits for a leader until the
+    /// configured deadline.
+    pub async fn open(
+        leader: Arc<Leader>,
+        bounds: Bounds,
+        at: Option<Position>,
+    ) -> Result<Self, Error> {
         let queue = Queue::new(Kind::Own, leader.id, bounds.message, bounds.unanswered);
-        let stream = open_before_deadline(&queue, &leader, at).await.map_err(|failure| failure.error)?;
+        let stream = open_before_deadline(&queue, &leader, at)
+            .await
+            .map_err(|failure| failure.error)?;
         let term = Arc::new(AtomicU64::new(stream.term()));
-        tokio::spawn(drive_own(DriverGuard(queue.clone()), leader, stream, term.clone(), at));
+        tokio::spawn(drive_own(
+            DriverGuard(queue.clone()),
+            leader,
+            stream,
+            term.clone(),
+            at,
+        ));
         Ok(OwnAppender { queue, term })
     }
 }
@@ -162,8 +193,9 @@ impl Drop for OwnAppender {
     }
 }
 
-/// Fails over from leader to leader as long as every entry was either committed or rejected because of a leadership
-/// transfer. Any other outcome ends the appender, because the order of entries could not be kept.
+/// Fails over from leader to leader as long as every entry was either committed or rejected because
+/// of a leadership transfer. Any other outcome ends the appender, because the order of entries
+/// could not be kept.
 async fn drive_own(
     guard: DriverGuard,
     leader: Arc<Leader>,
@@ -174,7 +206,8 @@ async fn drive_own(
     let queue = &guard.0;
     let mut stream = first;
     while stream.run().await == Next::Another && queue.wanted().await == Wanted::Stream {
-        // No entry has an open outcome here, so the appender has no entry after its last acknowledged one.
+        // No entry has an open outcome here, so the appender has no entry after its last
+        // acknowledged one.
         let at = at.map(|at| at.max(queue.acknowledged_to()));
         match open_before_deadline(queue, &leader, at).await {
             Ok(next) => {
@@ -198,7 +231,11 @@ async fn open_before_deadline(
             Ok(stream) => return Ok(stream),
             Err(failure) => failure,
         };
-        let wait = if failure.retry_at_once { Default::default() } else { backoff.next_delay() };
+        let wait = if failure.retry_at_once {
+            Default::default()
+        } else {
+            backoff.next_delay()
+        };
         if failure.is_final() || Instant::now() + wait >= deadline {
             return Err(failure);
         }

@@ -1,9 +1,10 @@
-//! Asks the leader, or the near node, for the linearizable tail. All waiting callers share one request (batching as in
-//! ReadIndex).
+//! Asks the leader, or the near node, for the linearizable tail. All waiting callers share one
+//! request (batching as in ReadIndex).
 //!
-//! An answer is valid only for callers that arrived before its request was sent, because it may miss entries that were
-//! acknowledged after that moment. So one request is in flight at a time, and callers that arrive meanwhile share the
-//! next one. If a request fails, it is sent again, and the retry also serves the callers that have arrived since.
+//! An answer is valid only for callers that arrived before its request was sent, because it may
+//! miss entries that were acknowledged after that moment. So one request is in flight at a time,
+//! and callers that arrive meanwhile share the next one. If a request fails, it is sent again, and
+//! the retry also serves the callers that have arrived since.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +21,9 @@ use crate::backoff::Backoff;
 use crate::error::Error;
 use crate::journal::Tail;
 
-/// The near node is asked only if the leader has answered this client within this time. So a client that cannot reach
-/// the leader, and therefore cannot append, gets no tails either. An adapter then stops being ready, and its clients
-/// move to one that can write.
+/// The near node is asked only if the leader has answered this client within this time. So a client
+/// that cannot reach the leader, and therefore cannot append, gets no tails either. An adapter then
+/// stops being ready, and its clients move to one that can write.
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The leader is asked, too, if the near node has not answered within this many round trips.
 const NEAR_ROUND_TRIPS: u32 = 3;
@@ -38,7 +39,8 @@ pub(super) struct CheckTail {
 struct Contact {
     leader_asked: Option<Instant>,
     leader_answered: Option<Instant>,
-    /// The leader's answer came first last time. Both nodes are then asked at once, until the near node wins again.
+    /// The leader's answer came first last time. Both nodes are then asked at once, until the near
+    /// node wins again.
     is_near_slow: bool,
 }
 
@@ -54,8 +56,9 @@ struct Caller {
     answer: oneshot::Sender<Result<Tail, Error>>,
 }
 
-/// Held by the task that sends requests. A runtime shutdown can drop that task at any time, even before its first poll.
-/// The guard then fails the waiting callers, and lets the next caller start a new task.
+/// Held by the task that sends requests. A runtime shutdown can drop that task at any time, even
+/// before its first poll. The guard then fails the waiting callers, and lets the next caller start
+/// a new task.
 struct TaskGuard {
     check: Arc<CheckTail>,
     finished: bool,
@@ -71,20 +74,31 @@ impl Drop for TaskGuard {
 
 impl CheckTail {
     pub fn new(leader: Arc<Leader>, near: Near) -> Arc<Self> {
-        Arc::new(CheckTail { leader, near, callers: Mutex::default(), contact: Mutex::default() })
+        Arc::new(CheckTail {
+            leader,
+            near,
+            callers: Mutex::default(),
+            contact: Mutex::default(),
+        })
     }
 
     pub async fn ask(self: &Arc<Self>) -> Result<Tail, Error> {
         let (answer, answered) = oneshot::channel();
         let must_ask = {
             let mut callers = self.callers.lock();
-            callers.waiting.push(Caller { since: Instant::now(), answer });
+            callers.waiting.push(Caller {
+                since: Instant::now(),
+                answer,
+            });
             !std::mem::replace(&mut callers.asking, true)
         };
         if must_ask {
-            // A separate task sends the requests, because this caller may be cancelled while other callers still wait
-            // for the answer.
-            let asking = TaskGuard { check: self.clone(), finished: false };
+            // A separate task sends the requests, because this caller may be cancelled while other
+            // callers still wait for the answer.
+            let asking = TaskGuard {
+                check: self.clone(),
+                finished: false,
+            };
             tokio::spawn(self.clone().rounds(asking));
         }
         let answer = answered.await;
@@ -117,10 +131,15 @@ impl CheckTail {
                 }
                 Err(failure) => failure,
             };
-            let wait = if failure.retry_at_once { Default::default() } else { backoff.next_delay() };
+            let wait = if failure.retry_at_once {
+                Default::default()
+            } else {
+                backoff.next_delay()
+            };
             let now = Instant::now();
-            let expired =
-                |caller: &Caller| failure.is_final() || now + wait >= caller.since + self.leader.leader_timeout;
+            let expired = |caller: &Caller| {
+                failure.is_final() || now + wait >= caller.since + self.leader.leader_timeout
+            };
             let (failed, rest): (Vec<_>, Vec<_>) = callers.drain(..).partition(expired);
             callers = rest;
             for caller in failed {
@@ -134,25 +153,44 @@ impl CheckTail {
     }
 
     async fn attempt(self: &Arc<Self>) -> Result<Tail, Failure> {
-        let is_in_contact = self.contact.lock().leader_answered.is_some_and(|at| at.elapsed() < LEADER_SILENCE_MAX);
+        let is_in_contact = self
+            .contact
+            .lock()
+            .leader_answered
+            .is_some_and(|at| at.elapsed() < LEADER_SILENCE_MAX);
         let near = self.near.borrow().clone();
-        let near = near.filter(|near| is_in_contact && self.leader.known().is_some_and(|it| it != near.address));
+        let near = near.filter(|near| {
+            is_in_contact && self.leader.known().is_some_and(|it| it != near.address)
+        });
         let reply = match near {
             Some(near) => self.ask_both(&near).await?,
             None => self.ask_leader().await?,
         };
         if !self.leader.marks.on_tail(reply.mark) {
-            let error = Error::Unavailable("the tail is of another history than the entries that were read".into());
-            return Err(Failure { error, retry_at_once: false });
+            let error = Error::Unavailable(
+                "the tail is of another history than the entries that were read".into(),
+            );
+            return Err(Failure {
+                error,
+                retry_at_once: false,
+            });
         }
         self.leader.saw_term(reply.term);
         self.leader.saw_tail(Position(reply.tail));
-        Ok(Tail { start: Position(reply.start), tail: Position(reply.tail), term: reply.term })
+        Ok(Tail {
+            start: Position(reply.start),
+            tail: Position(reply.tail),
+            term: reply.term,
+        })
     }
 
     async fn ask_both(self: &Arc<Self>, near: &NearNode) -> Result<wire::CheckTailReply, Failure> {
         self.keep_contact();
-        let patience = if self.contact.lock().is_near_slow { 0 } else { NEAR_ROUND_TRIPS };
+        let patience = if self.contact.lock().is_near_slow {
+            0
+        } else {
+            NEAR_ROUND_TRIPS
+        };
         let from_leader = async {
             tokio::time::sleep(near.round_trip * patience).await;
             self.ask_leader().await
@@ -172,7 +210,10 @@ impl CheckTail {
     /// Asks the leader in the background, often enough that no caller has to wait for it.
     fn keep_contact(self: &Arc<Self>) {
         let mut contact = self.contact.lock();
-        if contact.leader_asked.is_none_or(|at| at.elapsed() >= LEADER_SILENCE_MAX / 2) {
+        if contact
+            .leader_asked
+            .is_none_or(|at| at.elapsed() >= LEADER_SILENCE_MAX / 2)
+        {
             contact.leader_asked = Some(Instant::now());
             let check = self.clone();
             tokio::spawn(async move { drop(check.ask_leader().await) });
@@ -182,9 +223,15 @@ impl CheckTail {
     async fn ask_leader(&self) -> Result<wire::CheckTailReply, Failure> {
         let mark = self.leader.marks.last();
         let term = self.leader.newest_term();
-        let request = wire::CheckTailRequest { journal_id: self.leader.id.0, follower_may_answer: false, mark };
-        let (address, reply) =
-            self.leader.ask_once(&|mut client| async move { client.check_tail(request).await }).await?;
+        let request = wire::CheckTailRequest {
+            journal_id: self.leader.id.0,
+            follower_may_answer: false,
+            mark,
+        };
+        let (address, reply) = self
+            .leader
+            .ask_once(&|mut client| async move { client.check_tail(request).await })
+            .await?;
         self.contact.lock().leader_answered = Some(Instant::now());
         self.leader.confirmed(reply.term, term);
         self.leader.leads(&address, reply.term);
@@ -193,8 +240,15 @@ impl CheckTail {
     }
 }
 
-/// A linearizable tail cannot be below a tail that was seen before the request. A lower tail means that the journal has
-/// lost entries, so nothing that was read from the journal can be trusted.
+/// A linearizable tail cannot be below a tail that was seen before the request. A lower tail means
+/// that the journal has lost entries, so nothing that was read from the journal can be trusted.
 fn not_below(tail: Tail, seen: Position) -> Result<Tail, Error> {
-    if tail.tail >= seen { Ok(tail) } else { Err(Error::Shorter { tail: tail.tail, seen }) }
+    if tail.tail >= seen {
+        Ok(tail)
+    } else {
+        Err(Error::Shorter {
+            tail: tail.tail,
+            seen,
+        })
+    }
 }

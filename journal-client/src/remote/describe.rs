@@ -1,4 +1,5 @@
-//! Asks the nodes to describe a journal. Any node can answer, so all are asked and the first answer is taken.
+//! Asks the nodes to describe a journal. Any node can answer, so all are asked and the first answer
+//! is taken.
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -10,8 +11,9 @@ use super::nodes::Nodes;
 use crate::error::{Error, Reason};
 use crate::refusal::error_of_status;
 
-/// Asks all nodes, and returns the first description. Fails with "no such journal" only if a majority of the nodes
-/// report that, because a single node may not have applied the journal's creation yet.
+/// Asks all nodes, and returns the first description. Fails with "no such journal" only if a
+/// majority of the nodes report that, because a single node may not have applied the journal's
+/// creation yet.
 pub(super) async fn first_to_describe(
     nodes: &Nodes,
     which: Which,
@@ -22,7 +24,9 @@ pub(super) async fn first_to_describe(
     let mut replies: FuturesUnordered<_> = addresses
         .into_iter()
         .map(|address| {
-            let request = wire::DescribeRequest { which: Some(which.clone()) };
+            let request = wire::DescribeRequest {
+                which: Some(which.clone()),
+            };
             async move {
                 let reply = describe(nodes, &address, request, attempt_timeout).await;
                 (address, reply)
@@ -67,6 +71,8 @@ async fn describe(
             Ok(reply)
         }
         Ok(Err(status)) => Err(error_of_status(&status)),
-        Err(_) => Err(Error::Unavailable(format!("no answer in {attempt_timeout:?}"))),
+        Err(_) => Err(Error::Unavailable(format!(
+            "no answer in {attempt_timeout:?}"
+        ))),
     }
 }

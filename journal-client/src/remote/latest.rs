@@ -1,7 +1,8 @@
 //! Finds the journal that continues a reader's own, in whichever cluster the nodes belong to now.
 //!
-//! All other calls of a client stay with the cluster that it reached first, and take the first answer. After a lost
-//! majority both would be wrong: new nodes may have the old addresses, and old nodes may come back.
+//! All other calls of a client stay with the cluster that it reached first, and take the first
+//! answer. After a lost majority both would be wrong: new nodes may have the old addresses, and old
+//! nodes may come back.
 
 use futures::future::join_all;
 use proto::JournalName;
@@ -16,13 +17,15 @@ use crate::journal::Description;
 use crate::refusal::error_of_status;
 
 impl Cluster {
-    /// Asks every known node for the journal of this name, whatever cluster the node belongs to. Returns the latest
-    /// replacement of `own`; if there is none, `own` itself; otherwise the journal with the highest generation. The
-    /// caller decides whether it may use the result. The journal has a client of its own, which stays with the
-    /// journal's cluster.
+    /// Asks every known node for the journal of this name, whatever cluster the node belongs to.
+    /// Returns the latest replacement of `own`; if there is none, `own` itself; otherwise the
+    /// journal with the highest generation. The caller decides whether it may use the result. The
+    /// journal has a client of its own, which stays with the journal's cluster.
     ///
-    /// Asks once, and takes at most [`Settings::attempt_timeout`](super::Settings::attempt_timeout). Fails with
-    /// [`Reason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such a journal.
+    /// Asks once, and takes at most
+    /// [`Settings::attempt_timeout`](super::Settings::attempt_timeout). Fails with
+    /// [`Reason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such
+    /// a journal.
     pub async fn latest(
         &self,
         name: &JournalName,
@@ -31,7 +34,8 @@ impl Cluster {
         self.latest_in(None, name, own).await
     }
 
-    /// Like [`Cluster::latest`], but if `cluster_id` is given, the journals of other clusters do not count.
+    /// Like [`Cluster::latest`], but if `cluster_id` is given, the journals of other clusters do
+    /// not count.
     pub async fn latest_in(
         &self,
         cluster_id: Option<&str>,
@@ -40,22 +44,49 @@ impl Cluster {
     ) -> Result<(RemoteJournal, Description), Error> {
         let addresses = self.nodes.addresses();
         let asking = self.nodes.fresh();
-        let answers = join_all(addresses.iter().map(|address| self.describe_at(&asking, address, name))).await;
+        let answers = join_all(
+            addresses
+                .iter()
+                .map(|address| self.describe_at(&asking, address, name)),
+        )
+        .await;
         let unless_foreign = |description: Description| match cluster_id {
-            Some(id) if id != description.cluster_id => Err(Error::Unavailable("it is in another cluster".into())),
+            Some(id) if id != description.cluster_id => {
+                Err(Error::Unavailable("it is in another cluster".into()))
+            }
             _ => Ok(description),
         };
-        let answers: Vec<_> = answers.into_iter().map(|answer| answer.and_then(unless_foreign)).collect();
+        let answers: Vec<_> = answers
+            .into_iter()
+            .map(|answer| answer.and_then(unless_foreign))
+            .collect();
         let found: Vec<&Description> = answers.iter().flatten().collect();
         let Some(best) = best(&found, own) else {
-            let errors = addresses.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
-            return Err(failure(&errors.collect::<Vec<_>>(), self.nodes.configured().len() / 2 + 1));
+            let errors = addresses
+                .iter()
+                .zip(&answers)
+                .filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
+            return Err(failure(
+                &errors.collect::<Vec<_>>(),
+                self.nodes.configured().len() / 2 + 1,
+            ));
         };
-        Ok((self.within(&best.cluster_id, &best.nodes)?.journal_with_id(best.id), best.clone()))
+        Ok((
+            self.within(&best.cluster_id, &best.nodes)?
+                .journal_with_id(best.id),
+            best.clone(),
+        ))
     }
 
-    async fn describe_at(&self, nodes: &Nodes, address: &str, name: &JournalName) -> Result<Description, Error> {
-        let request = wire::DescribeRequest { which: Some(Which::Name(name.as_str().to_owned())) };
+    async fn describe_at(
+        &self,
+        nodes: &Nodes,
+        address: &str,
+        name: &JournalName,
+    ) -> Result<Description, Error> {
+        let request = wire::DescribeRequest {
+            which: Some(Which::Name(name.as_str().to_owned())),
+        };
         let mut client = nodes.writing(address)?;
         let timeout = self.settings.attempt_timeout;
         match tokio::time::timeout(timeout, client.describe(request)).await {
@@ -66,14 +97,25 @@ impl Cluster {
     }
 }
 
-/// The answer that [`Cluster::latest`] takes. Of two journals with the same generation, the one that more nodes report
-/// wins. Of the answers about one journal, the most recent wins.
+/// The answer that [`Cluster::latest`] takes. Of two journals with the same generation, the one
+/// that more nodes report wins. Of the answers about one journal, the most recent wins.
 fn best<'a>(found: &[&'a Description], own: Option<&JournalIdentity>) -> Option<&'a Description> {
     found.iter().copied().max_by_key(|it| {
         let key = it.identity().key;
         let kinship = own.map(|own| (it.is_replacement_of(own), key == own.key));
-        let reports = found.iter().filter(|other| other.identity().key == key).count();
-        (kinship, it.generation, reports, key, it.closed, it.term, it.tail)
+        let reports = found
+            .iter()
+            .filter(|other| other.identity().key == key)
+            .count();
+        (
+            kinship,
+            it.generation,
+            reports,
+            key,
+            it.closed,
+            it.term,
+            it.tail,
+        )
     })
 }
 
@@ -83,13 +125,19 @@ fn failure(errors: &[(&String, &Error)], majority: usize) -> Error {
         Error::Refused(refusal) => Some(refusal.reason),
         _ => None,
     };
-    let lasting = errors.iter().map(|(_, error)| *error).filter(|it| reason(it).is_some_and(|it| !it.is_transient()));
+    let lasting = errors
+        .iter()
+        .map(|(_, error)| *error)
+        .filter(|it| reason(it).is_some_and(|it| !it.is_transient()));
     let (absent, refused): (Vec<&Error>, Vec<&Error>) =
         lasting.partition(|it| reason(it) == Some(Reason::NoSuchJournal));
     match refused.first().or(absent.get(majority - 1)) {
         Some(error) => (*error).clone(),
         None => {
-            let errors: Vec<String> = errors.iter().map(|(address, error)| format!("{address}: {error}")).collect();
+            let errors: Vec<String> = errors
+                .iter()
+                .map(|(address, error)| format!("{address}: {error}"))
+                .collect();
             Error::Unavailable(errors.join("; "))
         }
     }
@@ -116,8 +164,14 @@ mod tests {
         let later = journal("later", 1, 20);
         let created = journal("created", 2, 0);
         let copy = journal("copy", 3, 99);
-        let standing_in = Description { replaces: vec![Lineage(1)], ..journal("standing in", 4, 30) };
-        let closed = Description { closed: true, ..own.clone() };
+        let standing_in = Description {
+            replaces: vec![Lineage(1)],
+            ..journal("standing in", 4, 30)
+        };
+        let closed = Description {
+            closed: true,
+            ..own.clone()
+        };
         let identity = own.identity();
         let chosen = |found: &[&Description]| best(found, Some(&identity)).cloned().unwrap();
         assert_eq!(chosen(&[&own, &own, &later, &copy]), later);
@@ -132,7 +186,20 @@ mod tests {
         let absent = Error::Refused(Refusal::new(Reason::NoSuchJournal, "none"));
         let address = "a:1".to_owned();
         let silent = Error::Unavailable("down".into());
-        assert_eq!(failure(&[(&address, &absent), (&address, &silent), (&address, &absent)], 2), absent);
-        assert!(matches!(failure(&[(&address, &absent), (&address, &silent)], 2), Error::Unavailable(_)));
+        assert_eq!(
+            failure(
+                &[
+                    (&address, &absent),
+                    (&address, &silent),
+                    (&address, &absent)
+                ],
+                2
+            ),
+            absent
+        );
+        assert!(matches!(
+            failure(&[(&address, &absent), (&address, &silent)], 2),
+            Error::Unavailable(_)
+        ));
     }
 }

@@ -1,9 +1,9 @@
 //! Tracks the leader of a journal, and the newest term and highest tail that this client has seen.
 //!
-//! Nodes name the leader in their replies and refusals; such a name is a *hint*. The client uses the named node until a
-//! call to it fails. The client then marks that node as failed, and avoids it for the rest of the term. The client
-//! tries the failed node again in that term only if a majority of the nodes still name that node as the leader, or if
-//! no node names another leader.
+//! Nodes name the leader in their replies and refusals; such a name is a *hint*. The client uses
+//! the named node until a call to it fails. The client then marks that node as failed, and avoids
+//! it for the rest of the term. The client tries the failed node again in that term only if a
+//! majority of the nodes still name that node as the leader, or if no node names another leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -38,8 +38,8 @@ pub(crate) struct Leader {
     searching: tokio::sync::Mutex<()>,
     newest_term: watch::Sender<u64>,
     highest_tail: AtomicU64,
-    /// The highest tail in a description. It proves nothing, because the node may hold another history than the
-    /// majority.
+    /// The highest tail in a description. It proves nothing, because the node may hold another
+    /// history than the majority.
     described_tail: AtomicU64,
 }
 
@@ -56,21 +56,22 @@ struct State {
     asked_others: Option<Instant>,
 }
 
-/// A leader that has not answered for this long may be frozen or cut off, so the client asks the other nodes. They need
-/// more than twice this time to replace such a leader.
+/// A leader that has not answered for this long may be frozen or cut off, so the client asks the
+/// other nodes. They need more than twice this time to replace such a leader.
 pub(super) const SILENT: Duration = Duration::from_millis(200);
 /// Interval at which the other nodes are asked then.
 pub(super) const ASK_OTHERS_EVERY: Duration = Duration::from_millis(50);
 
-/// Interval at which a running client refreshes the member list. A separate call is needed, because append and tail
-/// streams do not carry the list.
+/// Interval at which a running client refreshes the member list. A separate call is needed, because
+/// append and tail streams do not carry the list.
 const MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a new leader may take to commit its first entry before this client looks for another leader.
+/// How long a new leader may take to commit its first entry before this client looks for another
+/// leader.
 const UNREADY_MAX: Duration = Duration::from_millis(500);
 
-/// Limit on the size of `State::failed`. The set could otherwise grow without bound, because nodes may name any address
-/// as the leader.
+/// Limit on the size of `State::failed`. The set could otherwise grow without bound, because nodes
+/// may name any address as the leader.
 const FAILED_MAX: usize = 64;
 
 impl Leader {
@@ -98,8 +99,8 @@ impl Leader {
 
     // ---- what was seen ---------------------------------------------------------------------
 
-    /// Records that some node knows the leader of `term`. If the term is new, the previous leader is
-    /// forgotten.
+    /// Records that some node knows the leader of `term`. If the term is new, the previous leader
+    /// is forgotten.
     pub fn saw_term(&self, term: u64) {
         if term <= *self.newest_term.borrow() {
             return;
@@ -127,8 +128,9 @@ impl Leader {
         state.unready = None;
     }
 
-    /// Records that a majority has confirmed the leader of `term`, after this client had seen `seen_before`. If that
-    /// term is higher, it came from a node with another history, and must not keep this client from the working leader.
+    /// Records that a majority has confirmed the leader of `term`, after this client had seen
+    /// `seen_before`. If that term is higher, it came from a node with another history, and must
+    /// not keep this client from the working leader.
     pub fn confirmed(&self, term: u64, seen_before: u64) {
         if term < seen_before {
             self.newest_term.send_if_modified(|newest| {
@@ -162,25 +164,33 @@ impl Leader {
 
     /// The highest tail that any node has reported.
     pub fn reported_tail(&self) -> Position {
-        self.highest_tail().max(Position(self.described_tail.load(Ordering::Relaxed)))
+        self.highest_tail()
+            .max(Position(self.described_tail.load(Ordering::Relaxed)))
     }
 
-    /// Asks `serving`, the node that serves the caller's stream, for the member list, at most once per
-    /// [`MEMBERS_REFRESH_INTERVAL`]. A stream can last for weeks while members are replaced. Without the refresh, all
-    /// other nodes that the client knows might be gone by the time the leader fails.
+    /// Asks `serving`, the node that serves the caller's stream, for the member list, at most once
+    /// per [`MEMBERS_REFRESH_INTERVAL`]. A stream can last for weeks while members are replaced.
+    /// Without the refresh, all other nodes that the client knows might be gone by the time the
+    /// leader fails.
     ///
-    /// A reader that gets no replies from its node passes `None`, and then all nodes are asked. Their answers also
-    /// carry the tail and the term. So if the reader's node is partitioned, the client learns from the other nodes that
-    /// the journal has moved on.
+    /// A reader that gets no replies from its node passes `None`, and then all nodes are asked.
+    /// Their answers also carry the tail and the term. So if the reader's node is partitioned, the
+    /// client learns from the other nodes that the journal has moved on.
     pub fn refresh_members_if_due(self: &Arc<Self>, serving: Option<&str>) {
         {
             let mut state = self.state.lock();
-            if state.refreshed.is_some_and(|at| at.elapsed() < MEMBERS_REFRESH_INTERVAL) {
+            if state
+                .refreshed
+                .is_some_and(|at| at.elapsed() < MEMBERS_REFRESH_INTERVAL)
+            {
                 return;
             }
             state.refreshed = Some(Instant::now());
         }
-        let addresses = serving.map_or_else(|| self.nodes.addresses(), |address| vec![address.to_owned()]);
+        let addresses = serving.map_or_else(
+            || self.nodes.addresses(),
+            |address| vec![address.to_owned()],
+        );
         let leader = self.clone();
         tokio::spawn(async move {
             for address in addresses {
@@ -190,31 +200,46 @@ impl Leader {
         });
     }
 
-    /// Asks all nodes but the `silent` leader who leads, in the background. A newer term wakes every call and stream
-    /// that waits for that leader.
+    /// Asks all nodes but the `silent` leader who leads, in the background. A newer term wakes
+    /// every call and stream that waits for that leader.
     pub fn ask_others(self: &Arc<Self>, silent: &str) {
         {
             let mut state = self.state.lock();
-            if state.asked_others.is_some_and(|at| at.elapsed() < ASK_OTHERS_EVERY) {
+            if state
+                .asked_others
+                .is_some_and(|at| at.elapsed() < ASK_OTHERS_EVERY)
+            {
                 return;
             }
             state.asked_others = Some(Instant::now());
         }
-        for address in self.nodes.addresses().into_iter().filter(|address| address != silent) {
+        for address in self
+            .nodes
+            .addresses()
+            .into_iter()
+            .filter(|address| address != silent)
+        {
             let leader = self.clone();
             tokio::spawn(async move { drop(leader.describe(&address).await) });
         }
     }
 
-    /// Awaits a call to the node at `address`, which may be repeated. Gives the call up if it is slow, and a later term
-    /// has a leader.
-    pub async fn unless_replaced<T>(self: &Arc<Self>, address: &str, call: impl Future<Output = T>) -> Option<T> {
+    /// Awaits a call to the node at `address`, which may be repeated. Gives the call up if it is
+    /// slow, and a later term has a leader.
+    pub async fn unless_replaced<T>(
+        self: &Arc<Self>,
+        address: &str,
+        call: impl Future<Output = T>,
+    ) -> Option<T> {
         let term = self.newest_term();
         let replaced = async {
             tokio::time::sleep(SILENT).await;
             loop {
                 self.ask_others(address);
-                if timeout(ASK_OTHERS_EVERY, self.newer_than(term)).await.is_ok() {
+                if timeout(ASK_OTHERS_EVERY, self.newer_than(term))
+                    .await
+                    .is_ok()
+                {
                     return;
                 }
             }
@@ -228,13 +253,14 @@ impl Leader {
 
     // ---- finding the leader -----------------------------------------------------------------
 
-    /// The leader's address: the cached address if there is one, otherwise the result of asking the nodes.
+    /// The leader's address: the cached address if there is one, otherwise the result of asking the
+    /// nodes.
     pub async fn find(&self) -> Result<String, Error> {
         if let Some(address) = self.known() {
             return Ok(address);
         }
-        // Wait no longer than a search takes. The lock's holder may be a tail stream, whose reader does not poll it
-        // until this call has ended.
+        // Wait no longer than a search takes. The lock's holder may be a tail stream, whose reader
+        // does not poll it until this call has ended.
         let _one_at_a_time = timeout(2 * self.attempt_timeout, self.searching.lock()).await;
         match self.known() {
             Some(address) => Ok(address),
@@ -249,7 +275,11 @@ impl Leader {
     /// Records that the node did not answer as a leader would.
     pub fn failed(&self, address: &str) {
         let mut state = self.state.lock();
-        if state.address.as_deref().is_none_or(|known| known == address) {
+        if state
+            .address
+            .as_deref()
+            .is_none_or(|known| known == address)
+        {
             state.address = None;
         }
         if state.failed.len() >= FAILED_MAX {
@@ -258,23 +288,33 @@ impl Leader {
         state.failed.insert(address.to_owned());
     }
 
-    /// Handles a refusal from the node at `address`. The refusal may name another node as the leader. Returns true if
-    /// the client adopts that node as the leader. It never adopts a node that is marked as failed.
+    /// Handles a refusal from the node at `address`. The refusal may name another node as the
+    /// leader. Returns true if the client adopts that node as the leader. It never adopts a node
+    /// that is marked as failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
-        if refusal.reason == Reason::NotReady && refusal.leader.is_none() && self.may_become_ready(address) {
-            // The node is probably a new leader whose first entry is not committed yet, so keep it as the leader. A
-            // node that stays unready for longer than `UNREADY_MAX` cannot run the journal at present. The code below
-            // marks such a node as failed, so that the client asks the other nodes who leads.
+        if refusal.reason == Reason::NotReady
+            && refusal.leader.is_none()
+            && self.may_become_ready(address)
+        {
+            // The node is probably a new leader whose first entry is not committed yet, so keep it
+            // as the leader. A node that stays unready for longer than `UNREADY_MAX` cannot run the
+            // journal at present. The code below marks such a node as failed, so that the client
+            // asks the other nodes who leads.
             return false;
         }
         self.failed(address);
         let mut state = self.state.lock();
-        let named = refusal.leader.as_ref().filter(|hint| !state.failed.contains(*hint)).cloned();
+        let named = refusal
+            .leader
+            .as_ref()
+            .filter(|hint| !state.failed.contains(*hint))
+            .cloned();
         match named {
             Some(hint) if state.address.is_none() => {
                 state.address = Some(hint);
-                // The named leader may be a new member that this client does not know yet. Mark a refresh of the member
-                // list as due, so that the first answer from that leader triggers one.
+                // The named leader may be a new member that this client does not know yet. Mark a
+                // refresh of the member list as due, so that the first answer from that leader
+                // triggers one.
                 state.refreshed = None;
                 true
             }
@@ -282,10 +322,15 @@ impl Leader {
         }
     }
 
-    /// Records that the node is unready, and returns whether it has been so for less than [`UNREADY_MAX`].
+    /// Records that the node is unready, and returns whether it has been so for less than
+    /// [`UNREADY_MAX`].
     fn may_become_ready(&self, address: &str) -> bool {
         let mut state = self.state.lock();
-        let since = state.unready.as_ref().filter(|(unready, _)| unready == address).map(|(_, since)| *since);
+        let since = state
+            .unready
+            .as_ref()
+            .filter(|(unready, _)| unready == address)
+            .map(|(_, since)| *since);
         match since {
             Some(since) if since.elapsed() > UNREADY_MAX => {
                 state.unready = None;
@@ -299,9 +344,10 @@ impl Leader {
         }
     }
 
-    /// Asks all nodes in parallel who the leader is, and returns the first hint that is neither from an older term nor
-    /// marked as failed. If there is no such hint, returns the hint with the highest term. Stops waiting for further
-    /// replies once a majority has named the same leader, and soon after a majority has replied at all.
+    /// Asks all nodes in parallel who the leader is, and returns the first hint that is neither
+    /// from an older term nor marked as failed. If there is no such hint, returns the hint with the
+    /// highest term. Stops waiting for further replies once a majority has named the same leader,
+    /// and soon after a majority has replied at all.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
@@ -317,9 +363,16 @@ impl Leader {
         let mut errors = Vec::new();
         let mut replied = 0;
         loop {
-            // During an election the nodes name no leader, and the node that has not replied may be the frozen one.
-            let wait = if replied >= majority { ASK_OTHERS_EVERY } else { 2 * self.attempt_timeout };
-            let Ok(Some((address, reply))) = timeout(wait, replies.next()).await else { break };
+            // During an election the nodes name no leader, and the node that has not replied may be
+            // the frozen one.
+            let wait = if replied >= majority {
+                ASK_OTHERS_EVERY
+            } else {
+                2 * self.attempt_timeout
+            };
+            let Ok(Some((address, reply))) = timeout(wait, replies.next()).await else {
+                break;
+            };
             replied += usize::from(reply.is_ok());
             let reply = match reply {
                 Ok(reply) => reply,
@@ -331,7 +384,11 @@ impl Leader {
                     continue;
                 }
             };
-            let Some(leader) = reply.leader.map(|node| node.address).filter(|a| !a.is_empty()) else {
+            let Some(leader) = reply
+                .leader
+                .map(|node| node.address)
+                .filter(|a| !a.is_empty())
+            else {
                 errors.push(format!("{address}: no known leader"));
                 continue;
             };
@@ -360,15 +417,19 @@ impl Leader {
     pub async fn describe(&self, address: &str) -> Result<wire::DescribeReply, Error> {
         let which = Some(wire::describe_request::Which::Id(self.id.0));
         let mut client = self.nodes.writing(address)?;
-        let reply = self.attempt(client.describe(wire::DescribeRequest { which })).await?;
+        let reply = self
+            .attempt(client.describe(wire::DescribeRequest { which }))
+            .await?;
         self.nodes.check_cluster(&reply.cluster_id)?;
         self.described_tail.fetch_max(reply.tail, Ordering::Relaxed);
-        // Recording a newer term makes the client leave the current leader. So record the term only if it has a leader,
-        // because a term without one may belong to a candidate that is never elected.
+        // Recording a newer term makes the client leave the current leader. So record the term only
+        // if it has a leader, because a term without one may belong to a candidate that is never
+        // elected.
         if reply.leader.is_some() {
             self.saw_term(reply.term);
         }
-        // If the node is still in an older term, ignore its member list, because the list may be stale.
+        // If the node is still in an older term, ignore its member list, because the list may be
+        // stale.
         if reply.term >= self.newest_term() {
             self.nodes.update_members(&reply.nodes);
         }
@@ -378,16 +439,22 @@ impl Leader {
     // ---- calls -----------------------------------------------------------------------------
 
     /// Awaits one attempt of a call, within `attempt_timeout`.
-    pub async fn attempt<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
+    pub async fn attempt<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Error> {
         match timeout(self.attempt_timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(error_of_status(&status)),
-            Err(_) => Err(Error::Unavailable(format!("no answer in {:?}", self.attempt_timeout))),
+            Err(_) => Err(Error::Unavailable(format!(
+                "no answer in {:?}",
+                self.attempt_timeout
+            ))),
         }
     }
 
-    /// Sends an idempotent call that only the leader answers. Retries at the current leader until the call succeeds or
-    /// the deadline passes.
+    /// Sends an idempotent call that only the leader answers. Retries at the current leader until
+    /// the call succeeds or the deadline passes.
     pub async fn ask<T, F>(
         self: &Arc<Self>,
         call: impl Fn(JournalClient<ClusterChannel>) -> F + Send,
@@ -402,7 +469,11 @@ impl Leader {
                 Ok((_, answer)) => return Ok(answer),
                 Err(failure) => failure,
             };
-            let wait = if failure.retry_at_once { Duration::ZERO } else { backoff.next_delay() };
+            let wait = if failure.retry_at_once {
+                Duration::ZERO
+            } else {
+                backoff.next_delay()
+            };
             if failure.is_final() || Instant::now() + wait >= deadline {
                 return Err(failure.error);
             }
@@ -411,7 +482,8 @@ impl Leader {
         }
     }
 
-    /// Makes one attempt of a call that only the leader answers. Returns the answer and the address it came from.
+    /// Makes one attempt of a call that only the leader answers. Returns the answer and the address
+    /// it came from.
     pub async fn ask_once<T, F>(
         self: &Arc<Self>,
         call: &(impl Fn(JournalClient<ClusterChannel>) -> F + Send),
@@ -421,23 +493,36 @@ impl Leader {
     {
         let address = self.find().await.map_err(Failure::later)?;
         let client = self.nodes.writing(&address).map_err(Failure::later)?;
-        match self.unless_replaced(&address, self.attempt(call(client))).await.ok_or_else(Failure::replaced)? {
+        match self
+            .unless_replaced(&address, self.attempt(call(client)))
+            .await
+            .ok_or_else(Failure::replaced)?
+        {
             Ok(answer) => Ok((address, answer)),
             Err(error) => Err(self.classify(&address, error)),
         }
     }
 
-    /// Updates what is known about the leader after a failed call to it, and decides whether to retry at once.
+    /// Updates what is known about the leader after a failed call to it, and decides whether to
+    /// retry at once.
     pub fn classify(&self, address: &str, error: Error) -> Failure {
         let retry_at_once = match &error {
-            Error::Refused(refusal) if refusal.reason.is_node_specific() => self.refused(address, refusal),
+            Error::Refused(refusal) if refusal.reason.is_node_specific() => {
+                self.refused(address, refusal)
+            }
             Error::Refused(_) => false,
-            Error::Unavailable(_) | Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => {
+            Error::Unavailable(_)
+            | Error::Unconfirmed(_)
+            | Error::Protocol(_)
+            | Error::Shorter { .. } => {
                 self.failed(address);
                 false
             }
         };
-        Failure { error, retry_at_once }
+        Failure {
+            error,
+            retry_at_once,
+        }
     }
 }
 
@@ -451,11 +536,17 @@ pub(crate) struct Failure {
 
 impl Failure {
     fn later(error: Error) -> Self {
-        Failure { error, retry_at_once: false }
+        Failure {
+            error,
+            retry_at_once: false,
+        }
     }
 
     pub fn replaced() -> Self {
-        Failure { error: Error::Unavailable("the leader was replaced before it answered".into()), retry_at_once: true }
+        Failure {
+            error: Error::Unavailable("the leader was replaced before it answered".into()),
+            retry_at_once: true,
+        }
     }
 
     /// Whether another attempt would get the same answer.

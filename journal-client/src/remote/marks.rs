@@ -1,9 +1,10 @@
-//! The history that a client has read (ADR 40). The client sends its last mark with every tail stream, append stream
-//! and tail check, and the nodes decide whether the journal has forked.
+//! The history that a client has read (ADR 40). The client sends its last mark with every tail
+//! stream, append stream and tail check, and the nodes decide whether the journal has forked.
 //!
-//! A node compares only when a call begins. So a stream that is open already may deliver another history than a second
-//! stream does, or than the one whose tail the leader has confirmed. This module catches these cases. It gives no
-//! verdict, because it cannot know which history has the majority. The call is merely repeated with the last mark.
+//! A node compares only when a call begins. So a stream that is open already may deliver another
+//! history than a second stream does, or than the one whose tail the leader has confirmed. This
+//! module catches these cases. It gives no verdict, because it cannot know which history has the
+//! majority. The call is merely repeated with the last mark.
 
 use parking_lot::Mutex;
 use proto::{Mark, journal as wire};
@@ -30,10 +31,16 @@ impl Marks {
 
     /// Returns whether a run with this mark may be delivered, and if so, remembers the mark.
     pub fn on_run(&self, mark: Option<wire::Mark>) -> bool {
-        let Some(mark) = mark.map(Mark::from) else { return true };
+        let Some(mark) = mark.map(Mark::from) else {
+            return true;
+        };
         let mut state = self.0.lock();
-        // A confirmed mark stops only one run, because it may itself be of a history that the journal has lost.
-        let contradicts = state.confirmed.take_if(|confirmed| confirmed.contradicts(&mark)).is_some()
+        // A confirmed mark stops only one run, because it may itself be of a history that the
+        // journal has lost.
+        let contradicts = state
+            .confirmed
+            .take_if(|confirmed| confirmed.contradicts(&mark))
+            .is_some()
             || state.read.is_some_and(|read| read.contradicts(&mark));
         if !contradicts {
             state.advance(mark);
@@ -45,7 +52,10 @@ impl Marks {
     pub fn on_tail(&self, mark: Option<wire::Mark>) -> bool {
         let mut state = self.0.lock();
         state.confirmed = mark.map(Mark::from);
-        state.read.zip(state.confirmed).is_none_or(|(read, confirmed)| !read.contradicts(&confirmed))
+        state
+            .read
+            .zip(state.confirmed)
+            .is_none_or(|(read, confirmed)| !read.contradicts(&confirmed))
     }
 }
 
@@ -62,15 +72,26 @@ mod tests {
     use super::*;
 
     fn mark(since: u64, position: u64, nonce: u32) -> Option<wire::Mark> {
-        Some(wire::Mark { position, since, nonce, checksum: 0 })
+        Some(wire::Mark {
+            position,
+            since,
+            nonce,
+            checksum: 0,
+        })
     }
 
     #[test]
     fn two_streams_cannot_splice_two_histories() {
         let marks = Marks::default();
         assert!(marks.on_run(mark(1, 150, 7)) && marks.on_run(mark(1, 90, 7)));
-        assert!(!marks.on_run(mark(101, 200, 8)), "another leader has written from 101 on");
-        assert!(!marks.on_run(mark(1, 200, 8)), "another leader has begun at the same position");
+        assert!(
+            !marks.on_run(mark(101, 200, 8)),
+            "another leader has written from 101 on"
+        );
+        assert!(
+            !marks.on_run(mark(1, 200, 8)),
+            "another leader has begun at the same position"
+        );
         assert_eq!(marks.last(), mark(1, 150, 7));
         assert!(marks.on_run(mark(151, 200, 8)));
     }

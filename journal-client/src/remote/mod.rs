@@ -1,8 +1,9 @@
 //! Journals of a cluster, over gRPC.
 //!
-//! The client finds the leader, follows it from node to node, and never reports an uncertain append as committed or
-//! rejected. It retries reads freely, but retries an append only after a leader has reported that the entry is not in
-//! the journal and never will be. Any other retry is the caller's decision.
+//! The client finds the leader, follows it from node to node, and never reports an uncertain append
+//! as committed or rejected. It retries reads freely, but retries an append only after a leader has
+//! reported that the entry is not in the journal and never will be. Any other retry is the caller's
+//! decision.
 
 mod admin;
 mod appender;
@@ -45,7 +46,9 @@ pub use tail::TailFrom;
 use crate::backoff::Backoff;
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, Reason};
-use crate::journal::{Appender, Description, Entry, Journal, ReadJournal, Tail, TailStream, TrimPolicy};
+use crate::journal::{
+    Appender, Description, Entry, Journal, ReadJournal, Tail, TailStream, TrimPolicy,
+};
 use crate::metrics::Metrics;
 use crate::transport::{ChannelOptions, Connector, InvalidAddress};
 
@@ -62,7 +65,8 @@ pub struct Settings {
     pub tail_from: TailFrom,
     /// Waiting entries are packed into messages of about this many bytes.
     pub message_bytes_max: usize,
-    /// Limit on the bytes of unanswered entries in one appender. At this limit, callers wait (backpressure).
+    /// Limit on the bytes of unanswered entries in one appender. At this limit, callers wait
+    /// (backpressure).
     pub unanswered_bytes_max: usize,
     pub channel: ChannelOptions,
 }
@@ -102,15 +106,31 @@ impl Cluster {
 
     /// A client of the same endpoints that is not bound to a cluster yet.
     pub fn fresh(&self) -> Cluster {
-        Cluster { nodes: Arc::new(self.nodes.fresh()), settings: self.settings.clone() }
+        Cluster {
+            nodes: Arc::new(self.nodes.fresh()),
+            settings: self.settings.clone(),
+        }
     }
 
-    /// A new client that stays with the cluster of this id, and also knows these addresses of its nodes.
-    pub fn within(&self, cluster_id: &str, addresses: &[impl AsRef<str>]) -> Result<Cluster, Error> {
+    /// A new client that stays with the cluster of this id, and also knows these addresses of its
+    /// nodes.
+    pub fn within(
+        &self,
+        cluster_id: &str,
+        addresses: &[impl AsRef<str>],
+    ) -> Result<Cluster, Error> {
         let cluster = self.fresh();
         cluster.nodes.check_cluster(cluster_id)?;
-        let member = |address: &str| wire::NodeAddress { node_id: 0, address: address.to_owned() };
-        cluster.nodes.update_members(&addresses.iter().map(|it| member(it.as_ref())).collect::<Vec<_>>());
+        let member = |address: &str| wire::NodeAddress {
+            node_id: 0,
+            address: address.to_owned(),
+        };
+        cluster.nodes.update_members(
+            &addresses
+                .iter()
+                .map(|it| member(it.as_ref()))
+                .collect::<Vec<_>>(),
+        );
         Ok(cluster)
     }
 
@@ -121,11 +141,15 @@ impl Cluster {
         let deadline = begun + self.settings.leader_timeout;
         let mut backoff = Backoff::LEADER;
         loop {
-            let first = first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout);
+            let first =
+                first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout);
             let error = match first.await {
-                // A closed journal has its name only until its replacement is published, and the node that answered may
-                // not have applied that yet.
-                Ok(reply) if is_being_replaced(&reply) && begun.elapsed() < self.settings.attempt_timeout => {
+                // A closed journal has its name only until its replacement is published, and the
+                // node that answered may not have applied that yet.
+                Ok(reply)
+                    if is_being_replaced(&reply)
+                        && begun.elapsed() < self.settings.attempt_timeout =>
+                {
                     tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
@@ -144,8 +168,8 @@ impl Cluster {
         }
     }
 
-    /// The journal with that name, which is created if it does not exist. Not for a program that must notice the loss
-    /// of its journal, because such a program would continue on an empty one.
+    /// The journal with that name, which is created if it does not exist. Not for a program that
+    /// must notice the loss of its journal, because such a program would continue on an empty one.
     pub async fn journal_or_create(
         &self,
         name: &JournalName,
@@ -170,8 +194,17 @@ impl Cluster {
         let metrics = Metrics::of(metrics_label);
         let attempt = settings.attempt_timeout;
         let leader = settings.leader_timeout;
-        let leader = Arc::new(Leader::new(self.nodes.clone(), id, metrics, attempt, leader));
-        let bounds = Bounds { message: settings.message_bytes_max, unanswered: settings.unanswered_bytes_max };
+        let leader = Arc::new(Leader::new(
+            self.nodes.clone(),
+            id,
+            metrics,
+            attempt,
+            leader,
+        ));
+        let bounds = Bounds {
+            message: settings.message_bytes_max,
+            unanswered: settings.unanswered_bytes_max,
+        };
         let near = near::Near::default();
         RemoteJournal {
             shared: SharedAppender::start(leader.clone(), bounds),
@@ -206,10 +239,14 @@ impl RemoteJournal {
 
     /// The cluster that holds this journal.
     pub fn cluster(&self) -> Cluster {
-        Cluster { nodes: self.leader.nodes.clone(), settings: self.settings.clone() }
+        Cluster {
+            nodes: self.leader.nodes.clone(),
+            settings: self.settings.clone(),
+        }
     }
 
-    /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of [`Settings::tail_from`].
+    /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of
+    /// [`Settings::tail_from`].
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
         match prefer {
             TailFrom::Nearest => near::tail(self.leader.clone(), self.near.clone(), from).await,
@@ -251,38 +288,62 @@ impl Journal for RemoteJournal {
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        Ok(Box::new(OwnAppender::open(self.leader.clone(), self.bounds, None).await?))
+        Ok(Box::new(
+            OwnAppender::open(self.leader.clone(), self.bounds, None).await?,
+        ))
     }
 
     async fn appender_at(&self, at: Position) -> Result<Box<dyn Appender>, Error> {
-        Ok(Box::new(OwnAppender::open(self.leader.clone(), self.bounds, Some(at)).await?))
+        Ok(Box::new(
+            OwnAppender::open(self.leader.clone(), self.bounds, Some(at)).await?,
+        ))
     }
 
     async fn trim(&self, before: Position) -> Result<Position, Error> {
         // Trimming is idempotent, so this call may be repeated.
-        let request = wire::TrimRequest { journal_id: self.leader.id.0, before: before.0 };
-        let trimmed = self.leader.ask(|mut client| async move { client.trim(request).await }).await?;
+        let request = wire::TrimRequest {
+            journal_id: self.leader.id.0,
+            before: before.0,
+        };
+        let trimmed = self
+            .leader
+            .ask(|mut client| async move { client.trim(request).await })
+            .await?;
         Ok(Position(trimmed.start))
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
-        self.cluster().admin().begin_checkpoint(self.id(), replaces, bytes_max).await
+    async fn begin_checkpoint(
+        &self,
+        replaces: Option<JournalId>,
+        bytes_max: u64,
+    ) -> Result<JournalId, Error> {
+        self.cluster()
+            .admin()
+            .begin_checkpoint(self.id(), replaces, bytes_max)
+            .await
     }
 
     async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
-        self.cluster().admin().finish_checkpoint(self.id(), id, checkpoint).await
+        self.cluster()
+            .admin()
+            .finish_checkpoint(self.id(), id, checkpoint)
+            .await
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        // A journal's metrics are normally labelled with its id, but all checkpoints share one label. Otherwise the
-        // labels would pile up, because there is a new checkpoint every few minutes and a metrics recorder never drops
-        // a label.
+        // A journal's metrics are normally labelled with its id, but all checkpoints share one
+        // label. Otherwise the labels would pile up, because there is a new checkpoint every few
+        // minutes and a metrics recorder never drops a label.
         Arc::new(self.cluster().open(id, "checkpoints".to_owned()))
     }
 }
 
 fn is_being_replaced(reply: &wire::DescribeReply) -> bool {
-    reply.closed && reply.journal.as_ref().is_some_and(|journal| journal.stage() == wire::Stage::Published)
+    reply.closed
+        && reply
+            .journal
+            .as_ref()
+            .is_some_and(|journal| journal.stage() == wire::Stage::Published)
 }
 
 /// Converts a description from the wire and checks it.
@@ -291,7 +352,9 @@ fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
     if reply.start > reply.tail {
         let start = reply.start;
         let tail = reply.tail;
-        return Err(Error::Protocol(format!("the journal's start {start} is above its tail {tail}")));
+        return Err(Error::Protocol(format!(
+            "the journal's start {start} is above its tail {tail}"
+        )));
     }
     Ok(Description {
         id: journal.id,
@@ -305,11 +368,18 @@ fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
         start: Position(reply.start),
         tail: Position(reply.tail),
         term: reply.term,
-        leader: reply.leader.map(|node| node.address).filter(|address| !address.is_empty()),
+        leader: reply
+            .leader
+            .map(|node| node.address)
+            .filter(|address| !address.is_empty()),
         cluster_id: reply.cluster_id,
         nodes: reply.nodes.into_iter().map(|node| node.address).collect(),
         entry_bytes_max: reply.entry_bytes_max,
         disk_bytes: reply.disk_bytes,
-        checkpoints: reply.checkpoints.into_iter().map(Checkpoint::from_wire).collect::<Result<_, _>>()?,
+        checkpoints: reply
+            .checkpoints
+            .into_iter()
+            .map(Checkpoint::from_wire)
+            .collect::<Result<_, _>>()?,
     })
 }

@@ -1,8 +1,10 @@
-//! The near node: a follower that is much nearer to this client than the leader is, typically in the same zone. It has
-//! an entry, and the linearizable tail, one round trip before the leader's answer could arrive (ADR 37).
+//! The near node: a follower that is much nearer to this client than the leader is, typically in
+//! the same zone. It has an entry, and the linearizable tail, one round trip before the leader's
+//! answer could arrive (ADR 37).
 //!
-//! Nothing relies on the near node. A reader keeps the leader's stream, and takes each position from the stream that
-//! has it first. So it need not detect a slow or dead near node, and is never slower than with the leader alone.
+//! Nothing relies on the near node. A reader keeps the leader's stream, and takes each position
+//! from the stream that has it first. So it need not detect a slow or dead near node, and is never
+//! slower than with the leader alone.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,15 +27,15 @@ use crate::journal::{Run, TailStream};
 
 /// Interval between two measurements. A new leader causes one, too.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
-/// Pause after a change of leader, in which the followers learn of it. Also the pause before a failed stream from the
-/// near node is opened again.
+/// Pause after a change of leader, in which the followers learn of it. Also the pause before a
+/// failed stream from the near node is opened again.
 const SETTLE: Duration = Duration::from_millis(250);
 /// Calls to each node in one measurement. The fastest counts.
 const CALLS: usize = 5;
 /// The fastest of this many measurements counts, because load makes a node seem farther than it is.
 const MEASUREMENTS_KEPT: usize = 6;
-/// A near node must save this much, and half of the leader's time. Otherwise a second stream costs more than it gains,
-/// as when everything runs on one machine.
+/// A near node must save this much, and half of the leader's time. Otherwise a second stream costs
+/// more than it gains, as when everything runs on one machine.
 const GAIN_MIN: Duration = Duration::from_micros(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +49,11 @@ pub(super) struct NearNode {
 pub(super) type Near = Arc<watch::Sender<Option<NearNode>>>;
 
 /// Opens a tail that reads from the leader and, once it has caught up, also from the near node.
-pub(super) async fn tail(leader: Arc<Leader>, near: Near, from: Position) -> Result<TailStream, Error> {
+pub(super) async fn tail(
+    leader: Arc<Leader>,
+    near: Near,
+    from: Position,
+) -> Result<TailStream, Error> {
     let both = Both {
         from_leader: tail::tail(leader.clone(), TailFrom::Leader, from).await?,
         from_near: stream::pending().boxed(),
@@ -88,7 +94,8 @@ impl Both {
                 biased;
                 run = self.from_leader.next() => match run? {
                     Ok(run) => run,
-                    // Only the leader's stream is behind the trim, so let it continue where the caller is.
+                    // Only the leader's stream is behind the trim, so let it continue where the
+                    // caller is.
                     Err(TailError::Gap { start }) if start <= self.reader.next => {
                         let again = tail::tail(self.leader.clone(), TailFrom::Leader, self.reader.next);
                         self.from_leader = stream::once(again).map_err(TailError::from).try_flatten().boxed();
@@ -114,7 +121,10 @@ impl Both {
             };
             if self.measuring.is_none() && run.to >= run.watermark {
                 let task = tokio::spawn(measure(self.leader.clone(), self.near.clone()));
-                self.measuring = Some(Measuring { task, near: self.near.clone() });
+                self.measuring = Some(Measuring {
+                    task,
+                    near: self.near.clone(),
+                });
             }
             if let Some(run) = unseen(&mut self.reader, run) {
                 return Some(Ok(run));
@@ -132,22 +142,46 @@ impl Both {
 
 /// The part of the run that the caller has not received yet.
 fn unseen(reader: &mut RunReader, mut run: Run) -> Option<Run> {
-    assert!(run.from <= reader.next, "each stream begins at or before the caller's position, and has no gaps");
+    assert!(
+        run.from <= reader.next,
+        "each stream begins at or before the caller's position, and has no gaps"
+    );
     if run.to <= reader.next {
         return None;
     }
     run.entries.retain(|entry| entry.position >= reader.next);
-    (run.from, run.watermark, run.term) = (reader.next, run.watermark.max(reader.watermark), run.term.max(reader.term));
-    *reader = RunReader { next: run.to, watermark: run.watermark, term: run.term };
+    (run.from, run.watermark, run.term) = (
+        reader.next,
+        run.watermark.max(reader.watermark),
+        run.term.max(reader.term),
+    );
+    *reader = RunReader {
+        next: run.to,
+        watermark: run.watermark,
+        term: run.term,
+    };
     Some(run)
 }
 
-/// The valid runs of one node. Ends at anything else, because only the leader's stream reports errors.
-fn runs_of(leader: Arc<Leader>, address: String, from: Position, pause: Duration) -> BoxStream<'static, Run> {
+/// The valid runs of one node. Ends at anything else, because only the leader's stream reports
+/// errors.
+fn runs_of(
+    leader: Arc<Leader>,
+    address: String,
+    from: Position,
+    pause: Duration,
+) -> BoxStream<'static, Run> {
     let open = async move {
         sleep(pause).await;
-        let request = wire::TailRequest { journal_id: leader.id.0, from: from.0, mark: leader.marks.last() };
-        let replies = leader.attempt(leader.nodes.reading(&address).ok()?.tail(request)).await.ok()?;
+        let request = wire::TailRequest {
+            journal_id: leader.id.0,
+            from: from.0,
+            mark: leader.marks.last(),
+        };
+        let replies = leader
+            .attempt(leader.nodes.reading(&address).ok()?.tail(request))
+            .await
+            .ok()?;
         leader.metrics.tails.increment(1);
         Some(replies.scan(RunReader::new(from), move |reader, reply| {
             let report = |broken: &TailError| {
@@ -164,7 +198,10 @@ fn runs_of(leader: Arc<Leader>, address: String, from: Position, pause: Duration
             }))
         }))
     };
-    stream::once(open).filter_map(std::future::ready).flatten().boxed()
+    stream::once(open)
+        .filter_map(std::future::ready)
+        .flatten()
+        .boxed()
 }
 
 /// The task that finds the near node. It ends with its reader.
@@ -188,18 +225,26 @@ async fn measure(leader: Arc<Leader>, near: Near) {
         let address = found.as_ref().map(|near| near.address.clone());
         if near.send_replace(found).map(|before| before.address) != address {
             match address {
-                Some(node) => tracing::info!(journal = %leader.id, %node, "reading from a near follower, too"),
+                Some(node) => {
+                    tracing::info!(journal = %leader.id, %node, "reading from a near follower, too")
+                }
                 None => tracing::info!(journal = %leader.id, "reading from the leader alone"),
             }
         }
-        if timeout(MEASURE_EVERY, leader.newer_than(term)).await.is_ok() {
+        if timeout(MEASURE_EVERY, leader.newer_than(term))
+            .await
+            .is_ok()
+        {
             sleep(SETTLE).await;
         }
     }
 }
 
 /// `history` has the last measurements of each node.
-async fn find(leader: &Leader, history: &mut BTreeMap<String, VecDeque<Duration>>) -> Option<NearNode> {
+async fn find(
+    leader: &Leader,
+    history: &mut BTreeMap<String, VecDeque<Duration>>,
+) -> Option<NearNode> {
     let leaders_address = leader.find().await.ok()?;
     let addresses = leader.nodes.addresses();
     history.retain(|address, _| addresses.contains(address));
@@ -217,14 +262,17 @@ async fn find(leader: &Leader, history: &mut BTreeMap<String, VecDeque<Duration>
     if time + GAIN_MIN.max(time) > round_trip {
         return None;
     }
-    // A node that refuses tail checks gets no notices either, so its entries arrive no earlier than the leader's. That
-    // is so for a learner, and among five voters.
+    // A node that refuses tail checks gets no notices either, so its entries arrive no earlier than
+    // the leader's. That is so for a learner, and among five voters.
     if check_tail(leader, &address).await.is_err() {
         // A voter refuses, too, if it has only just started.
         sleep(4 * SETTLE).await;
         check_tail(leader, &address).await.ok()?;
     }
-    Some(NearNode { address, round_trip })
+    Some(NearNode {
+        address,
+        round_trip,
+    })
 }
 
 async fn round_trip(leader: &Leader, address: &str) -> Option<Duration> {
@@ -238,10 +286,18 @@ async fn round_trip(leader: &Leader, address: &str) -> Option<Duration> {
 }
 
 /// Asks a node for the linearizable tail, whether or not it leads.
-pub(super) async fn check_tail(leader: &Leader, address: &str) -> Result<wire::CheckTailReply, Error> {
-    let request =
-        wire::CheckTailRequest { journal_id: leader.id.0, follower_may_answer: true, mark: leader.marks.last() };
-    leader.attempt(leader.nodes.writing(address)?.check_tail(request)).await
+pub(super) async fn check_tail(
+    leader: &Leader,
+    address: &str,
+) -> Result<wire::CheckTailReply, Error> {
+    let request = wire::CheckTailRequest {
+        journal_id: leader.id.0,
+        follower_may_answer: true,
+        mark: leader.marks.last(),
+    };
+    leader
+        .attempt(leader.nodes.writing(address)?.check_tail(request))
+        .await
 }
 
 #[cfg(test)]
@@ -250,15 +306,30 @@ mod tests {
     use crate::journal::TailEntry;
 
     fn run(from: u64, to: u64) -> Run {
-        let entries = (from..to).map(|at| TailEntry { position: Position(at), ..TailEntry::default() }).collect();
-        Run { from: Position(from), to: Position(to), entries, watermark: Position(to), term: 1, mark: None }
+        let entries = (from..to)
+            .map(|at| TailEntry {
+                position: Position(at),
+                ..TailEntry::default()
+            })
+            .collect();
+        Run {
+            from: Position(from),
+            to: Position(to),
+            entries,
+            watermark: Position(to),
+            term: 1,
+            mark: None,
+        }
     }
 
     #[test]
     fn each_position_of_two_streams_is_delivered_once() {
         let mut reader = RunReader::new(Position(1));
         let arrived = [run(1, 3), run(1, 2), run(2, 6), run(3, 6), run(6, 7)];
-        let delivered: Vec<_> = arrived.into_iter().filter_map(|run| unseen(&mut reader, run)).collect();
+        let delivered: Vec<_> = arrived
+            .into_iter()
+            .filter_map(|run| unseen(&mut reader, run))
+            .collect();
         assert_eq!(delivered, [run(1, 3), run(3, 6), run(6, 7)]);
     }
 }

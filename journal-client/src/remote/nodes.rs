@@ -1,5 +1,6 @@
-//! The nodes of a cluster as a client knows them, and its connections. Each node gets one connection for appends and
-//! unary calls, and another for tail streams, so that neither kind of traffic delays the other.
+//! The nodes of a cluster as a client knows them, and its connections. Each node gets one
+//! connection for appends and unary calls, and another for tail streams, so that neither kind of
+//! traffic delays the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,26 +18,31 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
 use crate::error::{Error, Reason, Refusal};
-use crate::transport::{Channel, ChannelOptions, Connector, InvalidAddress, channel, check_address};
+use crate::transport::{
+    Channel, ChannelOptions, Connector, InvalidAddress, channel, check_address,
+};
 
-/// Size limit of a received message, in bytes. It must fit the largest entry, or a run of many small entries.
+/// Size limit of a received message, in bytes. It must fit the largest entry, or a run of many
+/// small entries.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// Limit on the number of addresses that the client learns from member lists, in addition to the configured ones.
+/// Limit on the number of addresses that the client learns from member lists, in addition to the
+/// configured ones.
 const DISCOVERED_MAX: usize = 64;
 
 pub(crate) struct Nodes {
     connector: Arc<dyn Connector>,
     options: ChannelOptions,
-    /// The configured addresses. Their order is kept, because the user may have put the nearest node first.
+    /// The configured addresses. Their order is kept, because the user may have put the nearest
+    /// node first.
     configured: Vec<String>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The cluster id in the first answer that any node gave. Everything the client knows about journals belongs to
-    /// this cluster.
+    /// The cluster id in the first answer that any node gave. Everything the client knows about
+    /// journals belongs to this cluster.
     cluster: Option<MetadataValue<Ascii>>,
     discovered: BTreeSet<String>,
     channels: BTreeMap<(String, Use), Channel>,
@@ -58,7 +64,9 @@ pub(crate) struct ClusterIdInterceptor(Option<MetadataValue<Ascii>>);
 impl Interceptor for ClusterIdInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(cluster) = &self.0 {
-            request.metadata_mut().insert(CLUSTER_METADATA, cluster.clone());
+            request
+                .metadata_mut()
+                .insert(CLUSTER_METADATA, cluster.clone());
         }
         Ok(request)
     }
@@ -73,16 +81,29 @@ impl Nodes {
         if configured.is_empty() {
             return Err(InvalidAddress(String::new()));
         }
-        configured.iter().try_for_each(|address| check_address(address))?;
-        Ok(Nodes { connector, options, configured, state: Mutex::default() })
+        configured
+            .iter()
+            .try_for_each(|address| check_address(address))?;
+        Ok(Nodes {
+            connector,
+            options,
+            configured,
+            state: Mutex::default(),
+        })
     }
 
-    /// The same configuration without connections, and without anything that was learned from the nodes.
+    /// The same configuration without connections, and without anything that was learned from the
+    /// nodes.
     pub fn fresh(&self) -> Nodes {
         let connector = self.connector.clone();
         let options = self.options.clone();
         let configured = self.configured.clone();
-        Nodes { connector, options, configured, state: Mutex::default() }
+        Nodes {
+            connector,
+            options,
+            configured,
+            state: Mutex::default(),
+        }
     }
 
     pub fn configured(&self) -> &[String] {
@@ -92,26 +113,32 @@ impl Nodes {
     /// All known addresses, configured ones first in their order.
     pub fn addresses(&self) -> Vec<String> {
         let state = self.state.lock();
-        let more = state.discovered.iter().filter(|address| !self.configured.contains(address));
+        let more = state
+            .discovered
+            .iter()
+            .filter(|address| !self.configured.contains(address));
         self.configured.iter().chain(more).cloned().collect()
     }
 
-    /// Checks the cluster id in a node's answer. A node of another cluster may have taken over one of our addresses.
-    /// None of that node's answers can be trusted, because the same journal id means a different journal in its
-    /// cluster.
+    /// Checks the cluster id in a node's answer. A node of another cluster may have taken over one
+    /// of our addresses. None of that node's answers can be trusted, because the same journal id
+    /// means a different journal in its cluster.
     pub fn check_cluster(&self, id: &str) -> Result<(), Error> {
-        let cluster: MetadataValue<Ascii> =
-            id.parse().map_err(|_| Error::Protocol(format!("{id:?} is not a cluster id")))?;
+        let cluster: MetadataValue<Ascii> = id
+            .parse()
+            .map_err(|_| Error::Protocol(format!("{id:?} is not a cluster id")))?;
         let mut state = self.state.lock();
         if *state.cluster.get_or_insert_with(|| cluster.clone()) == cluster {
             return Ok(());
         }
-        let message = format!("the node belongs to cluster {id}, but this client first reached another cluster");
+        let message = format!(
+            "the node belongs to cluster {id}, but this client first reached another cluster"
+        );
         Err(Error::Refused(Refusal::new(Reason::WrongCluster, message)))
     }
 
-    /// Replaces the member list with the one that a node sent, and closes channels to nodes that are no
-    /// longer members.
+    /// Replaces the member list with the one that a node sent, and closes channels to nodes that
+    /// are no longer members.
     pub fn update_members(&self, nodes: &[wire::NodeAddress]) {
         if nodes.is_empty() {
             return;
@@ -125,31 +152,44 @@ impl Nodes {
             .collect();
         if discovered != state.discovered {
             state.discovered = discovered;
-            let State { discovered, channels, .. } = &mut *state;
-            channels.retain(|(address, _), _| discovered.contains(address) || self.configured.contains(address));
+            let State {
+                discovered,
+                channels,
+                ..
+            } = &mut *state;
+            channels.retain(|(address, _), _| {
+                discovered.contains(address) || self.configured.contains(address)
+            });
         }
     }
 
     /// A client on the connection for appends and unary calls.
     pub fn writing(&self, address: &str) -> Result<JournalClient<ClusterChannel>, Error> {
-        Ok(limits(JournalClient::new(self.channel(address, Use::Writing)?)))
+        Ok(limits(JournalClient::new(
+            self.channel(address, Use::Writing)?,
+        )))
     }
 
     /// A client on the connection for tail streams.
     pub fn reading(&self, address: &str) -> Result<JournalClient<ClusterChannel>, Error> {
-        Ok(limits(JournalClient::new(self.channel(address, Use::Reading)?)))
+        Ok(limits(JournalClient::new(
+            self.channel(address, Use::Reading)?,
+        )))
     }
 
     pub fn catalogue(&self, address: &str) -> Result<CatalogueClient<ClusterChannel>, Error> {
-        Ok(CatalogueClient::new(self.channel(address, Use::Writing)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        Ok(CatalogueClient::new(self.channel(address, Use::Writing)?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     pub fn cluster(&self, address: &str) -> Result<ClusterClient<ClusterChannel>, Error> {
-        Ok(ClusterClient::new(self.channel(address, Use::Writing)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        Ok(ClusterClient::new(self.channel(address, Use::Writing)?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     pub fn retirement(&self, address: &str) -> Result<RetirementClient<ClusterChannel>, Error> {
-        Ok(RetirementClient::new(self.channel(address, Use::Reading)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        Ok(RetirementClient::new(self.channel(address, Use::Reading)?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     fn channel(&self, address: &str, purpose: Use) -> Result<ClusterChannel, Error> {
@@ -160,12 +200,14 @@ impl Nodes {
         }
         let channel = channel(address, self.connector.clone(), &self.options)
             .map_err(|error| Error::Refused(Refusal::new(Reason::Invalid, error.to_string())))?;
-        // Start over when the map is full. It could otherwise grow without bound, because nodes may name any address as
-        // the leader, and each address that is tried gets a channel.
+        // Start over when the map is full. It could otherwise grow without bound, because nodes may
+        // name any address as the leader, and each address that is tried gets a channel.
         if state.channels.len() >= 4 * DISCOVERED_MAX {
             state.channels.clear();
         }
-        state.channels.insert((address.to_owned(), purpose), channel.clone());
+        state
+            .channels
+            .insert((address.to_owned(), purpose), channel.clone());
         Ok(InterceptedService::new(channel, interceptor))
     }
 }

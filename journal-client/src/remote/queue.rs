@@ -1,18 +1,20 @@
-//! The queue of one appender: its waiting and sent entries, each with a channel for the answer to its caller. It only
-//! does bookkeeping, under one lock and without I/O. The appender's background task, the *driver*, opens the append
-//! streams that carry the entries to the leader.
+//! The queue of one appender: its waiting and sent entries, each with a channel for the answer to
+//! its caller. It only does bookkeeping, under one lock and without I/O. The appender's background
+//! task, the *driver*, opens the append streams that carry the entries to the leader.
 //!
-//! The queue must never report an uncertain outcome as certain. An entry counts as *sent* from the moment it is put
-//! into a message. Before that, the entry is certainly absent from the journal. Afterwards, only the server can confirm
-//! its absence. So entries are put into a message as late as possible: only when the connection asks for more bytes. A
-//! small message also waits until fewer than [`SMALL_MESSAGES`] messages are unanswered.
+//! The queue must never report an uncertain outcome as certain. An entry counts as *sent* from the
+//! moment it is put into a message. Before that, the entry is certainly absent from the journal.
+//! Afterwards, only the server can confirm its absence. So entries are put into a message as late
+//! as possible: only when the connection asks for more bytes. A small message also waits until
+//! fewer than [`SMALL_MESSAGES`] messages are unanswered.
 //!
-//! This delay also forms batches (group commit on the client's side), because all entries that are waiting by then go
-//! into one message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
+//! This delay also forms batches (group commit on the client's side), because all entries that are
+//! waiting by then go into one message. A single caller never waits, many callers share the cost of
+//! one message, and no timer is involved.
 //!
-//! Invariants of [`State`]: The lists `returned`, `sent` and `waiting`, read in that order, hold the entries in the
-//! order of the calls. Every entry is answered exactly once. `sent_bytes` is the total size of `sent`, including the
-//! overhead of each entry.
+//! Invariants of [`State`]: The lists `returned`, `sent` and `waiting`, read in that order, hold
+//! the entries in the order of the calls. Every entry is answered exactly once. `sent_bytes` is the
+//! total size of `sent`, including the overhead of each entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +29,8 @@ use tokio::time::{Duration, Instant};
 use crate::error::{AppendError, Reason, Refusal};
 use crate::journal::{Entry, Ticket};
 
-/// While fewer messages than this are unanswered, the next message is sent at once, however small it is.
+/// While fewer messages than this are unanswered, the next message is sent at once, however small
+/// it is.
 const SMALL_MESSAGES: usize = 2;
 /// A message of at least this size is sent at once, however many messages are unanswered.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
@@ -35,18 +38,21 @@ const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 /// Who owns the entries, which decides whether rejected entries are sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// One caller's entries, in order. An entry is sent again only if the leader rejected it because leadership moved,
-    /// and also rejected all entries after it. The first entry that fails in any other way ends the appender.
+    /// One caller's entries, in order. An entry is sent again only if the leader rejected it
+    /// because leadership moved, and also rejected all entries after it. The first entry that fails
+    /// in any other way ends the appender.
     Own,
-    /// Entries of many callers, without an order among them. A rejected entry is sent again if the reason concerns the
-    /// node and not the entry. An unsent entry is dropped if its caller has stopped waiting.
+    /// Entries of many callers, without an order among them. A rejected entry is sent again if the
+    /// reason concerns the node and not the entry. An unsent entry is dropped if its caller has
+    /// stopped waiting.
     Shared,
 }
 
 /// How one append stream ended.
 #[derive(Debug)]
 pub(super) enum End {
-    /// The server ended the stream with a refusal, so all entries that are still unanswered count as rejected.
+    /// The server ended the stream with a refusal, so all entries that are still unanswered count
+    /// as rejected.
     Refused(Refusal),
     /// Any other end. Entries that were sent and not answered may be in the journal.
     Lost(String),
@@ -73,8 +79,8 @@ pub(super) struct Queue {
 
 struct State {
     phase: Phase,
-    /// Number of the current stream. The connection may still poll the [`Requests`] of an older stream, which must not
-    /// get entries.
+    /// Number of the current stream. The connection may still poll the [`Requests`] of an older
+    /// stream, which must not get entries.
     stream: u64,
     /// Entries that a leader rejected and that will be sent again on the next stream.
     returned: VecDeque<Pending>,
@@ -88,10 +94,12 @@ struct State {
     closed: bool,
     /// The reason for which new entries are refused, once the appender has ended.
     ended: Option<Refusal>,
-    /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the queue will not send it
-    /// again. An appender of `Kind::Own` must end then, because continuing would skip that entry.
+    /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the
+    /// queue will not send it again. An appender of `Kind::Own` must end then, because continuing
+    /// would skip that entry.
     broken: bool,
-    /// Whether the first entry rejected on this stream was urgent. [`applies_to_later_entry`] needs to know that.
+    /// Whether the first entry rejected on this stream was urgent. [`applies_to_later_entry`] needs
+    /// to know that.
     rejects_urgent: Option<bool>,
     last_position: Position,
     /// Wakes the connection task that polls [`Requests`] for the next message.
@@ -125,11 +133,21 @@ impl Pending {
 }
 
 fn cost(entry: &Entry) -> usize {
-    entry.payload.len() + entry.origin.as_ref().map_or(0, |origin| origin.writer.len()) + ENTRY_OVERHEAD_BYTES
+    entry.payload.len()
+        + entry
+            .origin
+            .as_ref()
+            .map_or(0, |origin| origin.writer.len())
+        + ENTRY_OVERHEAD_BYTES
 }
 
 impl Queue {
-    pub fn new(kind: Kind, journal: JournalId, message_bytes_max: usize, budget_bytes: usize) -> Arc<Self> {
+    pub fn new(
+        kind: Kind,
+        journal: JournalId,
+        message_bytes_max: usize,
+        budget_bytes: usize,
+    ) -> Arc<Self> {
         let budget_bytes = budget_bytes.clamp(1, u32::MAX as usize);
         Arc::new(Queue {
             kind,
@@ -163,7 +181,15 @@ impl Queue {
     pub async fn push(&self, entry: Entry) -> Ticket {
         let charged = self.reserve(cost(&entry)).await;
         let (answer, ticket) = Ticket::new();
-        self.enqueue([Pending { entry, charged, since: Instant::now(), answer }].into_iter());
+        self.enqueue(
+            [Pending {
+                entry,
+                charged,
+                since: Instant::now(),
+                answer,
+            }]
+            .into_iter(),
+        );
         ticket
     }
 
@@ -178,13 +204,19 @@ impl Queue {
             tickets.push(ticket);
             let charged = cost(&entry).min(reserved);
             reserved -= charged;
-            pending.push(Pending { entry, charged, since, answer });
+            pending.push(Pending {
+                entry,
+                charged,
+                since,
+                answer,
+            });
         }
         self.enqueue(pending.into_iter());
         tickets
     }
 
-    /// Declares that nothing more will be appended. Entries already queued are still sent and answered.
+    /// Declares that nothing more will be appended. Entries already queued are still sent and
+    /// answered.
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -194,7 +226,8 @@ impl Queue {
         wake(request_waker);
     }
 
-    /// Waits for `bytes` of the budget and takes them. A batch larger than the whole budget takes all of it.
+    /// Waits for `bytes` of the budget and takes them. A batch larger than the whole budget takes
+    /// all of it.
     async fn reserve(&self, bytes: usize) -> usize {
         let bytes = bytes.min(self.budget_bytes);
         let permits = u32::try_from(bytes).expect("the budget fits 32 bits");
@@ -212,7 +245,11 @@ impl Queue {
         }
         pending.for_each(|pending| state.waiting.push_back(pending));
         let idle = state.phase == Phase::Idle;
-        let request_waker = if state.is_held() { None } else { state.request_waker.take() };
+        let request_waker = if state.is_held() {
+            None
+        } else {
+            state.request_waker.take()
+        };
         drop(state);
         if idle {
             self.wanted.notify_one();
@@ -233,7 +270,8 @@ impl Queue {
         state.stream
     }
 
-    /// Closes the request side of the current stream, unless the server has already opened the stream.
+    /// Closes the request side of the current stream, unless the server has already opened the
+    /// stream.
     pub fn abandon_unopened(&self) {
         let mut state = self.state.lock();
         if state.phase != Phase::Idle {
@@ -269,7 +307,11 @@ impl Queue {
     }
 
     /// The next message of stream `stream`, with all waiting entries that fit.
-    pub fn poll_take(&self, stream: u64, cx: &mut Context<'_>) -> Poll<Option<wire::AppendRequest>> {
+    pub fn poll_take(
+        &self,
+        stream: u64,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<wire::AppendRequest>> {
         let mut answers = Vec::new();
         let polled = self.state.lock().poll_take(self, stream, cx, &mut answers);
         self.answer(answers);
@@ -281,10 +323,15 @@ impl Queue {
         !self.state.lock().sent.is_empty()
     }
 
-    /// Returns the number of sent entries that await an answer, and the bytes of all unanswered entries, sent or not.
+    /// Returns the number of sent entries that await an answer, and the bytes of all unanswered
+    /// entries, sent or not.
     pub fn in_flight(&self) -> (usize, usize) {
         let sent = self.state.lock().sent.len();
-        (sent, self.budget_bytes.saturating_sub(self.budget.available_permits()))
+        (
+            sent,
+            self.budget_bytes
+                .saturating_sub(self.budget.available_permits()),
+        )
     }
 
     /// The server reports that the oldest sent entries are in the journal.
@@ -292,14 +339,22 @@ impl Queue {
         let count = last.checked_sub(first).and_then(|n| n.checked_add(1));
         let mut state = self.state.lock();
         if first <= state.last_position.0 {
-            return Err(format!("position {first} was acknowledged after position {}", state.last_position));
+            return Err(format!(
+                "position {first} was acknowledged after position {}",
+                state.last_position
+            ));
         }
         let entries = state.answered(count)?;
         state.last_position = Position(last);
-        // Entries in `returned` were rejected, but come before the ones just committed. Sending them again would put
-        // them into the journal out of order. So the queue counts as broken if there are any.
+        // Entries in `returned` were rejected, but come before the ones just committed. Sending
+        // them again would put them into the journal out of order. So the queue counts as broken if
+        // there are any.
         state.broken |= !state.returned.is_empty();
-        let request_waker = if state.waiting.is_empty() { None } else { state.request_waker.take() };
+        let request_waker = if state.waiting.is_empty() {
+            None
+        } else {
+            state.request_waker.take()
+        };
         drop(state);
         let mut bytes = 0;
         for (pending, position) in entries.into_iter().zip(first..) {
@@ -312,11 +367,15 @@ impl Queue {
         Ok(())
     }
 
-    /// The server reports that the oldest sent entries are not in the journal and never will be. The stream
-    /// sends nothing more.
+    /// The server reports that the oldest sent entries are not in the journal and never will be.
+    /// The stream sends nothing more.
     pub fn rejected(&self, count: u64, why: Refusal) -> Result<(), String> {
         let mut state = self.state.lock();
-        let entries = if count == 0 { Vec::new() } else { state.answered(Some(count))? };
+        let entries = if count == 0 {
+            Vec::new()
+        } else {
+            state.answered(Some(count))?
+        };
         let answers = state.reject(self.kind, entries, why);
         let request_waker = state.leave();
         drop(state);
@@ -337,8 +396,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Ends the current stream: answers the entries left unanswered, and returns whether the appender can
-    /// continue with another stream.
+    /// Ends the current stream: answers the entries left unanswered, and returns whether the
+    /// appender can continue with another stream.
     pub fn finish(&self, end: End) -> Next {
         let mut state = self.state.lock();
         let unanswered: Vec<Pending> = state.sent.drain(..).collect();
@@ -374,7 +433,8 @@ impl Queue {
 
     // ---- the driver's side -----------------------------------------------------------------
 
-    /// Waits until there are entries that need a stream, or until the appender is closed or has ended.
+    /// Waits until there are entries that need a stream, or until the appender is closed or has
+    /// ended.
     pub async fn wanted(&self) -> Wanted {
         loop {
             {
@@ -398,7 +458,11 @@ impl Queue {
     /// The time at which the oldest unsent entry was queued.
     pub fn oldest(&self) -> Option<Instant> {
         let state = self.state.lock();
-        state.returned.front().or(state.waiting.first()).map(|pending| pending.since)
+        state
+            .returned
+            .front()
+            .or(state.waiting.first())
+            .map(|pending| pending.since)
     }
 
     /// Rejects entries that have waited longer than `timeout`.
@@ -425,7 +489,8 @@ impl Queue {
         self.answer(rejected(waiting.entries, why));
     }
 
-    /// Ends the appender between two streams: rejects the waiting entries with `why`, and all later ones too.
+    /// Ends the appender between two streams: rejects the waiting entries with `why`, and all later
+    /// ones too.
     pub fn end(&self, why: Refusal) {
         let mut state = self.state.lock();
         let answers = state.end(why);
@@ -455,7 +520,8 @@ pub(super) enum Wanted {
 /// Entries that were rejected or have an unknown outcome, each with the error for its caller.
 type Answers = Vec<(Pending, AppendError)>;
 
-/// Entries that were not sent yet, and their total size in bytes, including the overhead of each entry.
+/// Entries that were not sent yet, and their total size in bytes, including the overhead of each
+/// entry.
 #[derive(Default)]
 struct Waiting {
     entries: VecDeque<Pending>,
@@ -492,7 +558,8 @@ impl Waiting {
 }
 
 impl State {
-    /// Whether the waiting entries must wait for answers to earlier messages. Holding them back forms a larger message.
+    /// Whether the waiting entries must wait for answers to earlier messages. Holding them back
+    /// forms a larger message.
     fn is_held(&self) -> bool {
         self.messages.len() >= SMALL_MESSAGES && self.waiting.bytes < LARGE_MESSAGE_BYTES
     }
@@ -510,10 +577,16 @@ impl State {
         let (entry_bytes_max, inflight_bytes_max) = match self.phase {
             Phase::Leaving => return Poll::Ready(None),
             Phase::Idle => (0, 0),
-            Phase::Open { entry_bytes_max, inflight_bytes_max } => (entry_bytes_max, inflight_bytes_max),
+            Phase::Open {
+                entry_bytes_max,
+                inflight_bytes_max,
+            } => (entry_bytes_max, inflight_bytes_max),
         };
-        // A server accepts no message larger than its size limit for one entry plus the overhead of that entry.
-        let message_bytes_max = queue.message_bytes_max.min(entry_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES));
+        // A server accepts no message larger than its size limit for one entry plus the overhead of
+        // that entry.
+        let message_bytes_max = queue
+            .message_bytes_max
+            .min(entry_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES));
         let mut entries = Vec::new();
         let mut bytes = 0;
         let may_take = self.phase != Phase::Idle && !self.is_held();
@@ -524,8 +597,9 @@ impl State {
                 continue;
             }
             if first.entry.payload.len() > entry_bytes_max {
-                // An oversized entry must not be sent, because the server would end the stream with a protocol
-                // violation, and the outcome of all other entries in flight would be unknown.
+                // An oversized entry must not be sent, because the server would end the stream with
+                // a protocol violation, and the outcome of all other entries in flight would be
+                // unknown.
                 if !entries.is_empty() {
                     break;
                 }
@@ -551,7 +625,10 @@ impl State {
                 crc: first.entry.crc,
                 urgent: first.entry.urgent,
                 origin: first.entry.origin.as_ref().map(|origin| {
-                    Box::new(wire::Origin { time_ms: origin.time_ms, writer: origin.writer.to_string() })
+                    Box::new(wire::Origin {
+                        time_ms: origin.time_ms,
+                        writer: origin.writer.to_string(),
+                    })
                 }),
             });
             bytes += cost;
@@ -560,8 +637,12 @@ impl State {
         }
         if !entries.is_empty() {
             self.messages.push_back(entries.len());
-            // The id is 0 here, because `Requests` has already named the journal in the stream's first message.
-            return Poll::Ready(Some(wire::AppendRequest { entries, ..Default::default() }));
+            // The id is 0 here, because `Requests` has already named the journal in the stream's
+            // first message.
+            return Poll::Ready(Some(wire::AppendRequest {
+                entries,
+                ..Default::default()
+            }));
         }
         if self.closed && self.phase != Phase::Idle && self.waiting.is_empty() {
             return Poll::Ready(None);
@@ -575,8 +656,13 @@ impl State {
         let sent = self.sent.len();
         let count = count.and_then(|count| usize::try_from(count).ok());
         let Some(count) = count.filter(|count| (1..=sent).contains(count)) else {
-            let count = count.map_or_else(|| "an invalid number of".to_owned(), |count| count.to_string());
-            return Err(format!("an answer for {count} entries while {sent} are unanswered"));
+            let count = count.map_or_else(
+                || "an invalid number of".to_owned(),
+                |count| count.to_string(),
+            );
+            return Err(format!(
+                "an answer for {count} entries while {sent} are unanswered"
+            ));
         };
         let entries: Vec<Pending> = self.sent.drain(..count).collect();
         self.sent_bytes -= entries.iter().map(Pending::cost).sum::<usize>();
@@ -592,7 +678,8 @@ impl State {
         Ok(entries)
     }
 
-    /// Moves the rejected entries that will be sent again to `returned`. Returns the errors for the other entries.
+    /// Moves the rejected entries that will be sent again to `returned`. Returns the errors for the
+    /// other entries.
     fn reject(&mut self, kind: Kind, entries: Vec<Pending>, why: Refusal) -> Answers {
         if why.reason.is_node_specific() {
             let resend = match kind {
@@ -612,7 +699,8 @@ impl State {
         for pending in entries {
             let is_first = self.rejects_urgent.is_none();
             let first_is_urgent = *self.rejects_urgent.get_or_insert(pending.entry.urgent);
-            if is_first || applies_to_later_entry(why.reason, first_is_urgent, pending.entry.urgent) {
+            if is_first || applies_to_later_entry(why.reason, first_is_urgent, pending.entry.urgent)
+            {
                 answers.push((pending, AppendError::Rejected(why.clone())));
             } else if kind == Kind::Shared {
                 self.returned.push_back(pending);
@@ -639,7 +727,8 @@ impl State {
     }
 }
 
-/// The requests of one append stream: first the journal's id, then the waiting entries, message by message.
+/// The requests of one append stream: first the journal's id, then the waiting entries, message by
+/// message.
 pub(super) struct Requests {
     queue: Arc<Queue>,
     stream: u64,
@@ -647,17 +736,33 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub fn new(queue: Arc<Queue>, stream: u64, mark: Option<wire::Mark>, at: Option<Position>) -> Self {
-        let first =
-            wire::AppendRequest { journal_id: queue.journal.0, entries: Vec::new(), mark, at: at.map(|at| at.0) };
-        Requests { queue, stream, first: Some(first) }
+    pub fn new(
+        queue: Arc<Queue>,
+        stream: u64,
+        mark: Option<wire::Mark>,
+        at: Option<Position>,
+    ) -> Self {
+        let first = wire::AppendRequest {
+            journal_id: queue.journal.0,
+            entries: Vec::new(),
+            mark,
+            at: at.map(|at| at.0),
+        };
+        Requests {
+            queue,
+            stream,
+            first: Some(first),
+        }
     }
 }
 
 impl futures::Stream for Requests {
     type Item = wire::AppendRequest;
 
-    fn poll_next(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(
+        mut self: std::pin::Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Self::Item>> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(first));
         }
@@ -672,19 +777,27 @@ fn wake(request_waker: Option<Waker>) {
 }
 
 fn rejected(entries: impl IntoIterator<Item = Pending>, why: &Refusal) -> Answers {
-    entries.into_iter().map(|p| (p, AppendError::Rejected(why.clone()))).collect()
+    entries
+        .into_iter()
+        .map(|p| (p, AppendError::Rejected(why.clone())))
+        .collect()
 }
 
 fn unknown(entries: Vec<Pending>, why: String) -> Answers {
-    entries.into_iter().map(|p| (p, AppendError::Unknown(why.clone()))).collect()
+    entries
+        .into_iter()
+        .map(|p| (p, AppendError::Unknown(why.clone())))
+        .collect()
 }
 
-/// When the server rejects an entry, it also rejects all entries that follow it, even acceptable ones. Returns whether
-/// `reason`, which the server gave for the first entry, also holds for one of those later entries.
+/// When the server rejects an entry, it also rejects all entries that follow it, even acceptable
+/// ones. Returns whether `reason`, which the server gave for the first entry, also holds for one of
+/// those later entries.
 fn applies_to_later_entry(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
     match reason {
         Reason::TooLarge | Reason::BadChecksum => false,
-        // Space runs out for ordinary entries first, so an urgent entry may still fit after an ordinary one did not.
+        // Space runs out for ordinary entries first, so an urgent entry may still fit after an
+        // ordinary one did not.
         Reason::OutOfSpace | Reason::Quota => first_is_urgent || !is_urgent,
         Reason::Rate => first_is_urgent == is_urgent,
         _ => true,
@@ -692,11 +805,17 @@ fn applies_to_later_entry(reason: Reason, first_is_urgent: bool, is_urgent: bool
 }
 
 fn stream_ended() -> Refusal {
-    Refusal::new(Reason::StreamEnded, "an earlier entry of this stream was not appended")
+    Refusal::new(
+        Reason::StreamEnded,
+        "an earlier entry of this stream was not appended",
+    )
 }
 
 fn too_large(bytes: usize, max: usize) -> Refusal {
-    Refusal::new(Reason::TooLarge, format!("an entry of {bytes} bytes; the limit is {max}"))
+    Refusal::new(
+        Reason::TooLarge,
+        format!("an entry of {bytes} bytes; the limit is {max}"),
+    )
 }
 
 #[cfg(test)]

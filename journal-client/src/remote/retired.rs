@@ -1,4 +1,5 @@
-//! Retires the nodes of a cluster that has lost its majority, and reads the journals that they have set aside.
+//! Retires the nodes of a cluster that has lost its majority, and reads the journals that they have
+//! set aside.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,31 +14,47 @@ use super::{Admin, RunReader, Settings, description};
 use crate::error::{Error, TailError};
 use crate::journal::{Description, ReadJournal, Run, Tail, TailStream};
 
-/// Longest wait for an answer about a retired journal. It is long, because the node may first have to read and verify
-/// the whole log. Keep-alives detect a dead node much earlier.
+/// Longest wait for an answer about a retired journal. It is long, because the node may first have
+/// to read and verify the whole log. Keep-alives detect a dead node much earlier.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Admin {
-    /// Makes the node at this address set its data of this cluster aside, and waits until it has restarted empty. May
-    /// be repeated. The node refuses with [`Reason::NotReady`](crate::Reason) unless its own [`Survey`](super::Survey)
-    /// shows that the majority is lost. Takes about [`Settings::admin_timeout`] at most.
+    /// Makes the node at this address set its data of this cluster aside, and waits until it has
+    /// restarted empty. May be repeated. The node refuses with [`Reason::NotReady`](crate::Reason)
+    /// unless its own [`Survey`](super::Survey) shows that the majority is lost. Takes about
+    /// [`Settings::admin_timeout`] at most.
     pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
         self.retire_without(address, cluster_id, &[]).await
     }
 
-    /// Like [`Admin::retire`], but the silent nodes in `gone` count as lost: see [`Survey::gone`](super::Survey::gone).
-    pub async fn retire_without(&self, address: &str, cluster_id: &str, gone: &[String]) -> Result<(), Error> {
-        let settings = Settings { leader_timeout: self.settings.admin_timeout, ..self.settings.clone() };
+    /// Like [`Admin::retire`], but the silent nodes in `gone` count as lost: see
+    /// [`Survey::gone`](super::Survey::gone).
+    pub async fn retire_without(
+        &self,
+        address: &str,
+        cluster_id: &str,
+        gone: &[String],
+    ) -> Result<(), Error> {
+        let settings = Settings {
+            leader_timeout: self.settings.admin_timeout,
+            ..self.settings.clone()
+        };
         let retire = |address: &str| {
             let mut node = self.nodes.retirement(address)?;
-            let request = wire::RetireRequest { cluster_id: cluster_id.to_owned(), gone: gone.to_vec() };
+            let request = wire::RetireRequest {
+                cluster_id: cluster_id.to_owned(),
+                gone: gone.to_vec(),
+            };
             Ok(async move { node.retire(request).await })
         };
-        Admin::new(self.nodes.clone(), settings).ask(Some(address), Repeat::Always, retire).await.map(drop)
+        Admin::new(self.nodes.clone(), settings)
+            .ask(Some(address), Repeat::Always, retire)
+            .await
+            .map(drop)
     }
 
-    /// Opens a journal in a retired directory of the node at this address, or in the data that the node runs on, if
-    /// `directory` is the name that this data would get. Refused with
+    /// Opens a journal in a retired directory of the node at this address, or in the data that the
+    /// node runs on, if `directory` is the name that this data would get. Refused with
     /// [`Reason::NoSuchJournal`](crate::Reason) if the directory has no such journal, and with
     /// [`Reason::Invalid`](crate::Reason) if the log is damaged or missing.
     pub async fn retired_journal(
@@ -46,14 +63,30 @@ impl Admin {
         directory: &str,
         name: &JournalName,
     ) -> Result<RetiredJournal, Error> {
-        let admin = Admin::new(self.nodes.clone(), Settings { admin_timeout: OPEN_TIMEOUT, ..self.settings.clone() });
+        let admin = Admin::new(
+            self.nodes.clone(),
+            Settings {
+                admin_timeout: OPEN_TIMEOUT,
+                ..self.settings.clone()
+            },
+        );
         let describe = |address: &str| {
             let mut node = self.nodes.retirement(address)?;
-            let request = wire::DescribeRetiredRequest { directory: directory.to_owned(), name: name.to_string() };
+            let request = wire::DescribeRetiredRequest {
+                directory: directory.to_owned(),
+                name: name.to_string(),
+            };
             Ok(async move { node.describe_retired(request).await })
         };
         let reply = admin.ask(Some(address), Repeat::Always, describe).await?;
-        RetiredJournal::new(reply, Arc::new(OnNode { admin, address: address.into(), directory: directory.into() }))
+        RetiredJournal::new(
+            reply,
+            Arc::new(OnNode {
+                admin,
+                address: address.into(),
+                directory: directory.into(),
+            }),
+        )
     }
 }
 
@@ -75,15 +108,21 @@ impl RetiredLogs for OnNode {
     async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error> {
         let read = |address: &str| {
             let mut node = self.admin.nodes.retirement(address)?;
-            let request = wire::ReadRetiredRequest { directory: self.directory.clone(), journal_id, from };
+            let request = wire::ReadRetiredRequest {
+                directory: self.directory.clone(),
+                journal_id,
+                from,
+            };
             Ok(async move { node.read_retired(request).await })
         };
-        self.admin.ask(Some(&self.address), Repeat::Always, read).await
+        self.admin
+            .ask(Some(&self.address), Repeat::Always, read)
+            .await
     }
 }
 
-/// A read-only journal in a retired directory. Unlike a running journal, it includes the entries that were not known to
-/// be committed, because the lost nodes may have acknowledged them.
+/// A read-only journal in a retired directory. Unlike a running journal, it includes the entries
+/// that were not known to be committed, because the lost nodes may have acknowledged them.
 #[derive(Clone)]
 pub struct RetiredJournal {
     logs: Arc<dyn RetiredLogs>,
@@ -96,12 +135,22 @@ pub struct RetiredJournal {
 }
 
 impl RetiredJournal {
-    pub fn new(reply: wire::DescribeRetiredReply, logs: Arc<dyn RetiredLogs>) -> Result<RetiredJournal, Error> {
+    pub fn new(
+        reply: wire::DescribeRetiredReply,
+        logs: Arc<dyn RetiredLogs>,
+    ) -> Result<RetiredJournal, Error> {
         let described = reply.description.unwrap_or_default();
         Ok(RetiredJournal {
             logs,
-            quota_bytes: described.journal.as_ref().map_or(0, |journal| journal.quota_bytes),
-            retention: described.journal.as_ref().and_then(|journal| journal.retention).unwrap_or_default(),
+            quota_bytes: described
+                .journal
+                .as_ref()
+                .map_or(0, |journal| journal.quota_bytes),
+            retention: described
+                .journal
+                .as_ref()
+                .and_then(|journal| journal.retention)
+                .unwrap_or_default(),
             description: description(described)?,
             committed: Position(reply.committed),
             mark: reply.mark.map(Mark::from),
@@ -109,7 +158,8 @@ impl RetiredJournal {
         })
     }
 
-    /// Has the ids of the old cluster, the term of the last entry, and only the checkpoints that can be read.
+    /// Has the ids of the old cluster, the term of the last entry, and only the checkpoints that
+    /// can be read.
     pub fn description(&self) -> &Description {
         &self.description
     }
@@ -141,8 +191,13 @@ impl RetiredJournal {
         let from = reader.next.0;
         match self.logs.read(self.description.id.0, from).await?.kind {
             Some(tail_reply::Kind::Run(run)) if run.to > from => reader.take(run),
-            Some(tail_reply::Kind::Gap(gap)) => Err(TailError::Gap { start: Position(gap.start) }),
-            _ => Err(TailError::Broken { at: reader.next, why: "the retired log ends too early".into() }),
+            Some(tail_reply::Kind::Gap(gap)) => Err(TailError::Gap {
+                start: Position(gap.start),
+            }),
+            _ => Err(TailError::Broken {
+                at: reader.next,
+                why: "the retired log ends too early".into(),
+            }),
         }
     }
 }
@@ -150,19 +205,24 @@ impl RetiredJournal {
 #[async_trait]
 impl ReadJournal for RetiredJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        let runs = stream::try_unfold((self.clone(), RunReader::new(from)), |(journal, mut reader)| async move {
-            if reader.next >= journal.description.tail {
-                // Readers expect a tail stream to wait after the last entry.
-                future::pending::<()>().await;
-            }
-            let run = journal.read(&mut reader).await?;
-            Ok::<_, TailError>(Some((run, (journal, reader))))
-        });
+        let runs = stream::try_unfold(
+            (self.clone(), RunReader::new(from)),
+            |(journal, mut reader)| async move {
+                if reader.next >= journal.description.tail {
+                    // Readers expect a tail stream to wait after the last entry.
+                    future::pending::<()>().await;
+                }
+                let run = journal.read(&mut reader).await?;
+                Ok::<_, TailError>(Some((run, (journal, reader))))
+            },
+        );
         Ok(runs.boxed())
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
-        let Description { start, tail, term, .. } = self.description;
+        let Description {
+            start, tail, term, ..
+        } = self.description;
         Ok(Tail { start, tail, term })
     }
 
@@ -171,10 +231,24 @@ impl ReadJournal for RetiredJournal {
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
-        let registered = self.description.checkpoints.iter().find(|it| it.id == id).and_then(|it| it.registered);
+        let registered = self
+            .description
+            .checkpoints
+            .iter()
+            .find(|it| it.id == id)
+            .and_then(|it| it.registered);
         // For an unknown id, let the node answer the first read with an error.
         let tail = registered.map_or(Position(u64::MAX), |it| it.end);
-        let description = Description { id, start: Position(1), tail, checkpoints: vec![], ..self.description.clone() };
-        Arc::new(RetiredJournal { description, ..self.clone() })
+        let description = Description {
+            id,
+            start: Position(1),
+            tail,
+            checkpoints: vec![],
+            ..self.description.clone()
+        };
+        Arc::new(RetiredJournal {
+            description,
+            ..self.clone()
+        })
     }
 }

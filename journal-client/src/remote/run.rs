@@ -20,14 +20,34 @@ impl From<Run> for wire::TailRun {
                     writers.len()
                 }
             };
-            let TailEntry { position, payload, crc, time_ms, .. } = entry;
-            wire::TailEntry { position: position.0, payload, crc, time_ms, writer: writer as u32 }
+            let TailEntry {
+                position,
+                payload,
+                crc,
+                time_ms,
+                ..
+            } = entry;
+            wire::TailEntry {
+                position: position.0,
+                payload,
+                crc,
+                time_ms,
+                writer: writer as u32,
+            }
         };
         let entries = run.entries.into_iter().map(entry).collect();
         let from = run.from.0;
         let to = run.to.0;
         let watermark = run.watermark.0;
-        wire::TailRun { from, to, entries, watermark, term: run.term, writers, mark: run.mark.map(Into::into) }
+        wire::TailRun {
+            from,
+            to,
+            entries,
+            watermark,
+            term: run.term,
+            writers,
+            mark: run.mark.map(Into::into),
+        }
     }
 }
 
@@ -42,55 +62,105 @@ pub struct RunReader {
 
 impl RunReader {
     pub fn new(from: Position) -> Self {
-        RunReader { next: from, watermark: Position::NONE, term: 0 }
+        RunReader {
+            next: from,
+            watermark: Position::NONE,
+            term: 0,
+        }
     }
 
-    /// Accepts a run if it begins where the last one ended, its entries lie in order within its range, and their
-    /// checksums and writers are valid. Anything else is an error.
+    /// Accepts a run if it begins where the last one ended, its entries lie in order within its
+    /// range, and their checksums and writers are valid. Anything else is an error.
     pub fn take(&mut self, run: wire::TailRun) -> Result<Run, TailError> {
-        let broken = |at: u64, why: String| Err(TailError::Broken { at: Position(at), why });
+        let broken = |at: u64, why: String| {
+            Err(TailError::Broken {
+                at: Position(at),
+                why,
+            })
+        };
         if run.from != self.next.0 {
-            return broken(self.next.0, format!("the node sent a run that begins at {} instead", run.from));
+            return broken(
+                self.next.0,
+                format!("the node sent a run that begins at {} instead", run.from),
+            );
         }
         if run.to < run.from {
-            return broken(run.from, format!("a run ends at {1}, before its start at {0}", run.from, run.to));
+            return broken(
+                run.from,
+                format!(
+                    "a run ends at {1}, before its start at {0}",
+                    run.from, run.to
+                ),
+            );
         }
         let writers: Vec<Arc<str>> = run.writers.into_iter().map(Into::into).collect();
         let mut lowest = run.from;
         let mut entries = Vec::with_capacity(run.entries.len());
         for entry in run.entries {
             if entry.position < lowest || entry.position >= run.to {
-                return broken(entry.position, format!("the entry is outside the range [{lowest}, {})", run.to));
+                return broken(
+                    entry.position,
+                    format!("the entry is outside the range [{lowest}, {})", run.to),
+                );
             }
             let crc = crc32fast::hash(&entry.payload);
             if crc != entry.crc {
-                let why = format!("the entry has the checksum {crc:08x}, but {:08x} was expected", entry.crc);
+                let why = format!(
+                    "the entry has the checksum {crc:08x}, but {:08x} was expected",
+                    entry.crc
+                );
                 return broken(entry.position, why);
             }
             let writer = match entry.writer.checked_sub(1) {
                 None => Arc::default(),
                 Some(index) => match writers.get(index as usize) {
                     Some(writer) => writer.clone(),
-                    None => return broken(entry.position, format!("bad writer {} of {}", entry.writer, writers.len())),
+                    None => {
+                        return broken(
+                            entry.position,
+                            format!("bad writer {} of {}", entry.writer, writers.len()),
+                        );
+                    }
                 },
             };
             lowest = entry.position + 1;
             let position = Position(entry.position);
             let time_ms = entry.time_ms;
-            entries.push(TailEntry { position, payload: entry.payload, crc, time_ms, writer });
+            entries.push(TailEntry {
+                position,
+                payload: entry.payload,
+                crc,
+                time_ms,
+                writer,
+            });
         }
         self.next = Position(run.to);
-        self.watermark = self.watermark.max(Position(run.watermark)).max(self.tail_lower_bound(&entries));
+        self.watermark = self
+            .watermark
+            .max(Position(run.watermark))
+            .max(self.tail_lower_bound(&entries));
         self.term = self.term.max(run.term);
         let from = Position(run.from);
         let mark = run.mark.map(Into::into);
-        Ok(Run { from, to: self.next, entries, watermark: self.watermark, term: self.term, mark })
+        Ok(Run {
+            from,
+            to: self.next,
+            entries,
+            watermark: self.watermark,
+            term: self.term,
+            mark,
+        })
     }
 
-    /// What the run just accepted proves about the tail. If the run has entries, the tail is at least the run's end
-    /// (`self.next`), even if the node reports a lower watermark. A run without entries gives no bound.
+    /// What the run just accepted proves about the tail. If the run has entries, the tail is at
+    /// least the run's end (`self.next`), even if the node reports a lower watermark. A run without
+    /// entries gives no bound.
     fn tail_lower_bound(&self, entries: &[TailEntry]) -> Position {
-        if entries.is_empty() { Position::NONE } else { self.next }
+        if entries.is_empty() {
+            Position::NONE
+        } else {
+            self.next
+        }
     }
 }
 
@@ -101,10 +171,17 @@ mod tests {
 
     fn entry(position: u64, payload: Vec<u8>) -> wire::TailEntry {
         let crc = crc32fast::hash(&payload);
-        wire::TailEntry { position, payload: payload.into(), crc, time_ms: 0, writer: 0 }
+        wire::TailEntry {
+            position,
+            payload: payload.into(),
+            crc,
+            time_ms: 0,
+            writer: 0,
+        }
     }
 
-    /// Consecutive runs of a journal. The runs have random lengths, and random positions hold no entry.
+    /// Consecutive runs of a journal. The runs have random lengths, and random positions hold no
+    /// entry.
     fn any_runs() -> impl Strategy<Value = Vec<wire::TailRun>> {
         let piece = (
             proptest::collection::vec(
@@ -124,7 +201,14 @@ mod tests {
                     next += 1;
                 }
                 let watermark = next + u64::from(ahead % 3);
-                runs.push(wire::TailRun { from, to: next, entries, watermark, term: 3, ..Default::default() });
+                runs.push(wire::TailRun {
+                    from,
+                    to: next,
+                    entries,
+                    watermark,
+                    term: 3,
+                    ..Default::default()
+                });
             }
             runs
         })
@@ -209,20 +293,33 @@ mod tests {
         let run = |writer| wire::TailRun {
             from: 1,
             to: 2,
-            entries: vec![wire::TailEntry { writer, time_ms: 5, ..entry(1, vec![]) }],
+            entries: vec![wire::TailEntry {
+                writer,
+                time_ms: 5,
+                ..entry(1, vec![])
+            }],
             writers: vec!["a".into(), "b".into()],
             ..Default::default()
         };
         let read = |writer| RunReader::new(Position(1)).take(run(writer));
         let named = [0, 1, 2].map(|writer| read(writer).unwrap().entries[0].writer.to_string());
         assert_eq!(named, ["", "a", "b"]);
-        assert!(matches!(read(3), Err(TailError::Broken { .. })), "a name was invented");
+        assert!(
+            matches!(read(3), Err(TailError::Broken { .. })),
+            "a name was invented"
+        );
     }
 
     #[test]
     fn watermarks_of_empty_runs_never_go_back() {
         let mut reader = RunReader::new(Position(7));
-        let empty = |watermark| wire::TailRun { from: 7, to: 7, watermark, term: 1, ..Default::default() };
+        let empty = |watermark| wire::TailRun {
+            from: 7,
+            to: 7,
+            watermark,
+            term: 1,
+            ..Default::default()
+        };
         assert_eq!(reader.take(empty(9)).unwrap().watermark, Position(9));
         assert_eq!(reader.take(empty(8)).unwrap().watermark, Position(9));
         assert_eq!(reader.next, Position(7));

@@ -1,7 +1,7 @@
 //! One append stream: opened at one leader, and driven until it ends.
 //!
-//! The HTTP/2 connection pulls requests directly from the queue. This module reads the answers, and abandons the stream
-//! when the client learns of a newer term.
+//! The HTTP/2 connection pulls requests directly from the queue. This module reads the answers, and
+//! abandons the stream when the client learns of a newer term.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,11 @@ use super::queue::{End, Next, Queue, Requests};
 use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
-/// After the client learns of a newer term, it waits this long for the remaining answers of the old leader. A short
-/// wait is enough, because a leader that steps down ends its streams at once and answers their remaining entries. So
-/// those answers are usually in flight by the time the client learns of the newer term. The time for which the old
-/// leader has been silent counts towards this wait.
+/// After the client learns of a newer term, it waits this long for the remaining answers of the old
+/// leader. A short wait is enough, because a leader that steps down ends its streams at once and
+/// answers their remaining entries. So those answers are usually in flight by the time the client
+/// learns of the newer term. The time for which the old leader has been silent counts towards this
+/// wait.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
@@ -33,8 +34,9 @@ pub(super) struct AppendStream {
     term: u64,
 }
 
-/// Guards a stream while it is being opened. If the guard is dropped before the server has opened the stream, the guard
-/// closes the request side, so that the server is not left with an abandoned stream.
+/// Guards a stream while it is being opened. If the guard is dropped before the server has opened
+/// the stream, the guard closes the request side, so that the server is not left with an abandoned
+/// stream.
 struct OpeningGuard<'a>(&'a Queue);
 
 impl Drop for OpeningGuard<'_> {
@@ -43,7 +45,8 @@ impl Drop for OpeningGuard<'_> {
     }
 }
 
-/// Opens a stream for the queue at the current leader, in one attempt. `at` makes the stream conditional.
+/// Opens a stream for the queue at the current leader, in one attempt. `at` makes the stream
+/// conditional.
 pub(super) async fn open(
     queue: &Arc<Queue>,
     leader: &Arc<Leader>,
@@ -51,7 +54,12 @@ pub(super) async fn open(
 ) -> Result<AppendStream, Failure> {
     let address = match leader.find().await {
         Ok(address) => address,
-        Err(error) => return Err(Failure { error, retry_at_once: false }),
+        Err(error) => {
+            return Err(Failure {
+                error,
+                retry_at_once: false,
+            });
+        }
     };
     let stream = queue.begin();
     let _begun = OpeningGuard(queue);
@@ -61,31 +69,59 @@ pub(super) async fn open(
         let status = |status| error_of_status(&status);
         let mut replies = client.append(requests).await.map_err(status)?.into_inner();
         match replies.message().await.map_err(status)? {
-            Some(wire::AppendReply { term, outcome: Some(Outcome::Opened(opened)) }) => Ok((replies, term, opened)),
-            Some(_) => Err(Error::Protocol("the append stream did not begin with `opened`".into())),
-            None => Err(Error::Unavailable("the append stream ended before it was opened".into())),
+            Some(wire::AppendReply {
+                term,
+                outcome: Some(Outcome::Opened(opened)),
+            }) => Ok((replies, term, opened)),
+            Some(_) => Err(Error::Protocol(
+                "the append stream did not begin with `opened`".into(),
+            )),
+            None => Err(Error::Unavailable(
+                "the append stream ended before it was opened".into(),
+            )),
         }
     };
     let opening = tokio::time::timeout(leader.attempt_timeout, opening);
-    let opened = match leader.unless_replaced(&address, opening).await.ok_or_else(Failure::replaced)? {
+    let opened = match leader
+        .unless_replaced(&address, opening)
+        .await
+        .ok_or_else(Failure::replaced)?
+    {
         Ok(opened) => opened,
-        Err(_) => Err(Error::Unavailable(format!("{address} did not open an append stream in time"))),
+        Err(_) => Err(Error::Unavailable(format!(
+            "{address} did not open an append stream in time"
+        ))),
     };
     let (replies, term, opened) = opened.map_err(|error| leader.classify(&address, error))?;
     if term < leader.newest_term() {
         // The node does not know yet that there is a newer leader.
         leader.failed(&address);
-        let why = Refusal::new(Reason::NotLeader, format!("{address} is the leader of an old term"));
-        return Err(Failure { error: Error::Refused(why), retry_at_once: false });
+        let why = Refusal::new(
+            Reason::NotLeader,
+            format!("{address} is the leader of an old term"),
+        );
+        return Err(Failure {
+            error: Error::Refused(why),
+            retry_at_once: false,
+        });
     }
     leader.leads(&address, term);
     if at.is_some() && !opened.conditional {
         let why = format!("{address} does not know conditional appends: upgrade the nodes");
-        return Err(Failure { error: Error::Protocol(why), retry_at_once: false });
+        return Err(Failure {
+            error: Error::Protocol(why),
+            retry_at_once: false,
+        });
     }
     queue.open(opened.entry_bytes_max, opened.inflight_bytes_max);
     leader.metrics.streams.increment(1);
-    Ok(AppendStream { queue: queue.clone(), leader: leader.clone(), address, replies, term })
+    Ok(AppendStream {
+        queue: queue.clone(),
+        leader: leader.clone(),
+        address,
+        replies,
+        term,
+    })
 }
 
 impl AppendStream {
@@ -101,8 +137,8 @@ impl AppendStream {
         match &end {
             End::Refused(refusal) => {
                 metrics.rejected.increment(unanswered);
-                // Forget the leader only if the refusal concerns the node, such as `NotLeader`. If it concerns the
-                // entry, such as `TooLarge`, the node is still the leader.
+                // Forget the leader only if the refusal concerns the node, such as `NotLeader`. If
+                // it concerns the entry, such as `TooLarge`, the node is still the leader.
                 if refusal.reason.is_node_specific() {
                     self.leader.refused(&self.address, refusal);
                 }
@@ -115,7 +151,10 @@ impl AppendStream {
             }
         }
         let next = self.queue.finish(end);
-        self.leader.metrics.unanswered_bytes.set(self.queue.in_flight().1 as f64);
+        self.leader
+            .metrics
+            .unanswered_bytes
+            .set(self.queue.in_flight().1 as f64);
         next
     }
 
@@ -125,9 +164,9 @@ impl AppendStream {
         tokio::pin!(newer);
         let leave_timeout = futures::future::Fuse::terminated();
         tokio::pin!(leave_timeout);
-        // To end a stream cleanly, a server sends a rejection as its last message. The server has by then answered
-        // every entry that it gave to Raft. So the entries that are still unanswered never reached Raft, and count as
-        // rejected too.
+        // To end a stream cleanly, a server sends a rejection as its last message. The server has
+        // by then answered every entry that it gave to Raft. So the entries that are still
+        // unanswered never reached Raft, and count as rejected too.
         let mut last_rejection = None;
         // A periodic check finds a silent leader, so that an append needs no timer of its own.
         let check = sleep(SILENT);
@@ -149,8 +188,9 @@ impl AppendStream {
                         Some(refusal) => End::Refused(refusal),
                         None => End::Lost(format!("{} ended the append stream", self.address)),
                     },
-                    // Even if the gRPC status carries a refusal, it does not show which entries the node had accepted.
-                    // So the stream counts as lost, which makes the outcome of its unanswered entries unknown.
+                    // Even if the gRPC status carries a refusal, it does not show which entries the
+                    // node had accepted. So the stream counts as lost, which makes the outcome of
+                    // its unanswered entries unknown.
                     Err(status) => {
                         let address = &self.address;
                         let why = status.message();
@@ -177,7 +217,10 @@ impl AppendStream {
                 }
             }
             if self.leader.newest_term() > self.term && !self.queue.unanswered() {
-                return End::Lost(format!("{} is no longer the leader of term {}", self.address, self.term));
+                return End::Lost(format!(
+                    "{} is no longer the leader of term {}",
+                    self.address, self.term
+                ));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Tail streams. The caller sees one continuous stream of runs, while this module reconnects and fails over from node
-//! to node. Every run begins where the last one ended.
+//! Tail streams. The caller sees one continuous stream of runs, while this module reconnects and
+//! fails over from node to node. Every run begins where the last one ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,21 +26,27 @@ pub enum TailFrom {
     /// The leader.
     #[default]
     Leader,
-    /// The leader, and also a follower that is much nearer, if there is one. Each entry comes from the node that has it
-    /// first. While such a stream follows the journal's end, tail checks use that follower, too.
+    /// The leader, and also a follower that is much nearer, if there is one. Each entry comes from
+    /// the node that has it first. While such a stream follows the journal's end, tail checks use
+    /// that follower, too.
     Nearest,
     /// The node at this address. If it fails, any other node.
     Node(String),
 }
 
-/// Initial value of the stall timeout. A node has stalled if it sends nothing for that long although the journal is
-/// known to have more entries. The reader then fails over to another node.
+/// Initial value of the stall timeout. A node has stalled if it sends nothing for that long
+/// although the journal is known to have more entries. The reader then fails over to another node.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Upper bound of the stall timeout, which doubles each time a node stalls.
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// Opens a tail. Returns once a node serves it. Fails on a permanent refusal, or after `leader_timeout`.
-pub(super) async fn tail(leader: Arc<Leader>, prefer: TailFrom, from: Position) -> Result<TailStream, Error> {
+/// Opens a tail. Returns once a node serves it. Fails on a permanent refusal, or after
+/// `leader_timeout`.
+pub(super) async fn tail(
+    leader: Arc<Leader>,
+    prefer: TailFrom,
+    from: Position,
+) -> Result<TailStream, Error> {
     let mut tail = RemoteTail {
         leader,
         prefer,
@@ -95,18 +101,19 @@ struct Source {
     address: String,
     replies: Streaming<wire::TailReply>,
     last_reply: Instant,
-    /// The highest tail that the client knew when the stall timeout last expired, or `NONE` if the node has replied
-    /// since. If this tail is above the reader's position at the next expiry, the node has had a whole timeout to send
-    /// the missing entries, so it has stalled.
+    /// The highest tail that the client knew when the stall timeout last expired, or `NONE` if the
+    /// node has replied since. If this tail is above the reader's position at the next expiry, the
+    /// node has had a whole timeout to send the missing entries, so it has stalled.
     tail_at_last_timeout: Position,
-    /// The newest term that the reader has reacted to. A newer term starts a search for its leader. `None` if the
-    /// reader does not prefer the leader.
+    /// The newest term that the reader has reacted to. A newer term starts a search for its leader.
+    /// `None` if the reader does not prefer the leader.
     term: Option<u64>,
-    /// A running search for the leader, so that the reader can switch to the leader once it is found.
+    /// A running search for the leader, so that the reader can switch to the leader once it is
+    /// found.
     search: Option<BoxFuture<'static, String>>,
-    /// The node that the reader left because it failed. While this field is set, the reader does not switch back to
-    /// that node, even if the search finds that it is the leader. The first reply from the current node clears the
-    /// field.
+    /// The node that the reader left because it failed. While this field is set, the reader does
+    /// not switch back to that node, even if the search finds that it is the leader. The first
+    /// reply from the current node clears the field.
     left: Option<String>,
 }
 
@@ -141,7 +148,10 @@ impl RemoteTail {
                 }
                 continue;
             };
-            match source.next(&self.leader, &mut self.reader, &mut self.stall_timeout).await {
+            match source
+                .next(&self.leader, &mut self.reader, &mut self.stall_timeout)
+                .await
+            {
                 Event::Run(run) => {
                     self.leader.saw_tail(run.watermark);
                     self.leader.refresh_members_if_due(Some(&source.address));
@@ -153,13 +163,23 @@ impl RemoteTail {
                 Event::End(error) => return self.end(error),
                 Event::NewLeader => self.source = None,
                 Event::Broken(broken) => {
-                    // The cause may be a memory error on this node. So the journal itself is reported as broken only
-                    // when a second node also sends an invalid run. Reaching a second node may take several attempts,
-                    // because the other nodes may be down now. If the client knows no other node, one invalid run is
-                    // enough.
+                    // The cause may be a memory error on this node. So the journal itself is
+                    // reported as broken only when a second node also sends an invalid run.
+                    // Reaching a second node may take several attempts, because the other nodes may
+                    // be down now. If the client knows no other node, one invalid run is enough.
                     let address = source.address.clone();
-                    let is_alone = self.leader.nodes.addresses().iter().all(|other| *other == address);
-                    if is_alone || self.invalid_run_from.as_ref().is_some_and(|first| *first != address) {
+                    let is_alone = self
+                        .leader
+                        .nodes
+                        .addresses()
+                        .iter()
+                        .all(|other| *other == address);
+                    if is_alone
+                        || self
+                            .invalid_run_from
+                            .as_ref()
+                            .is_some_and(|first| *first != address)
+                    {
                         return self.end(broken);
                     }
                     if self.invalid_run_from.is_none() {
@@ -203,7 +223,8 @@ impl RemoteTail {
                     last_reply: Instant::now(),
                     tail_at_last_timeout: Position::NONE,
                     term: follows_leader.then_some(term),
-                    search: (follows_leader && elsewhere).then(|| search(self.leader.clone(), STALL_TIMEOUT)),
+                    search: (follows_leader && elsewhere)
+                        .then(|| search(self.leader.clone(), STALL_TIMEOUT)),
                     left: self.avoid.clone(),
                     address,
                 });
@@ -231,7 +252,10 @@ impl RemoteTail {
             mark: self.leader.marks.last(),
         };
         let mut client = self.leader.nodes.reading(address)?;
-        let opened = self.leader.unless_replaced(address, self.leader.attempt(client.tail(request))).await;
+        let opened = self
+            .leader
+            .unless_replaced(address, self.leader.attempt(client.tail(request)))
+            .await;
         opened.unwrap_or_else(|| Err(Failure::replaced().error))
     }
 
@@ -277,7 +301,12 @@ fn search(leader: Arc<Leader>, delay: Duration) -> BoxFuture<'static, String> {
 }
 
 impl Source {
-    async fn next(&mut self, leader: &Arc<Leader>, reader: &mut RunReader, stall_timeout: &mut Duration) -> Event {
+    async fn next(
+        &mut self,
+        leader: &Arc<Leader>,
+        reader: &mut RunReader,
+        stall_timeout: &mut Duration,
+    ) -> Event {
         loop {
             let newer = leader.newer_than(self.term.unwrap_or(u64::MAX));
             let found = OptionFuture::from(self.search.as_mut());
@@ -305,8 +334,9 @@ impl Source {
                 }
                 () = tokio::time::sleep_until(self.last_reply + *stall_timeout) => {
                     if self.tail_at_last_timeout > reader.next {
-                        // The node may not be stalled at all: a large run on a slow network looks like silence until it
-                        // has arrived completely. So the next node gets more time.
+                        // The node may not be stalled at all: a large run on a slow network looks
+                        // like silence until it has arrived completely. So the next node gets more
+                        // time.
                         *stall_timeout = (*stall_timeout * 2).min(STALL_TIMEOUT_MAX);
                         let why = format!("no reply at position {}, although the tail is higher", reader.next);
                         return Event::Lost(why);
@@ -336,10 +366,11 @@ impl Source {
             }
         };
         match reply.kind {
-            // A node reads position 0 as "from the start". This library never skips entries unasked.
-            Some(Kind::Run(run)) if reader.next == Position::NONE => {
-                Event::End(TailError::Gap { start: Position(run.from) })
-            }
+            // A node reads position 0 as "from the start". This library never skips entries
+            // unasked.
+            Some(Kind::Run(run)) if reader.next == Position::NONE => Event::End(TailError::Gap {
+                start: Position(run.from),
+            }),
             Some(Kind::Run(run)) => {
                 let before = reader.clone();
                 let term = run.term;
@@ -356,14 +387,17 @@ impl Source {
                     Err(broken) => Event::Broken(broken),
                 }
             }
-            Some(Kind::Gap(gap)) if gap.start > reader.next.0 => {
-                Event::End(TailError::Gap { start: Position(gap.start) })
-            }
+            Some(Kind::Gap(gap)) if gap.start > reader.next.0 => Event::End(TailError::Gap {
+                start: Position(gap.start),
+            }),
             Some(Kind::Gap(gap)) => Event::End(TailError::Failed(Error::Protocol(format!(
                 "the node reports position {0} as trimmed, but says that the journal begins at {1}",
                 reader.next, gap.start
             )))),
-            Some(Kind::Behind(behind)) => Event::Lost(format!("the node has no entries below {}", behind.holds_from)),
+            Some(Kind::Behind(behind)) => Event::Lost(format!(
+                "the node has no entries below {}",
+                behind.holds_from
+            )),
             None => Event::Lost("an empty reply".into()),
         }
     }

@@ -1,4 +1,5 @@
-//! Checks client certificates: authority, revocation, names and role. A server's names and role are checked here, too.
+//! Checks client certificates: authority, revocation, names and role. A server's names and role are
+//! checked here, too.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,7 +8,9 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -20,15 +23,16 @@ use super::{Identity, TlsError, read_certificates, signatures};
 pub struct Clients {
     /// Certificates (PEM) of the authorities that must have issued the client's certificate.
     pub ca: PathBuf,
-    /// A file with the revocation lists of those authorities. It holds one or more lists in PEM, or one list in DER.
+    /// A file with the revocation lists of those authorities. It holds one or more lists in PEM, or
+    /// one list in DER.
     pub revoked: Option<PathBuf>,
-    /// Subject alternative names (DNS names and IP addresses). The certificate must have one of them. An empty list
-    /// turns this check off.
+    /// Subject alternative names (DNS names and IP addresses). The certificate must have one of
+    /// them. An empty list turns this check off.
     pub names: Vec<ServerName<'static>>,
     /// Common names. The certificate must have one of them. An empty list turns this check off.
     pub common_names: Vec<String>,
-    /// Admit a client only if its certificate could also serve as a server's: the extended key usage must allow server
-    /// authentication.
+    /// Admit a client only if its certificate could also serve as a server's: the extended key
+    /// usage must allow server authentication.
     pub servers_only: bool,
     /// The role that the certificate must have. `None` turns this check off.
     pub role: Option<Role>,
@@ -37,18 +41,32 @@ pub struct Clients {
 impl Clients {
     /// Admits every client with a certificate of these authorities.
     pub fn of(ca: PathBuf) -> Clients {
-        Clients { ca, revoked: None, names: Vec::new(), common_names: Vec::new(), servers_only: false, role: None }
+        Clients {
+            ca,
+            revoked: None,
+            names: Vec::new(),
+            common_names: Vec::new(),
+            servers_only: false,
+            role: None,
+        }
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = &Path> {
-        [Some(&self.ca), self.revoked.as_ref()].into_iter().flatten().map(PathBuf::as_path)
+        [Some(&self.ca), self.revoked.as_ref()]
+            .into_iter()
+            .flatten()
+            .map(PathBuf::as_path)
     }
 }
 
 /// Whether a certificate's subject alternative names cover one of these host names or IP addresses.
 pub fn is_valid_for(certificate: &CertificateDer<'_>, hosts: &[ServerName<'_>]) -> bool {
-    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
-    hosts.iter().any(|host| verify_server_name(&certificate, host).is_ok())
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else {
+        return false;
+    };
+    hosts
+        .iter()
+        .any(|host| verify_server_name(&certificate, host).is_ok())
 }
 
 /// The common name of a certificate's subject. If there are several, the last one counts, as in Go.
@@ -58,10 +76,15 @@ pub fn common_name(der: &[u8]) -> Option<String> {
     name.as_str().ok().map(str::to_owned)
 }
 
-/// Whether a server may use a certificate: its extended key usage is absent or includes server authentication.
+/// Whether a server may use a certificate: its extended key usage is absent or includes server
+/// authentication.
 fn is_for_servers(der: &[u8]) -> bool {
-    let Ok((_, certificate)) = X509Certificate::from_der(der) else { return false };
-    certificate.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else {
+        return false;
+    };
+    certificate
+        .extended_key_usage()
+        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
 /// Checks the other end's certificate against everything that [`Clients`] requires.
@@ -76,19 +99,38 @@ pub(super) struct Verifier {
 impl Verifier {
     pub fn new(clients: &Clients, own: Option<&Identity>) -> Result<Verifier, TlsError> {
         let trust = Trust::read(&clients.ca, clients.revoked.as_deref())?;
-        let chain = own.map(|own| read_certificates(&own.cert)).transpose()?.unwrap_or_default();
-        let own = chain.first().and_then(|own| roles::names(own).ok()).unwrap_or_default();
-        Ok(Verifier { trust, clients: clients.clone(), own })
+        let chain = own
+            .map(|own| read_certificates(&own.cert))
+            .transpose()?
+            .unwrap_or_default();
+        let own = chain
+            .first()
+            .and_then(|own| roles::names(own).ok())
+            .unwrap_or_default();
+        Ok(Verifier {
+            trust,
+            clients: clients.clone(),
+            own,
+        })
     }
 
     pub fn check_names(&self, other: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let Clients { names, common_names, role, .. } = &self.clients;
+        let Clients {
+            names,
+            common_names,
+            role,
+            ..
+        } = &self.clients;
         if let Some(role) = role {
             let other = roles::names(other).map_err(|_| CertificateError::BadEncoding)?;
-            role.check(&self.own, &other).map_err(|wrong| OtherError(Arc::new(wrong)))?;
+            role.check(&self.own, &other)
+                .map_err(|wrong| OtherError(Arc::new(wrong)))?;
         }
-        let has_common_name = || common_name(other).is_some_and(|name| common_names.contains(&name));
-        if (names.is_empty() || is_valid_for(other, names)) && (common_names.is_empty() || has_common_name()) {
+        let has_common_name =
+            || common_name(other).is_some_and(|name| common_names.contains(&name));
+        if (names.is_empty() || is_valid_for(other, names))
+            && (common_names.is_empty() || has_common_name())
+        {
             Ok(())
         } else {
             Err(CertificateError::ApplicationVerificationFailure.into())
@@ -141,7 +183,10 @@ impl ClientCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
+    use rcgen::{
+        BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa,
+        KeyPair,
+    };
 
     use super::*;
 
@@ -156,9 +201,20 @@ mod tests {
         let admits = |servers_only: bool, usages: &[ExtendedKeyUsagePurpose]| {
             let mut params = CertificateParams::new(vec!["a".to_owned()]).unwrap();
             params.extended_key_usages = usages.to_vec();
-            let certificate = params.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
-            let verifier = Verifier::new(&Clients { servers_only, ..Clients::of(ca.clone()) }, None).unwrap();
-            verifier.verify_client_cert(certificate.der(), &[], UnixTime::now()).is_ok()
+            let certificate = params
+                .signed_by(&KeyPair::generate().unwrap(), &issuer)
+                .unwrap();
+            let verifier = Verifier::new(
+                &Clients {
+                    servers_only,
+                    ..Clients::of(ca.clone())
+                },
+                None,
+            )
+            .unwrap();
+            verifier
+                .verify_client_cert(certificate.der(), &[], UnixTime::now())
+                .is_ok()
         };
         let client = ExtendedKeyUsagePurpose::ClientAuth;
         let server = ExtendedKeyUsagePurpose::ServerAuth;
@@ -176,7 +232,9 @@ mod tests {
             params.clone().self_signed(&key).unwrap().der().to_vec()
         };
         assert_eq!(common_name(&certify(&params)), None);
-        params.distinguished_name.push(rcgen::DnType::CommonName, "alice");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "alice");
         assert_eq!(common_name(&certify(&params)).as_deref(), Some("alice"));
         assert_eq!(common_name(b"no certificate"), None);
     }

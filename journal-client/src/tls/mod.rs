@@ -1,10 +1,11 @@
 //! TLS configuration from certificate files, and reloading them without a restart.
 //!
-//! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. The new files are
-//! rejected if they are unreadable, if they do not belong together, or if they would replace a valid certificate with
-//! one that is expired or not valid yet. The old configuration then stays in use, and the reason is logged. Rejected
-//! files are tried again later, even if they have not changed, because the failure may be temporary. Established
-//! connections keep the certificates they were made with.
+//! Each new connection checks the files (a few `stat` calls) and reads them again if one has
+//! changed. The new files are rejected if they are unreadable, if they do not belong together, or
+//! if they would replace a valid certificate with one that is expired or not valid yet. The old
+//! configuration then stays in use, and the reason is logged. Rejected files are tried again later,
+//! even if they have not changed, because the failure may be temporary. Established connections
+//! keep the certificates they were made with.
 
 mod clients;
 mod handshakes;
@@ -23,7 +24,8 @@ use proto::Trouble;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    ClientConfig, ConfigBuilder, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, WantsVerifier,
+    ClientConfig, ConfigBuilder, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion,
+    WantsVerifier,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -43,10 +45,11 @@ use trust::ServerVerifier;
 pub struct Tls {
     /// Certificates (PEM) of the authorities that must have issued the peer's certificate.
     pub ca: PathBuf,
-    /// This side's certificate chain (PEM) and key (PEM). Optional for a client, required for a server.
+    /// This side's certificate chain (PEM) and key (PEM). Optional for a client, required for a
+    /// server.
     pub identity: Option<Identity>,
-    /// The name or IP address that the server's certificate must contain. `None`: the host part of the server's
-    /// address.
+    /// The name or IP address that the server's certificate must contain. `None`: the host part of
+    /// the server's address.
     pub server_name: Option<String>,
 }
 
@@ -75,7 +78,11 @@ pub enum TlsError {
     )]
     Version1 { cert: PathBuf },
     #[error("{cert} is valid from {from} until {until}, and not now")]
-    NotValidNow { cert: PathBuf, from: String, until: String },
+    NotValidNow {
+        cert: PathBuf,
+        from: String,
+        until: String,
+    },
     #[error("`{0}` is not a server name")]
     ServerName(String),
     #[error("a server needs a certificate and a key")]
@@ -93,19 +100,33 @@ impl Tls {
 
     /// The configuration for connecting to a server with this role.
     pub fn client_config(&self, role: Role) -> Result<ClientConfig, TlsError> {
-        let servers = Clients { role: Some(role), ..Clients::of(self.ca.clone()) };
+        let servers = Clients {
+            role: Some(role),
+            ..Clients::of(self.ca.clone())
+        };
         client_config(Some(&servers), self.identity.as_ref())
     }
 
     /// The server side's configuration: every client must present a certificate issued by `ca`.
     pub fn server_config(&self, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
         let identity = self.identity.clone().ok_or(TlsError::NoIdentity)?;
-        // Clients always check the name of this server, so they would all refuse such a certificate.
+        // Clients always check the name of this server, so they would all refuse such a
+        // certificate.
         let chain = read_certificates(&identity.cert)?;
-        if chain.first().and_then(|first| parse(first)).is_some_and(|first| first.version() == X509Version::V1) {
-            return Err(TlsError::Version1 { cert: identity.cert });
+        if chain
+            .first()
+            .and_then(|first| parse(first))
+            .is_some_and(|first| first.version() == X509Version::V1)
+        {
+            return Err(TlsError::Version1 {
+                cert: identity.cert,
+            });
         }
-        let front = FrontTls { identity, clients: Some(Clients::of(self.ca.clone())), options: TlsOptions::default() };
+        let front = FrontTls {
+            identity,
+            clients: Some(Clients::of(self.ca.clone())),
+            options: TlsOptions::default(),
+        };
         front.server_config(alpn)
     }
 }
@@ -125,7 +146,8 @@ impl CertificateSource for Tls {
     }
 }
 
-/// Certificate files and TLS options of a server. Unlike [`Tls`], it can also admit clients that have no certificate.
+/// Certificate files and TLS options of a server. Unlike [`Tls`], it can also admit clients that
+/// have no certificate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FrontTls {
     pub identity: Identity,
@@ -139,30 +161,36 @@ impl FrontTls {
         let identity = self.identity.read()?;
         let builder = self.options.server()?;
         let builder = match &self.clients {
-            Some(clients) => builder.with_client_cert_verifier(Arc::new(Verifier::new(clients, Some(&self.identity))?)),
+            Some(clients) => builder
+                .with_client_cert_verifier(Arc::new(Verifier::new(clients, Some(&self.identity))?)),
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(identity);
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         if self.clients.is_some() {
-            // Disable session resumption, because a resumed session does not present its certificate again, and the
-            // certificate may have expired or been revoked since. Connections here last for days, so resumption would
-            // gain nothing.
+            // Disable session resumption, because a resumed session does not present its
+            // certificate again, and the certificate may have expired or been revoked since.
+            // Connections here last for days, so resumption would gain nothing.
             config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
         Ok(config)
     }
 
-    /// The configuration for connecting to another server with the same settings. As in etcd, that server's certificate
-    /// must meet `clients`, too. Without `clients`, it is not checked at all.
+    /// The configuration for connecting to another server with the same settings. As in etcd, that
+    /// server's certificate must meet `clients`, too. Without `clients`, it is not checked at all.
     pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
         client_config(self.clients.as_ref(), Some(&self.identity))
     }
 }
 
-fn client_config(servers: Option<&Clients>, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
-    let verifier = servers.map(|servers| Verifier::new(servers, identity)).transpose()?;
+fn client_config(
+    servers: Option<&Clients>,
+    identity: Option<&Identity>,
+) -> Result<ClientConfig, TlsError> {
+    let verifier = servers
+        .map(|servers| Verifier::new(servers, identity))
+        .transpose()?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
@@ -176,8 +204,8 @@ fn client_config(servers: Option<&Clients>, identity: Option<&Identity>) -> Resu
     Ok(config)
 }
 
-/// TLS versions and cipher suites of a server. The default is everything that rustls supports, because rustls supports
-/// nothing outdated.
+/// TLS versions and cipher suites of a server. The default is everything that rustls supports,
+/// because rustls supports nothing outdated.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TlsOptions {
     pub versions: Vec<&'static SupportedProtocolVersion>,
@@ -187,14 +215,19 @@ pub struct TlsOptions {
 
 impl Default for TlsOptions {
     fn default() -> Self {
-        TlsOptions { versions: rustls::ALL_VERSIONS.to_vec(), suites: rustls::crypto::ring::ALL_CIPHER_SUITES.to_vec() }
+        TlsOptions {
+            versions: rustls::ALL_VERSIONS.to_vec(),
+            suites: rustls::crypto::ring::ALL_CIPHER_SUITES.to_vec(),
+        }
     }
 }
 
 impl TlsOptions {
     fn server(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, TlsError> {
-        let provider =
-            CryptoProvider { cipher_suites: self.suites.clone(), ..rustls::crypto::ring::default_provider() };
+        let provider = CryptoProvider {
+            cipher_suites: self.suites.clone(),
+            ..rustls::crypto::ring::default_provider()
+        };
         ServerConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&self.versions)
             .map_err(|why| TlsError::NoCommonVersion(why.to_string()))
@@ -208,7 +241,9 @@ impl CertificateSource for FrontTls {
 
     fn files(&self) -> Vec<&Path> {
         let own = [self.identity.cert.as_path(), self.identity.key.as_path()];
-        own.into_iter().chain(self.clients.iter().flat_map(Clients::files)).collect()
+        own.into_iter()
+            .chain(self.clients.iter().flat_map(Clients::files))
+            .collect()
     }
 }
 
@@ -219,13 +254,14 @@ pub trait CertificateSource: Send + Sync {
     fn files(&self) -> Vec<&Path>;
 }
 
-/// Pause before files that failed to load are tried again. Without it, every new connection would read all the files,
-/// including a revocation list that may be long.
+/// Pause before files that failed to load are tried again. Without it, every new connection would
+/// read all the files, including a revocation list that may be long.
 const RETRY: Duration = Duration::from_secs(1);
 
 type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
 
-/// A value, such as a TLS configuration, that is built from certificate files and rebuilt when they change.
+/// A value, such as a TLS configuration, that is built from certificate files and rebuilt when they
+/// change.
 pub struct Reloading<T, P = Tls> {
     tls: P,
     make: Make<T, P>,
@@ -257,8 +293,8 @@ pub struct CertificateStatus {
 
 /// A client or server that presents a certificate to its peers.
 pub trait PresentsCertificate: Send + Sync {
-    /// Reloads the files if they have changed, and returns the certificate's status. `None` if there is no certificate.
-    /// Does file I/O.
+    /// Reloads the files if they have changed, and returns the certificate's status. `None` if
+    /// there is no certificate. Does file I/O.
     fn certificate(&self) -> Option<CertificateStatus>;
 }
 
@@ -267,59 +303,94 @@ impl<T: Send + Sync, P: CertificateSource> PresentsCertificate for Reloading<T, 
         self.current();
         let current = self.current.lock();
         let ends = current.validity.as_ref()?.not_after.timestamp();
-        Some(CertificateStatus { ends, reload_failed: current.failure.is_some() })
+        Some(CertificateStatus {
+            ends,
+            reload_failed: current.failure.is_some(),
+        })
     }
 }
 
 impl<T, P: CertificateSource> Reloading<T, P> {
     /// Reads the files at once, so that errors in them are reported at startup.
-    pub fn new(tls: P, make: impl Fn(&P) -> Result<T, TlsError> + Send + Sync + 'static) -> Result<Self, TlsError> {
-        // Read the file metadata before the contents. If a file changes between the two reads, the next check detects
-        // the change.
+    pub fn new(
+        tls: P,
+        make: impl Fn(&P) -> Result<T, TlsError> + Send + Sync + 'static,
+    ) -> Result<Self, TlsError> {
+        // Read the file metadata before the contents. If a file changes between the two reads, the
+        // next check detects the change.
         let stamps = stamps(&tls);
         let value = Arc::new(make(&tls)?);
         let validity = validity(&tls);
-        // A certificate that is not valid now does not prevent the start, because the problem can go away while the
-        // process runs: the clock may be wrong until the machine has reached a time server, and new files are picked up
-        // without a restart. So only log an error.
+        // A certificate that is not valid now does not prevent the start, because the problem can
+        // go away while the process runs: the clock may be wrong until the machine has reached a
+        // time server, and new files are picked up without a restart. So only log an error.
         if let Some(error) = not_valid_now(&tls, validity.as_ref()) {
             tracing::error!(trouble = %Trouble::CERTIFICATE_EXPIRES, %error, "others will refuse this certificate");
         }
-        let current = Mutex::new(Current { stamps, value, validity, failure: None });
-        Ok(Reloading { tls, make: Box::new(make), current })
+        let current = Mutex::new(Current {
+            stamps,
+            value,
+            validity,
+            failure: None,
+        });
+        Ok(Reloading {
+            tls,
+            make: Box::new(make),
+            current,
+        })
     }
 
-    /// Returns the value, rebuilt first if the files have changed. If the changed files are invalid, returns the last
-    /// valid value. Does file I/O.
+    /// Returns the value, rebuilt first if the files have changed. If the changed files are
+    /// invalid, returns the last valid value. Does file I/O.
     pub fn current(&self) -> Arc<T> {
         let stamps = stamps(&self.tls);
         let mut current = self.current.lock();
         let changed = current.stamps != stamps;
-        // Files that failed may become usable without changing: a certificate from an issuer whose clock is ahead may
-        // be valid by now, or this process may have been given permission to read the key.
-        let retry = current.failure.as_ref().is_some_and(|failure| failure.retry_at <= Instant::now());
+        // Files that failed may become usable without changing: a certificate from an issuer whose
+        // clock is ahead may be valid by now, or this process may have been given permission to
+        // read the key.
+        let retry = current
+            .failure
+            .as_ref()
+            .is_some_and(|failure| failure.retry_at <= Instant::now());
         if changed || retry {
             let validity = validity(&self.tls);
             let worse = not_valid_now(&self.tls, validity.as_ref())
                 .filter(|_| current.validity.as_ref().is_some_and(Validity::is_valid));
             match worse.map_or_else(|| (self.make)(&self.tls), Err) {
                 Ok(value) => {
-                    let first = self.tls.files().first().map(|file| file.display().to_string()).unwrap_or_default();
+                    let first = self
+                        .tls
+                        .files()
+                        .first()
+                        .map(|file| file.display().to_string())
+                        .unwrap_or_default();
                     tracing::info!(first, "certificates reloaded");
-                    (current.value, current.validity, current.failure) = (Arc::new(value), validity, None);
+                    (current.value, current.validity, current.failure) =
+                        (Arc::new(value), validity, None);
                 }
                 Err(error) => {
                     let why = error.to_string();
                     // The same failure of the same files is reported once.
-                    if changed || current.failure.as_ref().is_none_or(|failure| failure.why != why) {
-                        crate::metrics::journal_reload_failures_total.series([]).increment(1);
+                    if changed
+                        || current
+                            .failure
+                            .as_ref()
+                            .is_none_or(|failure| failure.why != why)
+                    {
+                        crate::metrics::journal_reload_failures_total
+                            .series([])
+                            .increment(1);
                         tracing::error!(
                             trouble = %Trouble::RELOAD_FAILED,
                             %error,
                             "cannot load changed certificates, keeping the old ones"
                         );
                     }
-                    current.failure = Some(Failure { why, retry_at: Instant::now() + RETRY });
+                    current.failure = Some(Failure {
+                        why,
+                        retry_at: Instant::now() + RETRY,
+                    });
                 }
             }
             current.stamps = stamps;
@@ -334,45 +405,75 @@ impl<T, P: CertificateSource> Reloading<T, P> {
 
 impl Identity {
     fn read(&self) -> Result<Arc<SingleCertAndKey>, TlsError> {
-        let unreadable = |path: &Path, why: &str| TlsError::Unreadable { path: path.to_owned(), why: why.to_owned() };
+        let unreadable = |path: &Path, why: &str| TlsError::Unreadable {
+            path: path.to_owned(),
+            why: why.to_owned(),
+        };
         let chain = read_certificates(&self.cert)?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|why| unreadable(&self.key, &why.to_string()))?;
-        let key = signing_key(&key)
-            .ok_or_else(|| unreadable(&self.key, "the key is not RSA, P-256, P-384, P-521 or Ed25519"))?;
-        let certified = chain.first().and_then(|first| Some(parse(first)?.public_key().raw.to_vec()));
-        let certified = certified.ok_or_else(|| unreadable(&self.cert, "the certificate is malformed"))?;
-        if key.public_key().is_none_or(|public| public[..] != certified[..]) {
-            return Err(TlsError::Mismatch { cert: self.cert.clone(), key: self.key.clone() });
+        let key = PrivateKeyDer::from_pem_file(&self.key)
+            .map_err(|why| unreadable(&self.key, &why.to_string()))?;
+        let key = signing_key(&key).ok_or_else(|| {
+            unreadable(
+                &self.key,
+                "the key is not RSA, P-256, P-384, P-521 or Ed25519",
+            )
+        })?;
+        let certified = chain
+            .first()
+            .and_then(|first| Some(parse(first)?.public_key().raw.to_vec()));
+        let certified =
+            certified.ok_or_else(|| unreadable(&self.cert, "the certificate is malformed"))?;
+        if key
+            .public_key()
+            .is_none_or(|public| public[..] != certified[..])
+        {
+            return Err(TlsError::Mismatch {
+                cert: self.cert.clone(),
+                key: self.key.clone(),
+            });
         }
         Ok(Arc::new(CertifiedKey::new(chain, key).into()))
     }
 }
 
-/// The validity period of the certificate that this side presents. `None` if there is no certificate, or if its file
-/// cannot be read. The read error is dropped here, because `Reloading::make` reads the same file and reports the error.
+/// The validity period of the certificate that this side presents. `None` if there is no
+/// certificate, or if its file cannot be read. The read error is dropped here, because
+/// `Reloading::make` reads the same file and reports the error.
 fn validity(tls: &impl CertificateSource) -> Option<Validity> {
     let chain = read_certificates(&tls.identity()?.cert).ok()?;
     Some(parse(chain.first()?)?.validity().clone())
 }
 
 fn not_valid_now(tls: &impl CertificateSource, validity: Option<&Validity>) -> Option<TlsError> {
-    let Validity { not_before, not_after } = validity.filter(|validity| !validity.is_valid())?;
+    let Validity {
+        not_before,
+        not_after,
+    } = validity.filter(|validity| !validity.is_valid())?;
     let cert = tls.identity()?.cert.clone();
-    Some(TlsError::NotValidNow { cert, from: not_before.to_string(), until: not_after.to_string() })
+    Some(TlsError::NotValidNow {
+        cert,
+        from: not_before.to_string(),
+        until: not_after.to_string(),
+    })
 }
 
 /// Returns `None` for a malformed certificate.
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
-    X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
+    X509Certificate::from_der(certificate)
+        .ok()
+        .map(|(_, parsed)| parsed)
 }
 
-/// Distinguishes one version of a file from the next: modification time, size and inode. `None` if the file
-/// is absent.
+/// Distinguishes one version of a file from the next: modification time, size and inode. `None` if
+/// the file is absent.
 type Stamp = Option<(Option<SystemTime>, u64, u64)>;
 
 fn stamps(tls: &impl CertificateSource) -> Vec<Stamp> {
     let stamp = |file: Metadata| (file.modified().ok(), file.len(), inode(&file));
-    tls.files().into_iter().map(|path| std::fs::metadata(path).ok().map(stamp)).collect()
+    tls.files()
+        .into_iter()
+        .map(|path| std::fs::metadata(path).ok().map(stamp))
+        .collect()
 }
 
 #[cfg(unix)]
@@ -386,13 +487,19 @@ fn inode(_: &Metadata) -> u64 {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let unreadable = |why: &dyn std::fmt::Display| TlsError::Unreadable { path: path.to_owned(), why: why.to_string() };
+    let unreadable = |why: &dyn std::fmt::Display| TlsError::Unreadable {
+        path: path.to_owned(),
+        why: why.to_string(),
+    };
     let certificates: Vec<_> = CertificateDer::pem_file_iter(path)
         .map_err(|why| unreadable(&why))?
         .collect::<Result<_, _>>()
         .map_err(|why| unreadable(&why))?;
     if certificates.is_empty() {
-        return Err(TlsError::Empty { path: path.to_owned(), what: "certificate" });
+        return Err(TlsError::Empty {
+            path: path.to_owned(),
+            what: "certificate",
+        });
     }
     Ok(certificates)
 }

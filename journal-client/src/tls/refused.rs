@@ -1,5 +1,5 @@
-//! Logs connections that failed their TLS handshake, with address and reason. The log has a rate limit, because a
-//! misconfigured client retries forever.
+//! Logs connections that failed their TLS handshake, with address and reason. The log has a rate
+//! limit, because a misconfigured client retries forever.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -15,7 +15,11 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 32;
 
 /// One instance per process, because all listeners write to the same log.
-static RECENT: Mutex<Recent> = Mutex::new(Recent { since: None, addresses: BTreeSet::new(), unlogged: 0 });
+static RECENT: Mutex<Recent> = Mutex::new(Recent {
+    since: None,
+    addresses: BTreeSet::new(),
+    unlogged: 0,
+});
 
 #[derive(Debug, Default)]
 struct Recent {
@@ -26,9 +30,13 @@ struct Recent {
 }
 
 impl Recent {
-    /// Whether to log a failure of this address. If so, returns the number of failures suppressed since the last line.
+    /// Whether to log a failure of this address. If so, returns the number of failures suppressed
+    /// since the last line.
     fn admit(&mut self, address: Option<IpAddr>, now: Instant) -> Option<u64> {
-        if self.since.is_none_or(|since| now.duration_since(since) >= INTERVAL) {
+        if self
+            .since
+            .is_none_or(|since| now.duration_since(since) >= INTERVAL)
+        {
             self.since = Some(now);
             self.addresses.clear();
         }
@@ -43,9 +51,12 @@ impl Recent {
 /// Logs a failed handshake. `address` is the client's, if the connection has one.
 pub fn log_refused(address: Option<IpAddr>, error: &(dyn Error + Send + Sync + 'static)) {
     let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-    if matches!(kind, Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)) {
-        // The client only hung up. That deserves no warning, because load balancers probe a port by opening a
-        // connection and closing it again.
+    if matches!(
+        kind,
+        Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
+    ) {
+        // The client only hung up. That deserves no warning, because load balancers probe a port by
+        // opening a connection and closing it again.
         return tracing::debug!("a connection ended in its TLS handshake: {error}");
     }
     if let Some(others) = RECENT.lock().admit(address, Instant::now()) {
@@ -64,10 +75,22 @@ mod tests {
         let start = Instant::now();
         let address = |last: u8| Some(IpAddr::from([10, 0, 0, last]));
         assert_eq!(recent.admit(address(1), start), Some(0));
-        assert_eq!((recent.admit(address(1), start), recent.admit(address(1), start)), (None, None));
+        assert_eq!(
+            (
+                recent.admit(address(1), start),
+                recent.admit(address(1), start)
+            ),
+            (None, None)
+        );
         assert_eq!(recent.admit(address(2), start), Some(2));
-        let logged = (3..=255).filter(|last| recent.admit(address(*last), start).is_some()).count();
+        let logged = (3..=255)
+            .filter(|last| recent.admit(address(*last), start).is_some())
+            .count();
         assert_eq!(logged, ADDRESSES_MAX - 2);
-        assert!(recent.admit(address(1), start + INTERVAL).is_some_and(|others| others > 0));
+        assert!(
+            recent
+                .admit(address(1), start + INTERVAL)
+                .is_some_and(|others| others > 0)
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! Roles: what the other end of a connection must be, beyond having a certificate of the authority (ADR 32).
+//! Roles: what the other end of a connection must be, beyond having a certificate of the authority
+//! (ADR 32).
 //!
-//! A host name does not identify a program, because a node and an adapter may share a machine, and each can bind the
-//! other's port while that one is down. So `journal certificates` and the chart put the holder's role into each
-//! certificate's name, and both ends check it. No host can pass for such a name, because it has a colon.
+//! A host name does not identify a program, because a node and an adapter may share a machine, and
+//! each can bind the other's port while that one is down. So `journal certificates` and the chart
+//! put the holder's role into each certificate's name, and both ends check it. No host can pass for
+//! such a name, because it has a colon.
 
 use std::net::IpAddr;
 
@@ -10,12 +12,18 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const NODES: &[&str] = &["journal:node:*"];
 const ADAPTERS: &[&str] = &["journal:adapter:*", "etcd:adapter:*"];
-const OTHERS: &[&str] = &["journal:archiver", "journal:admin", "journal:program:*", "etcd:archiver", "etcd:admin"];
+const OTHERS: &[&str] = &[
+    "journal:archiver",
+    "journal:admin",
+    "journal:program:*",
+    "etcd:archiver",
+    "etcd:admin",
+];
 
 /// What the other end of a connection must be.
 ///
-/// Certificates from other sources, such as kubeadm, carry no roles. So `Node` and `Adapter` demand nothing if neither
-/// end's certificate has a role.
+/// Certificates from other sources, such as kubeadm, carry no roles. So `Node` and `Adapter` demand
+/// nothing if neither end's certificate has a role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
     Node,
@@ -35,28 +43,47 @@ pub(super) struct WrongRole {
 impl Role {
     /// Checks the names in the other end's certificate. `own` are the names in this end's.
     pub(super) fn check(&self, own: &[String], other: &[String]) -> Result<(), WrongRole> {
-        let has_role = |names| [NODES, ADAPTERS, OTHERS].into_iter().any(|role| is_named(names, role));
+        let has_role = |names| {
+            [NODES, ADAPTERS, OTHERS]
+                .into_iter()
+                .any(|role| is_named(names, role))
+        };
         let expected = match self {
             Role::Node | Role::Adapter if !has_role(own) && !has_role(other) => return Ok(()),
             Role::Node if !is_named(other, NODES) => format!("a node, named {}", NODES[0]),
-            Role::Adapter if !is_named(other, ADAPTERS) => format!("an adapter, named {}", ADAPTERS.join(" or ")),
-            Role::Listed(patterns) if !is_named(other, patterns) => "a node, named in tls-peer-names".to_owned(),
+            Role::Adapter if !is_named(other, ADAPTERS) => {
+                format!("an adapter, named {}", ADAPTERS.join(" or "))
+            }
+            Role::Listed(patterns) if !is_named(other, patterns) => {
+                "a node, named in tls-peer-names".to_owned()
+            }
             Role::Node | Role::Adapter | Role::Listed(_) => return Ok(()),
         };
-        Err(WrongRole { holder: other.first().cloned().unwrap_or_default(), expected })
+        Err(WrongRole {
+            holder: other.first().cloned().unwrap_or_default(),
+            expected,
+        })
     }
 }
 
 fn is_named(names: &[String], patterns: &[impl AsRef<str>]) -> bool {
-    names.iter().any(|name| patterns.iter().any(|pattern| matches(pattern.as_ref(), name)))
+    names.iter().any(|name| {
+        patterns
+            .iter()
+            .any(|pattern| matches(pattern.as_ref(), name))
+    })
 }
 
 /// Whether the text matches the pattern, where `*` is any text, including none.
 pub fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = text.strip_prefix(first) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    let Some(mut rest) = text.strip_prefix(first) else {
+        return false;
+    };
+    let Some(last) = parts.next_back() else {
+        return rest.is_empty();
+    };
     for part in parts {
         match rest.find(part) {
             Some(at) => rest = &rest[at + part.len()..],
@@ -69,11 +96,20 @@ pub fn matches(pattern: &str, text: &str) -> bool {
 /// The names in a certificate, each once: first the common name, then the alternative names.
 pub fn names(der: &[u8]) -> Result<Vec<String>, String> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|error| error.to_string())?;
-    let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok().map(str::to_owned));
-    let alternatives = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
-    let alternatives = alternatives.iter().flat_map(|extension| &extension.value.general_names);
+    let common = certificate
+        .subject()
+        .iter_common_name()
+        .filter_map(|name| name.as_str().ok().map(str::to_owned));
+    let alternatives = certificate
+        .subject_alternative_name()
+        .map_err(|error| error.to_string())?;
+    let alternatives = alternatives
+        .iter()
+        .flat_map(|extension| &extension.value.general_names);
     let alternatives = alternatives.filter_map(|name| match name {
-        GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => Some((*name).to_owned()),
+        GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
+            Some((*name).to_owned())
+        }
         GeneralName::IPAddress(bytes) => ip(bytes).map(|address| address.to_string()),
         _ => None,
     });
@@ -87,7 +123,10 @@ pub fn names(der: &[u8]) -> Result<Vec<String>, String> {
 }
 
 fn ip(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 #[cfg(test)]
@@ -96,11 +135,28 @@ mod tests {
 
     #[test]
     fn a_role_is_demanded_if_either_certificate_has_one() {
-        let accepts = |role: &Role, own: &str, other: &str| role.check(&[own.into()], &[other.into()]).is_ok();
-        for own in ["journal:adapter:a", "journal:archiver", "journal:admin", "etcd:admin", "audit-writer"] {
-            assert!(accepts(&Role::Node, own, "journal:node:a") && !accepts(&Role::Node, own, "journal:adapter:a"));
-            assert!(accepts(&Role::Adapter, own, "etcd:adapter:a") && !accepts(&Role::Adapter, own, "journal:node:a"));
-            assert_eq!(accepts(&Role::Node, own, "host.example"), own == "audit-writer");
+        let accepts = |role: &Role, own: &str, other: &str| {
+            role.check(&[own.into()], &[other.into()]).is_ok()
+        };
+        for own in [
+            "journal:adapter:a",
+            "journal:archiver",
+            "journal:admin",
+            "etcd:admin",
+            "audit-writer",
+        ] {
+            assert!(
+                accepts(&Role::Node, own, "journal:node:a")
+                    && !accepts(&Role::Node, own, "journal:adapter:a")
+            );
+            assert!(
+                accepts(&Role::Adapter, own, "etcd:adapter:a")
+                    && !accepts(&Role::Adapter, own, "journal:node:a")
+            );
+            assert_eq!(
+                accepts(&Role::Node, own, "host.example"),
+                own == "audit-writer"
+            );
         }
         let listed = Role::Listed(vec!["n*".into()]);
         assert!(accepts(&listed, "n1", "n2") && !accepts(&listed, "n1", "host.example"));

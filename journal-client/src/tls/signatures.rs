@@ -1,5 +1,6 @@
-//! The signatures of a TLS handshake. ring makes and checks those that it can. OpenSSL handles the rest of what etcd
-//! accepts: P-521 keys, RSA keys of unusual sizes, and keys in certificates of version 1.
+//! The signatures of a TLS handshake. ring makes and checks those that it can. OpenSSL handles the
+//! rest of what etcd accepts: P-521 keys, RSA keys of unusual sizes, and keys in certificates of
+//! version 1.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use rustls::sign::{Signer, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureAlgorithm, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 
-/// The smallest key that is accepted, in bits of security. RSA has that with 1024 bits, which is Go's minimum.
+/// The smallest key that is accepted, in bits of security. RSA has that with 1024 bits, which is
+/// Go's minimum.
 const SECURITY_BITS_MIN: u32 = 80;
 
 /// How a signature is computed.
@@ -34,16 +36,56 @@ struct Scheme(SignatureScheme, Method, fn() -> MessageDigest);
 
 /// All schemes, the preferred ones first.
 const SCHEMES: [Scheme; 10] = [
-    Scheme(SignatureScheme::ECDSA_NISTP384_SHA384, Method::Ecdsa(384), MessageDigest::sha384),
-    Scheme(SignatureScheme::ECDSA_NISTP256_SHA256, Method::Ecdsa(256), MessageDigest::sha256),
-    Scheme(SignatureScheme::ECDSA_NISTP521_SHA512, Method::Ecdsa(521), MessageDigest::sha512),
-    Scheme(SignatureScheme::ED25519, Method::Ed25519, MessageDigest::null),
-    Scheme(SignatureScheme::RSA_PSS_SHA256, Method::RsaPss, MessageDigest::sha256),
-    Scheme(SignatureScheme::RSA_PSS_SHA384, Method::RsaPss, MessageDigest::sha384),
-    Scheme(SignatureScheme::RSA_PSS_SHA512, Method::RsaPss, MessageDigest::sha512),
-    Scheme(SignatureScheme::RSA_PKCS1_SHA256, Method::RsaPkcs1, MessageDigest::sha256),
-    Scheme(SignatureScheme::RSA_PKCS1_SHA384, Method::RsaPkcs1, MessageDigest::sha384),
-    Scheme(SignatureScheme::RSA_PKCS1_SHA512, Method::RsaPkcs1, MessageDigest::sha512),
+    Scheme(
+        SignatureScheme::ECDSA_NISTP384_SHA384,
+        Method::Ecdsa(384),
+        MessageDigest::sha384,
+    ),
+    Scheme(
+        SignatureScheme::ECDSA_NISTP256_SHA256,
+        Method::Ecdsa(256),
+        MessageDigest::sha256,
+    ),
+    Scheme(
+        SignatureScheme::ECDSA_NISTP521_SHA512,
+        Method::Ecdsa(521),
+        MessageDigest::sha512,
+    ),
+    Scheme(
+        SignatureScheme::ED25519,
+        Method::Ed25519,
+        MessageDigest::null,
+    ),
+    Scheme(
+        SignatureScheme::RSA_PSS_SHA256,
+        Method::RsaPss,
+        MessageDigest::sha256,
+    ),
+    Scheme(
+        SignatureScheme::RSA_PSS_SHA384,
+        Method::RsaPss,
+        MessageDigest::sha384,
+    ),
+    Scheme(
+        SignatureScheme::RSA_PSS_SHA512,
+        Method::RsaPss,
+        MessageDigest::sha512,
+    ),
+    Scheme(
+        SignatureScheme::RSA_PKCS1_SHA256,
+        Method::RsaPkcs1,
+        MessageDigest::sha256,
+    ),
+    Scheme(
+        SignatureScheme::RSA_PKCS1_SHA384,
+        Method::RsaPkcs1,
+        MessageDigest::sha384,
+    ),
+    Scheme(
+        SignatureScheme::RSA_PKCS1_SHA512,
+        Method::RsaPkcs1,
+        MessageDigest::sha512,
+    ),
 ];
 
 pub(super) fn schemes() -> Vec<SignatureScheme> {
@@ -56,15 +98,25 @@ impl Scheme {
         match self.1 {
             Method::Ecdsa(bits) => key.id() == Id::EC && key.bits() == bits,
             Method::Ed25519 => key.id() == Id::ED25519,
-            Method::RsaPss | Method::RsaPkcs1 => key.id() == Id::RSA && key.security_bits() >= SECURITY_BITS_MIN,
+            Method::RsaPss | Method::RsaPkcs1 => {
+                key.id() == Id::RSA && key.security_bits() >= SECURITY_BITS_MIN
+            }
         }
     }
 
-    fn is_signed(&self, certificate: &[u8], message: &[u8], signature: &[u8], tls13: bool) -> Result<bool, ErrorStack> {
+    fn is_signed(
+        &self,
+        certificate: &[u8],
+        message: &[u8],
+        signature: &[u8],
+        tls13: bool,
+    ) -> Result<bool, ErrorStack> {
         let key = X509::from_der(certificate)?.public_key()?;
         let is_allowed = match self.1 {
             // In TLS 1.2 the scheme names only the hash, and not the curve.
-            Method::Ecdsa(_) if !tls13 => key.id() == Id::EC && key.security_bits() >= SECURITY_BITS_MIN,
+            Method::Ecdsa(_) if !tls13 => {
+                key.id() == Id::EC && key.security_bits() >= SECURITY_BITS_MIN
+            }
             Method::RsaPkcs1 if tls13 => false,
             _ => self.fits(&key),
         };
@@ -90,10 +142,21 @@ pub(super) fn verify(
     signed: &DigitallySignedStruct,
     tls13: bool,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let by_ring = if tls13 { verify_tls13_signature } else { verify_tls12_signature };
-    by_ring(message, certificate, signed, &default_provider().signature_verification_algorithms).or_else(|_| {
+    let by_ring = if tls13 {
+        verify_tls13_signature
+    } else {
+        verify_tls12_signature
+    };
+    by_ring(
+        message,
+        certificate,
+        signed,
+        &default_provider().signature_verification_algorithms,
+    )
+    .or_else(|_| {
         let scheme = SCHEMES.iter().find(|scheme| scheme.0 == signed.scheme);
-        match scheme.map(|scheme| scheme.is_signed(certificate, message, signed.signature(), tls13)) {
+        match scheme.map(|scheme| scheme.is_signed(certificate, message, signed.signature(), tls13))
+        {
             Some(Ok(true)) => Ok(HandshakeSignatureValid::assertion()),
             _ => Err(CertificateError::BadSignature.into()),
         }
@@ -104,7 +167,8 @@ pub(super) fn verify(
 pub fn signing_key(der: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     any_supported_type(der).ok().or_else(|| {
         let key = PKey::private_key_from_der(der.secret_der()).ok()?;
-        let is_usable = matches!(key.id(), Id::EC | Id::RSA) && SCHEMES.iter().any(|scheme| scheme.fits(&key));
+        let is_usable =
+            matches!(key.id(), Id::EC | Id::RSA) && SCHEMES.iter().any(|scheme| scheme.fits(&key));
         is_usable.then(|| Arc::new(OpenSslKey(key)) as Arc<dyn SigningKey>)
     })
 }
@@ -115,16 +179,28 @@ struct OpenSslKey(PKey<Private>);
 
 impl SigningKey for OpenSslKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let scheme = SCHEMES.into_iter().find(|scheme| offered.contains(&scheme.0) && scheme.fits(&self.0))?;
-        Some(Box::new(OpenSslSigner { key: self.0.clone(), scheme }))
+        let scheme = SCHEMES
+            .into_iter()
+            .find(|scheme| offered.contains(&scheme.0) && scheme.fits(&self.0))?;
+        Some(Box::new(OpenSslSigner {
+            key: self.0.clone(),
+            scheme,
+        }))
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
-        self.0.public_key_to_der().ok().map(SubjectPublicKeyInfoDer::from)
+        self.0
+            .public_key_to_der()
+            .ok()
+            .map(SubjectPublicKeyInfoDer::from)
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
-        if self.0.id() == Id::EC { SignatureAlgorithm::ECDSA } else { SignatureAlgorithm::RSA }
+        if self.0.id() == Id::EC {
+            SignatureAlgorithm::ECDSA
+        } else {
+            SignatureAlgorithm::RSA
+        }
     }
 }
 

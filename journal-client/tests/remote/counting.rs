@@ -19,13 +19,20 @@ async fn entries_streams_and_connections_are_counted() {
     }
     world.on_append(0, [OnAppend::Move { commit: 0, to: 2 }]);
     journal.append(entry("sent twice")).await.unwrap();
-    world.on_append(2, [OnAppend::Reject { commit: 0, reason: Reason::OutOfSpace }]);
+    world.on_append(
+        2,
+        [OnAppend::Reject {
+            commit: 0,
+            reason: Reason::OutOfSpace,
+        }],
+    );
     assert_rejected(&journal.append(entry("d")).await, Reason::OutOfSpace);
 
     let text = page.render();
     for line in [
         r#"journal_client_entries_total{journal="7",answer="committed"} 4"#,
-        // One entry was rejected by the leader that gave up its leadership, and one by the leader without disk space.
+        // One entry was rejected by the leader that gave up its leadership, and one by the leader
+        // without disk space.
         r#"journal_client_entries_total{journal="7",answer="rejected"} 2"#,
         r#"journal_client_append_streams_total{journal="7"} 2"#,
         r#"journal_client_unanswered_bytes{journal="7"} 0"#,

@@ -1,4 +1,5 @@
-//! A client that runs for weeks must learn of membership changes even while its streams are never interrupted.
+//! A client that runs for weeks must learn of membership changes even while its streams are never
+//! interrupted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,9 @@ use crate::world::{JOURNAL, World, entry, test_settings};
 /// The journal, opened by a client that is configured with the first three nodes only.
 fn journal(world: &World) -> RemoteJournal {
     let configured = (0..3).map(|node| world.address(node));
-    Cluster::new(configured, Arc::new(world.clone()), test_settings()).unwrap().journal_with_id(JOURNAL)
+    Cluster::new(configured, Arc::new(world.clone()), test_settings())
+        .unwrap()
+        .journal_with_id(JOURNAL)
 }
 
 #[tokio::test(start_paused = true)]
@@ -36,8 +39,8 @@ async fn a_leader_known_only_from_a_hint_is_found_again() {
     world.change(|log| log.members = vec![0, 1, 2]);
     let journal = journal(&world);
     journal.append(entry("first")).await.unwrap();
-    // Node 3, which the client does not know, joins and becomes the leader. The client learns its address only from the
-    // old leader's final message on the append stream.
+    // Node 3, which the client does not know, joins and becomes the leader. The client learns its
+    // address only from the old leader's final message on the append stream.
     world.change(|log| log.members = vec![1, 2, 3]);
     world.elect(Some(3));
     sleep(Duration::from_secs(1)).await;

@@ -23,11 +23,17 @@ async fn fill(world: &World, count: usize) {
 async fn take(tail: &mut TailStream, next: &mut Position, count: usize) -> Vec<String> {
     let mut texts = Vec::new();
     while texts.len() < count {
-        let run = timeout(Duration::from_secs(10), tail.next()).await.expect("no run arrived");
+        let run = timeout(Duration::from_secs(10), tail.next())
+            .await
+            .expect("no run arrived");
         let run = run.expect("the stream ended").expect("a run");
         assert_eq!(run.from, *next);
         *next = run.to;
-        texts.extend(run.entries.iter().map(|e| String::from_utf8(e.payload.to_vec()).unwrap()));
+        texts.extend(
+            run.entries
+                .iter()
+                .map(|e| String::from_utf8(e.payload.to_vec()).unwrap()),
+        );
     }
     texts
 }
@@ -38,13 +44,19 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
 
 async fn end_of(mut tail: TailStream) -> TailError {
     let end = loop {
-        match timeout(Duration::from_secs(10), tail.next()).await.expect("nothing arrived") {
+        match timeout(Duration::from_secs(10), tail.next())
+            .await
+            .expect("nothing arrived")
+        {
             Some(Ok(_)) => {}
             Some(Err(error)) => break error,
             None => panic!("the stream ended without an error"),
         }
     };
-    assert!(tail.next().await.is_none(), "the stream continued after its end");
+    assert!(
+        tail.next().await.is_none(),
+        "the stream continued after its end"
+    );
     end
 }
 
@@ -80,7 +92,9 @@ async fn a_tail_fails_over_when_its_node_dies() {
 async fn a_tail_leaves_a_node_that_is_behind() {
     let world = World::new(3);
     fill(&world, 3).await;
-    world.script(0, |script| script.tails.extend([OnTail::Behind, OnTail::Behind]));
+    world.script(0, |script| {
+        script.tails.extend([OnTail::Behind, OnTail::Behind])
+    });
     let mut next = Position(2);
     let mut tail = world.journal().tail(next).await.unwrap();
     assert_eq!(take(&mut tail, &mut next, 3).await, numbers(0..3));
@@ -107,18 +121,31 @@ async fn invalid_runs_break_the_tail() {
         crc: crc32fast::hash(b"x"),
         ..Default::default()
     };
-    let run = |from, to, entries| wire::TailRun { from, to, entries, watermark: to, term: 1, ..Default::default() };
+    let run = |from, to, entries| wire::TailRun {
+        from,
+        to,
+        entries,
+        watermark: to,
+        term: 1,
+        ..Default::default()
+    };
     let flipped = wire::TailEntry { crc: 7, ..good(2) };
     let cases = [
         ("a hole", run(3, 4, vec![good(3)]), 2),
         ("a repetition", run(1, 2, vec![good(1)]), 2),
         ("a flipped bit", run(2, 3, vec![flipped]), 2),
-        ("two entries at one position", run(2, 4, vec![good(2), good(2)]), 2),
+        (
+            "two entries at one position",
+            run(2, 4, vec![good(2), good(2)]),
+            2,
+        ),
         ("an entry beyond its run", run(2, 3, vec![good(3)]), 3),
     ];
     for (what, run, position) in cases {
         let world = World::new(1);
-        let reply = wire::TailReply { kind: Some(Kind::Run(run)) };
+        let reply = wire::TailReply {
+            kind: Some(Kind::Run(run)),
+        };
         world.script(0, |script| script.tails.push_back(OnTail::Reply(reply)));
         let tail = world.journal().tail(Position(2)).await.unwrap();
         match end_of(tail).await {
@@ -131,7 +158,9 @@ async fn invalid_runs_break_the_tail() {
 #[tokio::test(start_paused = true)]
 async fn an_empty_gap_is_a_protocol_violation() {
     let world = World::new(1);
-    let reply = wire::TailReply { kind: Some(Kind::Gap(wire::Gap { start: 2 })) };
+    let reply = wire::TailReply {
+        kind: Some(Kind::Gap(wire::Gap { start: 2 })),
+    };
     world.script(0, |script| script.tails.push_back(OnTail::Reply(reply)));
     let tail = world.journal().tail(Position(2)).await.unwrap();
     assert!(matches!(end_of(tail).await, TailError::Failed(_)));
@@ -171,7 +200,10 @@ async fn a_tail_can_be_read_from_the_nearest_node() {
     let world = World::new(3);
     fill(&world, 2).await;
     world.kill(0);
-    let settings = Settings { tail_from: TailFrom::Nearest, ..test_settings() };
+    let settings = Settings {
+        tail_from: TailFrom::Nearest,
+        ..test_settings()
+    };
     let mut next = Position(2);
     let mut tail = world.journal_with(settings).tail(next).await.unwrap();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
@@ -189,7 +221,11 @@ async fn a_silent_node_is_left_when_others_have_more() {
     journal.check_tail().await.unwrap();
     let begun = Instant::now();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,17 +234,26 @@ async fn a_client_that_only_reads_detects_a_cut_off_node() {
     fill(&world, 2).await;
     world.script(2, |script| script.tails.push_back(OnTail::Silence));
     let mut next = Position(2);
-    let mut tail = world.journal().tail_at(next, TailFrom::Node(world.address(2))).await.unwrap();
+    let mut tail = world
+        .journal()
+        .tail_at(next, TailFrom::Node(world.address(2)))
+        .await
+        .unwrap();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
 }
 
-/// The reader leaves a node that is silent for longer than the stall timeout, and a slow run looks like silence until
-/// it has arrived completely. So the timeout must grow, or the reader would leave every node before the run arrives.
+/// The reader leaves a node that is silent for longer than the stall timeout, and a slow run looks
+/// like silence until it has arrived completely. So the timeout must grow, or the reader would
+/// leave every node before the run arrives.
 #[tokio::test(start_paused = true)]
 async fn a_run_that_is_slow_from_every_node_arrives() {
     let world = World::new(3);
     fill(&world, 2).await;
-    (0..3).for_each(|node| world.script(node, |script| script.run_takes = Some(Duration::from_secs(3))));
+    (0..3).for_each(|node| {
+        world.script(node, |script| {
+            script.run_takes = Some(Duration::from_secs(3))
+        })
+    });
     let mut next = Position(2);
     let mut tail = world.journal().tail(next).await.unwrap();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
@@ -218,12 +263,30 @@ async fn a_run_that_is_slow_from_every_node_arrives() {
 async fn one_node_with_invalid_runs_does_not_break_the_tail() {
     let world = World::new(3);
     fill(&world, 2).await;
-    let flipped = wire::TailEntry { position: 2, payload: Bytes::from_static(b"x"), crc: 7, ..Default::default() };
-    let run = wire::TailRun { from: 2, to: 3, entries: vec![flipped], watermark: 3, term: 1, ..Default::default() };
-    let reply = wire::TailReply { kind: Some(Kind::Run(run)) };
-    // After node 0's invalid run, the reader tries node 1, which is down, and then node 0 again. So node 0 sends the
-    // invalid run twice, which must not count as two nodes sending one.
-    world.script(0, |script| script.tails.extend([OnTail::Reply(reply.clone()), OnTail::Reply(reply)]));
+    let flipped = wire::TailEntry {
+        position: 2,
+        payload: Bytes::from_static(b"x"),
+        crc: 7,
+        ..Default::default()
+    };
+    let run = wire::TailRun {
+        from: 2,
+        to: 3,
+        entries: vec![flipped],
+        watermark: 3,
+        term: 1,
+        ..Default::default()
+    };
+    let reply = wire::TailReply {
+        kind: Some(Kind::Run(run)),
+    };
+    // After node 0's invalid run, the reader tries node 1, which is down, and then node 0 again. So
+    // node 0 sends the invalid run twice, which must not count as two nodes sending one.
+    world.script(0, |script| {
+        script
+            .tails
+            .extend([OnTail::Reply(reply.clone()), OnTail::Reply(reply)])
+    });
     world.kill(1);
     let mut next = Position(2);
     let mut tail = world.journal().tail(next).await.unwrap();
@@ -236,15 +299,21 @@ async fn flow_control_bounds_the_bytes_sent_to_a_slow_reader() {
     let payload = vec![b'x'; 256 << 10];
     let journal = world.journal();
     for _ in 0..64 {
-        journal.append(journal_client::Entry::new(payload.clone())).await.unwrap();
+        journal
+            .append(journal_client::Entry::new(payload.clone()))
+            .await
+            .unwrap();
     }
     let mut tail = journal.tail(Position(2)).await.unwrap();
     tail.next().await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let sent = read(&world.counts(0).tail_bytes);
-    // The limit is the flow-control window (2 MiB), plus 4 MiB for the runs that the node and the client are
-    // processing.
-    assert!(sent <= (2 << 20) + (4 << 20), "{sent} bytes to a reader that consumes nothing");
+    // The limit is the flow-control window (2 MiB), plus 4 MiB for the runs that the node and the
+    // client are processing.
+    assert!(
+        sent <= (2 << 20) + (4 << 20),
+        "{sent} bytes to a reader that consumes nothing"
+    );
     let mut count = 4;
     while count < 64 {
         count += tail.next().await.unwrap().unwrap().entries.len();
@@ -257,14 +326,20 @@ async fn only_opening_a_tail_can_time_out() {
     let world = World::new(2);
     fill(&world, 1).await;
     (0..2).for_each(|node| world.kill(node));
-    let journal = world.journal_with(crate::world::with_leader_timeout(Duration::from_millis(200)));
+    let journal = world.journal_with(crate::world::with_leader_timeout(Duration::from_millis(
+        200,
+    )));
     assert!(journal.tail(Position(2)).await.is_err());
     world.revive(0);
     let mut next = Position(2);
     let mut tail = journal.tail(next).await.unwrap();
     take(&mut tail, &mut next, 1).await;
     world.kill(0);
-    assert!(timeout(Duration::from_millis(500), tail.next()).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(500), tail.next())
+            .await
+            .is_err()
+    );
     world.revive(0);
     world.journal().append(entry("1")).await.unwrap();
     assert_eq!(take(&mut tail, &mut next, 1).await, numbers(1..2));

@@ -1,17 +1,17 @@
-//! Entry points for fuzzing the on-disk format: arbitrary bytes serve as a log's segments. A node does not use this
-//! module; `chaos/fuzz/` and `tests/fuzz/` call it.
+//! Entry points for fuzzing the on-disk format: arbitrary bytes serve as a log's segments. A node
+//! does not use this module; `chaos/fuzz/` and `tests/fuzz/` call it.
 //!
-//! Opening, reading, verifying and dumping must terminate without a panic on any input. A log that opens once must
-//! reopen with the same state.
+//! Opening, reading, verifying and dumping must terminate without a panic on any input. A log that
+//! opens once must reopen with the same state.
 
 use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
 use super::format::{
-    BLOCK, DATA_START, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, FrameKind, SealIndex,
-    SegmentHeader, TRAILER_BYTES, decode_table, decode_trailer, decode_versions, encode_trailer, file_name, get_u32,
-    get_u64, reseal,
+    BLOCK, DATA_START, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, FrameKind,
+    SealIndex, SegmentHeader, TRAILER_BYTES, decode_table, decode_trailer, decode_versions,
+    encode_trailer, file_name, get_u32, get_u64, reseal,
 };
 use super::types::{Error, Ids, Kind, LogEntry, LogId, Options, Stamp, Version, Vote};
 use super::{Log, Opened, Step, Writer, open};
@@ -20,15 +20,20 @@ use crate::disk::fault::FaultDisk;
 use crate::inspect::{dump, verify};
 
 const DIR: &str = "/disk/log";
-const IDS: Ids = Ids { cluster: 5, node: 6, group: 7 };
+const IDS: Ids = Ids {
+    cluster: 5,
+    node: 6,
+    group: 7,
+};
 /// Bytes of one segment in an input.
 const SEGMENT_BYTES: usize = 32 << 10;
 const SEGMENTS_MAX: usize = 4;
-/// [`formats`] decodes its input as a frame at this offset of a segment. A header is valid only if the offsets that it
-/// refers to are at most its own offset, so a large value makes more inputs valid.
+/// [`formats`] decodes its input as a frame at this offset of a segment. A header is valid only if
+/// the offsets that it refers to are at most its own offset, so a large value makes more inputs
+/// valid.
 const OFFSET: u64 = 1 << 30;
-/// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches the code that runs
-/// only on valid checksums.
+/// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches
+/// the code that runs only on valid checksums.
 const RESEAL: u8 = 1;
 
 /// Runs every decoder of the format on the same bytes.
@@ -61,12 +66,18 @@ pub fn formats(data: &[u8]) -> &'static str {
         assert!(again == data, "the index changed in a round trip");
     }
     let _ = decode_versions(&data.to_vec().into());
-    if header.is_some() { "a header" } else { "no header" }
+    if header.is_some() {
+        "a header"
+    } else {
+        "no header"
+    }
 }
 
 /// Opens a log whose segments are these bytes.
 pub fn log(data: &[u8]) -> &'static str {
-    let Some((flags, data)) = data.split_first() else { return "nothing" };
+    let Some((flags, data)) = data.split_first() else {
+        return "nothing";
+    };
     let disk = FaultDisk::new(1);
     let fs = disk.mount();
     let dir = Path::new(DIR);
@@ -81,23 +92,34 @@ pub fn log(data: &[u8]) -> &'static str {
     }
     fs.sync_dir(dir).expect("no fault is injected");
 
-    let verdict = verify::verify(fs.as_ref(), dir, IDS, Arc::new(|_| {})).expect("no fault is injected");
+    let verdict =
+        verify::verify(fs.as_ref(), dir, IDS, Arc::new(|_| {})).expect("no fault is injected");
     for path in dump::segments(fs.as_ref(), dir).expect("no fault is injected") {
         let dumped = dump::dump(fs.as_ref(), &path, |_| Ok(()), |_| Ok(()));
         dumped.expect("no fault is injected");
     }
     match open(fs.clone(), dir, IDS, options()) {
-        Ok(Opened::Ready { log, mut writer, .. }) => {
+        Ok(Opened::Ready {
+            log, mut writer, ..
+        }) => {
             read_all(&log);
             let before = state_of(&log);
             close(&log, &mut writer);
             drop((log, writer));
             match open(fs, dir, IDS, options()) {
-                Ok(Opened::Ready { log, .. }) => assert_eq!(state_of(&log), before, "reopening changed the state"),
-                Ok(Opened::Damaged(damaged)) => panic!("the reopened log is damaged: {:?}", damaged.holes()),
+                Ok(Opened::Ready { log, .. }) => {
+                    assert_eq!(state_of(&log), before, "reopening changed the state")
+                }
+                Ok(Opened::Damaged(damaged)) => {
+                    panic!("the reopened log is damaged: {:?}", damaged.holes())
+                }
                 Err(error) => panic!("the log does not reopen: {error}"),
             }
-            if verdict.is_sound() { "opened" } else { "opened, not sound" }
+            if verdict.is_sound() {
+                "opened"
+            } else {
+                "opened, not sound"
+            }
         }
         Ok(Opened::Damaged(damaged)) => {
             let _ = damaged.read(0, u64::MAX, 1 << 20);
@@ -144,19 +166,37 @@ pub fn frames() -> Vec<Vec<u8>> {
 }
 
 fn options() -> Options {
-    Options { segment_bytes: SEGMENT_BYTES as u64, ring_bytes: 0, frame_bytes: 600, ..Options::default() }
+    Options {
+        segment_bytes: SEGMENT_BYTES as u64,
+        ring_bytes: 0,
+        frame_bytes: 600,
+        ..Options::default()
+    }
 }
 
 fn put(fs: &dyn Fs, path: &Path, bytes: &[u8]) {
     let file = fs.create(path).expect("no fault is injected");
-    file.write_all_at(&[IoSlice::new(bytes)], 0).expect("no fault is injected");
+    file.write_all_at(&[IoSlice::new(bytes)], 0)
+        .expect("no fault is injected");
     file.sync().expect("no fault is injected");
 }
 
-type LogState = (Option<LogId>, Option<LogId>, Option<Vote>, Option<LogId>, Vec<Version>);
+type LogState = (
+    Option<LogId>,
+    Option<LogId>,
+    Option<Vote>,
+    Option<LogId>,
+    Vec<Version>,
+);
 
 fn state_of(log: &Log) -> LogState {
-    (log.last(), log.purged(), log.vote(), log.recovered_applied(), log.versions())
+    (
+        log.last(),
+        log.purged(),
+        log.vote(),
+        log.recovered_applied(),
+        log.versions(),
+    )
 }
 
 /// Reads all readable entries. A hole is not a failure, because the input may contain anything.
@@ -170,8 +210,19 @@ fn read_all(log: &Log) {
         match log.read_blocking(at, end, 4096) {
             Ok(entries) => {
                 let Some(last) = entries.last() else { break };
-                assert!(entries.iter().all(|entry| crc32fast::hash(&entry.body) == entry.crc), "bad checksum");
-                assert!(entries.iter().zip(at..).all(|(entry, at)| entry.id.position == at), "not in order");
+                assert!(
+                    entries
+                        .iter()
+                        .all(|entry| crc32fast::hash(&entry.body) == entry.crc),
+                    "bad checksum"
+                );
+                assert!(
+                    entries
+                        .iter()
+                        .zip(at..)
+                        .all(|(entry, at)| entry.id.position == at),
+                    "not in order"
+                );
                 at = last.id.position + 1;
             }
             Err(_) => at += 1,
@@ -198,25 +249,53 @@ fn close(log: &Log, writer: &mut Writer) {
 
 fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
     let opened = open(fs, Path::new(DIR), IDS, options()).expect("an undamaged log opens");
-    let Opened::Ready { log, mut writer, .. } = opened else { unreachable!("nothing has damaged this log") };
-    log.save_vote(Vote { term: opening, node: 6, committed: true }, Box::new(|_| {}));
+    let Opened::Ready {
+        log, mut writer, ..
+    } = opened
+    else {
+        unreachable!("nothing has damaged this log")
+    };
+    log.save_vote(
+        Vote {
+            term: opening,
+            node: 6,
+            committed: true,
+        },
+        Box::new(|_| {}),
+    );
     let next = log.last().map_or(0, |last| last.position + 1);
     for position in next..next + entries {
-        let kind = if position % 7 == 0 { Kind::Control } else { Kind::Entry };
+        let kind = if position % 7 == 0 {
+            Kind::Control
+        } else {
+            Kind::Entry
+        };
         let body = vec![position as u8; (position * 37 % 900) as usize];
-        let stamp = Stamp::new(position * 1000, ["", "a", "b"][position as usize % 3].into());
-        log.append(vec![LogEntry::new(LogId::new(opening, position), kind, body).stamped(stamp)], Box::new(|_| {}));
+        let stamp = Stamp::new(
+            position * 1000,
+            ["", "a", "b"][position as usize % 3].into(),
+        );
+        log.append(
+            vec![LogEntry::new(LogId::new(opening, position), kind, body).stamped(stamp)],
+            Box::new(|_| {}),
+        );
         let id = LogId::new(opening, position);
         if position % 9 == 0 {
             log.commit_hint(id);
-            log.save_version(Version { at: id, bytes: vec![7; 50].into() });
+            log.save_version(Version {
+                at: id,
+                bytes: vec![7; 50].into(),
+            });
             log.applied_hint(id);
         }
         if position % 3 == 0 {
             run(&mut writer);
         }
         if position > 0 && position % 18 == 0 {
-            log.purge(log.log_id_at(position - 9).expect("this position is not purged yet"));
+            log.purge(
+                log.log_id_at(position - 9)
+                    .expect("this position is not purged yet"),
+            );
         }
     }
     log.truncate_after(log.last().and_then(|last| log.log_id_at(last.position - 1)));
@@ -231,7 +310,9 @@ fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
 /// Offsets at which frames seem to begin.
 fn frames_of(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
     // Start at 1, because the first byte of an input holds the flags.
-    (1..bytes.len()).step_by(8).filter(|at| bytes.get(*at..at + 4) == Some(&FRAME_MAGIC.to_le_bytes()[..]))
+    (1..bytes.len())
+        .step_by(8)
+        .filter(|at| bytes.get(*at..at + 4) == Some(&FRAME_MAGIC.to_le_bytes()[..]))
 }
 
 fn reseal_segment(bytes: &mut [u8], number: u64) {
@@ -252,11 +333,15 @@ fn reseal_segment(bytes: &mut [u8], number: u64) {
     }
 }
 
-/// Recomputes the checksums of the frame at `at`, and makes its header valid for the given `segment` and `offset`.
+/// Recomputes the checksums of the frame at `at`, and makes its header valid for the given
+/// `segment` and `offset`.
 fn reseal_frame(bytes: &mut [u8], at: usize, segment: u64, offset: u64) {
     let payload_at = at + FRAME_HEADER_BYTES;
     let payload_len = get_u32(bytes, at + 32) as usize;
-    if let Some(end) = payload_at.checked_add(payload_len).filter(|end| *end <= bytes.len()) {
+    if let Some(end) = payload_at
+        .checked_add(payload_len)
+        .filter(|end| *end <= bytes.len())
+    {
         let rows = (get_u32(bytes, at + 44) & 0x00ff_ffff) as usize;
         let table = usize::try_from(get_u64(bytes, at + 184)).unwrap_or(usize::MAX);
         let checked = if bytes[at + 28] == FrameKind::Entries as u8 && table <= payload_len {
@@ -268,14 +353,21 @@ fn reseal_frame(bytes: &mut [u8], at: usize, segment: u64, offset: u64) {
         let crc = crc32fast::hash(checked);
         bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
     }
-    reseal::frame_header(&mut bytes[at..at + FRAME_HEADER_BYTES], &IDS, segment, offset);
+    reseal::frame_header(
+        &mut bytes[at..at + FRAME_HEADER_BYTES],
+        &IDS,
+        segment,
+        offset,
+    );
 }
 
 fn reseal_bodies(payload: &mut [u8], table: usize, rows: usize) {
     let mut body = table;
     for record in (0..rows.min(table / ENTRY_RECORD_BYTES)).map(|row| row * ENTRY_RECORD_BYTES) {
         let end = body.saturating_add(get_u32(payload, record) as usize);
-        let Some(bytes) = payload.get(body..end) else { break };
+        let Some(bytes) = payload.get(body..end) else {
+            break;
+        };
         let crc = crc32fast::hash(bytes);
         payload[record + 4..record + 8].copy_from_slice(&crc.to_le_bytes());
         body = end;

@@ -1,12 +1,14 @@
-//! The storage engine: one journal's log (WAL) as a single ordered stream of checksummed frames in numbered segment
-//! files. This crate owns these files and their format. It may not know openraft, the network, or what a payload means.
+//! The storage engine: one journal's log (WAL) as a single ordered stream of checksummed frames in
+//! numbered segment files. This crate owns these files and their format. It may not know openraft,
+//! the network, or what a payload means.
 //!
-//! [`open`] runs crash recovery and returns three things. The [`Log`] is a handle that queues changes and reads
-//! entries; it can be cloned freely. The [`Writer`] writes and syncs the queued changes, and one thread or task must
-//! drive it. The [`Keeper`] preallocates and deletes files in the background.
+//! [`open`] runs crash recovery and returns three things. The [`Log`] is a handle that queues
+//! changes and reads entries; it can be cloned freely. The [`Writer`] writes and syncs the queued
+//! changes, and one thread or task must drive it. The [`Keeper`] preallocates and deletes files in
+//! the background.
 //!
-//! Each module imports only from the modules to its left: `types`, `disk` ← `format` ← `shared` ← `write` ← `recover` ←
-//! `repair` ← `read` ← `log` ← `open`.
+//! Each module imports only from the modules to its left: `types`, `disk` ← `format` ← `shared` ←
+//! `write` ← `recover` ← `repair` ← `read` ← `log` ← `open`.
 
 pub mod disk;
 mod format;
@@ -35,6 +37,6 @@ pub use format::{FrameHeader, FrameKind, NUMBERS_END, is_segment};
 pub use log::Log;
 pub use open::{Opened, open};
 pub use types::{
-    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version, Vote, WriterTable,
-    chain_next,
+    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version,
+    Vote, WriterTable, chain_next,
 };

@@ -1,14 +1,15 @@
-//! The handle to one journal's log (its WAL). A call that changes the log only queues a request. Entries are readable
-//! at once, and become durable later, in exactly the order of the calls. One writer empties the queue with group
-//! commit.
+//! The handle to one journal's log (its WAL). A call that changes the log only queues a request.
+//! Entries are readable at once, and become durable later, in exactly the order of the calls. One
+//! writer empties the queue with group commit.
 //!
-//! The log has two views. This handle's view includes every request, even one that is still queued. The writer's view
-//! includes only the requests that it has turned into frames. Readers see the handle's view. They get recent entries,
-//! including all unsynced ones, from an in-memory cache (the ring). They read older entries from the segments, at
-//! offsets that the index provides.
+//! The log has two views. This handle's view includes every request, even one that is still queued.
+//! The writer's view includes only the requests that it has turned into frames. Readers see the
+//! handle's view. They get recent entries, including all unsynced ones, from an in-memory cache
+//! (the ring). They read older entries from the segments, at offsets that the index provides.
 //!
-//! The queue has no limit of its own, because admission control (backpressure) limits the bytes before entries reach
-//! Raft. Admission control must check [`Log::queued_bytes`] before it admits more entries.
+//! The queue has no limit of its own, because admission control (backpressure) limits the bytes
+//! before entries reach Raft. Admission control must check [`Log::queued_bytes`] before it admits
+//! more entries.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,8 +27,8 @@ use crate::read;
 use crate::read::scrub::Scrubber;
 use crate::shared::{Item, Shared, State, failed_error};
 
-/// Maximum number of chain checksums from other nodes that a log remembers. A few are enough, because each node reports
-/// only the checksum at its own purge mark.
+/// Maximum number of chain checksums from other nodes that a log remembers. A few are enough,
+/// because each node reports only the checksum at its own purge mark.
 const REPORTED_CHAINS_MAX: usize = 8;
 
 /// A handle to the log of one journal on this node. Cheap to clone.
@@ -38,7 +39,10 @@ pub struct Log {
 
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Log").field("ids", &self.shared.ids).field("last", &self.last()).finish()
+        f.debug_struct("Log")
+            .field("ids", &self.shared.ids)
+            .field("last", &self.last())
+            .finish()
     }
 }
 
@@ -48,11 +52,12 @@ impl Log {
         &self.shared.options.name
     }
 
-    /// Appends entries, which must directly follow the last entry of the log. They are readable when this returns.
-    /// `done` is called when a sync covers them and all earlier requests.
+    /// Appends entries, which must directly follow the last entry of the log. They are readable
+    /// when this returns. `done` is called when a sync covers them and all earlier requests.
     ///
-    /// If one sync makes several appends durable, only the `done` of the newest append is called. The other callbacks
-    /// are dropped without a call. After a failure every `done` is called with the error.
+    /// If one sync makes several appends durable, only the `done` of the newest append is called.
+    /// The other callbacks are dropped without a call. After a failure every `done` is called with
+    /// the error.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
         let Some(first) = entries.first().map(|entry| entry.id) else {
             return self.barrier(done);
@@ -70,9 +75,15 @@ impl Log {
                 for entry in &entries {
                     state.ring.push(entry.clone());
                 }
-                self.shared.queued_bytes.fetch_add(weight, Ordering::Relaxed);
+                self.shared
+                    .queued_bytes
+                    .fetch_add(weight, Ordering::Relaxed);
                 let requested = Instant::now();
-                state.queue.push_back(Item::Entries { entries, done, requested });
+                state.queue.push_back(Item::Entries {
+                    entries,
+                    done,
+                    requested,
+                });
                 self.shared.wake_writer(state);
                 return;
             }
@@ -103,7 +114,10 @@ impl Log {
             if last.is_some_and(|last| !state.outline.contains(last))
                 || first_removed < next_position(state.outline.purged())
             {
-                return Err(format!("requested to truncate after {}, which is not in the log", id_or_none(last)));
+                return Err(format!(
+                    "requested to truncate after {}, which is not in the log",
+                    id_or_none(last)
+                ));
             }
             state.outline.cut(first_removed);
             state.versions.cut(first_removed);
@@ -116,12 +130,15 @@ impl Log {
         });
     }
 
-    /// Makes `upto` the purge mark. Entries up to the mark cannot be read any more, and the keeper deletes segments
-    /// that hold only purged entries. A mark beyond the end of the log empties the log.
+    /// Makes `upto` the purge mark. Entries up to the mark cannot be read any more, and the keeper
+    /// deletes segments that hold only purged entries. A mark beyond the end of the log empties the
+    /// log.
     pub fn purge(&self, upto: LogId) {
         self.enqueue(|shared, state| {
             // The log already begins after `upto`, so there is nothing to remove.
-            if upto.position < next_position(state.outline.purged()) || upto.position < state.outline.first_position() {
+            if upto.position < next_position(state.outline.purged())
+                || upto.position < state.outline.first_position()
+            {
                 return Ok(None);
             }
             if state.outline.contains(upto) {
@@ -131,7 +148,9 @@ impl Log {
                 state.ring.clear();
                 state.durable = None;
             } else {
-                return Err(format!("requested to purge up to {upto}, which is not in the log"));
+                return Err(format!(
+                    "requested to purge up to {upto}, which is not in the log"
+                ));
             }
             state.versions.purge(upto);
             shared.forget_holes(|hole| hole.last <= upto.position);
@@ -139,20 +158,22 @@ impl Log {
         });
     }
 
-    /// Records the id that Raft knows to be committed. The headers of later frames carry this hint, so it needs no
-    /// extra write.
+    /// Records the id that Raft knows to be committed. The headers of later frames carry this hint,
+    /// so it needs no extra write.
     pub fn commit_hint(&self, committed: LogId) {
         self.hint(|hints| hints.committed = Some(committed));
     }
 
-    /// Records the last id applied to the replicated state. The headers of later frames carry this hint, too.
+    /// Records the last id applied to the replicated state. The headers of later frames carry this
+    /// hint, too.
     pub fn applied_hint(&self, applied: LogId) {
         self.hint(|hints| hints.applied = Some(applied));
     }
 
-    /// Queues a hint behind all earlier requests, because the hint may refer to entries and versions in those requests.
-    /// Recovery uses only the last hint on disk, and drops it if its entry is not in the log. So if a hint reached the
-    /// disk before its entry, a crash could leave the log with no hint at all.
+    /// Queues a hint behind all earlier requests, because the hint may refer to entries and
+    /// versions in those requests. Recovery uses only the last hint on disk, and drops it if its
+    /// entry is not in the log. So if a hint reached the disk before its entry, a crash could leave
+    /// the log with no hint at all.
     fn hint(&self, note: impl FnOnce(&mut Hints)) {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
@@ -166,8 +187,8 @@ impl Log {
         }
     }
 
-    /// Stores a version of the state. This call takes no `done` callback, because a lost version can be computed again
-    /// by applying entries.
+    /// Stores a version of the state. This call takes no `done` callback, because a lost version
+    /// can be computed again by applying entries.
     pub fn save_version(&self, version: Version) {
         self.enqueue(|shared, state| {
             let weight = version.bytes.len();
@@ -177,8 +198,9 @@ impl Log {
         });
     }
 
-    /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is `chain`. If the log
-    /// contains exactly that id, the entries after it are kept; otherwise all entries are removed.
+    /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is
+    /// `chain`. If the log contains exactly that id, the entries after it are kept; otherwise all
+    /// entries are removed.
     pub fn install_snapshot(&self, version: Version, chain: u64, done: Done) {
         let shared = self.shared.clone();
         self.enqueue_answered(done, move |state, done| {
@@ -198,8 +220,15 @@ impl Log {
                 state.durable = None;
                 shared.forget_holes(|_| true);
             }
-            shared.queued_bytes.fetch_add(version.bytes.len(), Ordering::Relaxed);
-            Item::Snapshot { version, chain, kept, done }
+            shared
+                .queued_bytes
+                .fetch_add(version.bytes.len(), Ordering::Relaxed);
+            Item::Snapshot {
+                version,
+                chain,
+                kept,
+                done,
+            }
         });
     }
 
@@ -221,14 +250,14 @@ impl Log {
         self.shared.state.lock().outline.last()
     }
 
-    /// The id of the last entry that is synced on this node. If the log holds no synced entry, returns the newest
-    /// synced purge mark instead.
+    /// The id of the last entry that is synced on this node. If the log holds no synced entry,
+    /// returns the newest synced purge mark instead.
     pub fn durable(&self) -> Option<LogId> {
         self.shared.state.lock().durable
     }
 
-    /// The last id that the log would have after a crash at this moment. A queued truncation or snapshot changes
-    /// [`Log::durable`] at once, but changes this id only when it is synced.
+    /// The last id that the log would have after a crash at this moment. A queued truncation or
+    /// snapshot changes [`Log::durable`] at once, but changes this id only when it is synced.
     pub fn written(&self) -> Option<LogId> {
         self.shared.state.lock().written
     }
@@ -243,8 +272,8 @@ impl Log {
         self.shared.state.lock().recovered_applied
     }
 
-    /// The versions of the replicated state, oldest first. If the first one is at or below the purge mark, it serves as
-    /// Raft's snapshot.
+    /// The versions of the replicated state, oldest first. If the first one is at or below the
+    /// purge mark, it serves as Raft's snapshot.
     pub fn versions(&self) -> Vec<Version> {
         self.shared.state.lock().versions.as_slice().to_vec()
     }
@@ -254,8 +283,8 @@ impl Log {
         self.shared.state.lock().outline.id_at(position)
     }
 
-    /// The first id of each term that has entries in the log, followed by the log's last id unless that is already in
-    /// the list.
+    /// The first id of each term that has entries in the log, followed by the log's last id unless
+    /// that is already in the list.
     pub fn term_bounds(&self) -> Vec<LogId> {
         let state = self.shared.state.lock();
         let mut bounds = state.outline.term_starts().to_vec();
@@ -267,21 +296,23 @@ impl Log {
         bounds
     }
 
-    /// The chain checksum at a position that is present or is the purge mark. The entry must be written already: the
-    /// chain of an entry that is still queued is not known.
+    /// The chain checksum at a position that is present or is the purge mark. The entry must be
+    /// written already: the chain of an entry that is still queued is not known.
     pub fn chain_at_blocking(&self, position: u64) -> Result<u64, Error> {
         read::chain_at(&self.shared, position)
     }
 
-    /// The purge mark and its chain checksum. `None` if there is no mark, or if the checksum is not known.
+    /// The purge mark and its chain checksum. `None` if there is no mark, or if the checksum is not
+    /// known.
     pub fn purge_mark(&self) -> Option<(LogId, u64)> {
         self.shared.state.lock().purged_chain
     }
 
-    /// Records the chain checksum that another node reports for `at`. A purge up to `at` must store the checksum at
-    /// `at`, and normally computes it from the frame of that entry. If `at` is in a hole, the frame cannot be read, so
-    /// the purge uses the reported checksum instead. The part of the hole above `at` remains. Entries offered to repair
-    /// that part are accepted only if they continue the chain from the reported checksum.
+    /// Records the chain checksum that another node reports for `at`. A purge up to `at` must store
+    /// the checksum at `at`, and normally computes it from the frame of that entry. If `at` is in a
+    /// hole, the frame cannot be read, so the purge uses the reported checksum instead. The part of
+    /// the hole above `at` remains. Entries offered to repair that part are accepted only if they
+    /// continue the chain from the reported checksum.
     pub fn note_chain(&self, at: LogId, chain: u64) {
         let mut state = self.shared.state.lock();
         if state.outline.contains(at) && !state.reported_chains.contains(&(at, chain)) {
@@ -290,8 +321,8 @@ impl Log {
         }
     }
 
-    /// Reads entries of `[from, to)` from memory, up to `max_bytes`. The first entry is returned whatever its size.
-    /// `None` if `from` is not in memory.
+    /// Reads entries of `[from, to)` from memory, up to `max_bytes`. The first entry is returned
+    /// whatever its size. `None` if `from` is not in memory.
     pub fn read_cached(&self, from: u64, to: u64, max_bytes: usize) -> Option<Vec<LogEntry>> {
         let state = self.shared.state.lock();
         if from < next_position(state.outline.purged()) {
@@ -303,16 +334,23 @@ impl Log {
         (is_cached && !out.is_empty()).then_some(out)
     }
 
-    /// Reads and verifies entries of `[from, to)`, up to `max_bytes`, but at least one entry if the range has any.
-    /// Stops early at the end of the log or before a hole. If `from` itself is in a hole, returns [`Error::Damaged`].
-    pub fn read_blocking(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, Error> {
+    /// Reads and verifies entries of `[from, to)`, up to `max_bytes`, but at least one entry if the
+    /// range has any. Stops early at the end of the log or before a hole. If `from` itself is in a
+    /// hole, returns [`Error::Damaged`].
+    pub fn read_blocking(
+        &self,
+        from: u64,
+        to: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, Error> {
         read::read_blocking(&self.shared, from, to, max_bytes)
     }
 
-    /// Offers entries from a peer to repair holes. They are accepted only if they are provably the lost entries: their
-    /// ids and the resulting chain checksum must match. A segment is rewritten once two conditions hold: the entries of
-    /// all its holes have been offered, and the writer has moved on to another segment. Until then the offered entries
-    /// are kept, and the next offer retries the rewrite.
+    /// Offers entries from a peer to repair holes. They are accepted only if they are provably the
+    /// lost entries: their ids and the resulting chain checksum must match. A segment is rewritten
+    /// once two conditions hold: the entries of all its holes have been offered, and the writer has
+    /// moved on to another segment. Until then the offered entries are kept, and the next offer
+    /// retries the rewrite.
     pub fn patch_blocking(&self, entries: &[LogEntry]) -> Result<(), Error> {
         super::repair::patch_blocking(&self.shared, entries)
     }
@@ -329,13 +367,22 @@ impl Log {
 
     /// The holes that reads have found and that are still open.
     pub fn holes(&self) -> Vec<Hole> {
-        self.shared.holes.lock().iter().map(|open_hole| open_hole.hole.clone()).collect()
+        self.shared
+            .holes
+            .lock()
+            .iter()
+            .map(|open_hole| open_hole.hole.clone())
+            .collect()
     }
 
     /// Number of segments with holes that are not repaired yet.
     pub fn damaged_segments(&self) -> u64 {
         let holes = self.shared.holes.lock();
-        holes.iter().map(|open_hole| open_hole.hole.segment).collect::<BTreeSet<u64>>().len() as u64
+        holes
+            .iter()
+            .map(|open_hole| open_hole.hole.segment)
+            .collect::<BTreeSet<u64>>()
+            .len() as u64
     }
 
     /// Number of holes repaired by this process, including those found at startup.
@@ -352,14 +399,14 @@ impl Log {
         self.shared.index.read().disk_bytes() + self.shared.preallocator.ready_bytes()
     }
 
-    /// Disk space in use, excluding the preallocated segment and the unused part of the last segment. A trim reduces
-    /// it.
+    /// Disk space in use, excluding the preallocated segment and the unused part of the last
+    /// segment. A trim reduces it.
     pub fn written_bytes(&self) -> u64 {
         self.shared.index.read().written_bytes()
     }
 
-    /// Disk space of the synced entries above a position. The result may be too low; the error is smaller than
-    /// [`crate::Options::index_step_bytes`] plus one frame.
+    /// Disk space of the synced entries above a position. The result may be too low; the error is
+    /// smaller than [`crate::Options::index_step_bytes`] plus one frame.
     pub fn bytes_above(&self, position: u64) -> u64 {
         self.shared.index.read().bytes_above(position)
     }
@@ -371,7 +418,12 @@ impl Log {
 
     /// The fatal error after which nothing is written any more.
     pub fn failed(&self) -> Option<String> {
-        self.shared.state.lock().failed.as_ref().map(|why| why.to_string())
+        self.shared
+            .state
+            .lock()
+            .failed
+            .as_ref()
+            .map(|why| why.to_string())
     }
 
     /// Waits for the fatal error after which nothing is written any more, and returns it.
@@ -382,7 +434,8 @@ impl Log {
         self.failed().unwrap_or_default()
     }
 
-    /// Closes the log: the writer writes the queued requests and a clean-stop mark, syncs, and exits.
+    /// Closes the log: the writer writes the queued requests and a clean-stop mark, syncs, and
+    /// exits.
     pub fn close(&self) {
         let mut state = self.shared.state.lock();
         state.closing = true;
@@ -415,8 +468,8 @@ impl Log {
         done(Err(refused));
     }
 
-    /// Enqueues a request that has no callback. A request that contradicts the log is a bug in the caller: the log
-    /// stops with a fatal error, because a guess could lose entries.
+    /// Enqueues a request that has no callback. A request that contradicts the log is a bug in the
+    /// caller: the log stops with a fatal error, because a guess could lose entries.
     fn enqueue(&self, make: impl FnOnce(&Shared, &mut State) -> Result<Option<Item>, String>) {
         let result = {
             let mut state = self.shared.state.lock();
@@ -449,7 +502,11 @@ impl Outline {
             };
             if !fits {
                 return Err(io::Error::other(Error::Refused {
-                    why: format!("entry {} cannot follow {}", entry.id, id_or_none(trial_last)),
+                    why: format!(
+                        "entry {} cannot follow {}",
+                        entry.id,
+                        id_or_none(trial_last)
+                    ),
                 }));
             }
             trial_last = Some(entry.id);
@@ -480,15 +537,34 @@ mod tests {
     #[test]
     fn bytes_above_counts_the_entries_after_a_position() {
         const ENTRY_BYTES: u64 = 10_000;
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
-        let options = Options { segment_bytes: 128 << 10, index_step_bytes: 16 << 10, ..Options::default() };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let options = Options {
+            segment_bytes: 128 << 10,
+            index_step_bytes: 16 << 10,
+            ..Options::default()
+        };
         let opened = crate::open(FaultDisk::new(5).mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, mut writer, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let Ok(Opened::Ready {
+            log, mut writer, ..
+        }) = opened
+        else {
+            panic!("an empty disk is not damaged")
+        };
         assert_eq!(log.bytes_above(0), 0);
         for position in 1..=50 {
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES as usize]);
+            let entry = LogEntry::new(
+                LogId::new(1, position),
+                Kind::Entry,
+                vec![7; ENTRY_BYTES as usize],
+            );
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(batch) = writer.take() else { panic!("there is something to write") };
+            let Step::Write(batch) = writer.take() else {
+                panic!("there is something to write")
+            };
             let result = writer.perform(&batch);
             writer.done(batch, result);
         }
@@ -496,7 +572,10 @@ mod tests {
         for (position, entries) in [(0, 50), (1, 49), (25, 25), (49, 1), (50, 0), (99, 0)] {
             let bytes = log.bytes_above(position);
             let expected = entries * ENTRY_BYTES;
-            assert!(bytes + 30_000 > expected && bytes < expected + 80_000, "{bytes} above {position}");
+            assert!(
+                bytes + 30_000 > expected && bytes < expected + 80_000,
+                "{bytes} above {position}"
+            );
         }
         assert_eq!(log.bytes_above(50), 0, "nothing is above the last entry");
     }

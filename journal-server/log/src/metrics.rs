@@ -46,7 +46,9 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn new(ids: &Ids, options: &Options) -> Self {
-        let journal = options.metrics_label.map_or_else(|| ids.group.to_string(), str::to_owned);
+        let journal = options
+            .metrics_label
+            .map_or_else(|| ids.group.to_string(), str::to_owned);
         Metrics {
             sync_seconds: journal_segment_sync_seconds.series([&journal]),
             write_seconds: journal_segment_write_seconds.series([&journal]),

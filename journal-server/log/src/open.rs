@@ -1,5 +1,5 @@
-//! Opens a log: runs crash recovery, then builds the log, its writer and its keeper. If recovery finds damage, returns
-//! a [`Damaged`] log instead, which waits for repair.
+//! Opens a log: runs crash recovery, then builds the log, its writer and its keeper. If recovery
+//! finds damage, returns a [`Damaged`] log instead, which waits for repair.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -30,13 +30,24 @@ use crate::write::ops::DiskOps;
 /// An opened journal: ready, or damaged and in need of repair from its peers.
 #[expect(clippy::large_enum_variant, reason = "a journal is opened once")]
 pub enum Opened {
-    Ready { log: Log, writer: Writer, keeper: Keeper, report: Report },
+    Ready {
+        log: Log,
+        writer: Writer,
+        keeper: Keeper,
+        report: Report,
+    },
     Damaged(Damaged),
 }
 
 /// Opens the journal in `dir`. Creates it if it does not exist and [`Options::create`] allows that.
 pub fn open(fs: Arc<dyn Fs>, dir: &Path, ids: Ids, options: Options) -> Result<Opened, Error> {
-    open_at(LogLocation { fs, dir: dir.to_owned(), ids, options, repaired: 0 })
+    open_at(LogLocation {
+        fs,
+        dir: dir.to_owned(),
+        ids,
+        options,
+        repaired: 0,
+    })
 }
 
 fn open_at(location: LogLocation) -> Result<Opened, Error> {
@@ -55,27 +66,50 @@ impl Damaged {
 }
 
 /// Writes the start of a new incarnation to disk, and builds the log.
-fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallocated)>) -> Result<Opened, Error> {
+fn start(
+    location: LogLocation,
+    mut replay: Replay,
+    unused: Option<(u64, Preallocated)>,
+) -> Result<Opened, Error> {
     let recovered: Arc<OnceLock<Weak<Shared>>> = Arc::default();
     let lookup = {
         let recovered = recovered.clone();
-        Box::new(move |position| match recovered.get().and_then(Weak::upgrade) {
-            Some(shared) => chain_at(&shared, position),
-            None => Err(Error::Refused { why: "the journal is still being opened".into() }),
-        })
+        Box::new(
+            move |position| match recovered.get().and_then(Weak::upgrade) {
+                Some(shared) => chain_at(&shared, position),
+                None => Err(Error::Refused {
+                    why: "the journal is still being opened".into(),
+                }),
+            },
+        )
     };
     let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, true);
-    // Begin the new incarnation with a State frame. (If `opened` is true, a new segment was just begun, and already
-    // starts with such a frame.) The frame records the recovered state, so the next recovery cannot bring back what
-    // this recovery has dropped. The frame also proves that all earlier frames were synced.
+    // Begin the new incarnation with a State frame. (If `opened` is true, a new segment was just
+    // begun, and already starts with such a frame.) The frame records the recovered state, so the
+    // next recovery cannot bring back what this recovery has dropped. The frame also proves that
+    // all earlier frames were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
-        if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
+        if opened {
+            Ok(())
+        } else {
+            layout.state(ops, SUB_INCARNATION)
+        }
     };
-    continuation.write(begin_incarnation).map_err(location.writing())?;
-    let Continuation { mut layout, preallocator, mut index, .. } = continuation;
-    index.set_written(layout.registers.outline.purged(), layout.registers.outline.last());
-    // Only a later frame can prove to recovery that the State frame itself was synced. `Missing` makes the writer add a
-    // Mark frame for that purpose once it is idle.
+    continuation
+        .write(begin_incarnation)
+        .map_err(location.writing())?;
+    let Continuation {
+        mut layout,
+        preallocator,
+        mut index,
+        ..
+    } = continuation;
+    index.set_written(
+        layout.registers.outline.purged(),
+        layout.registers.outline.last(),
+    );
+    // Only a later frame can prove to recovery that the State frame itself was synced. `Missing`
+    // makes the writer add a Mark frame for that purpose once it is idle.
     layout.proof = SyncProof::Missing;
 
     let registers = &layout.registers;
@@ -87,7 +121,10 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallo
         hints: Default::default(),
         queue: Default::default(),
         rewinds_queued: 0,
-        ring: Ring::new(location.options.ring_bytes, location.options.ring_budget.clone()),
+        ring: Ring::new(
+            location.options.ring_bytes,
+            location.options.ring_budget.clone(),
+        ),
         durable: last,
         written: last,
         purged_durable: registers.outline.purged(),
@@ -118,10 +155,20 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallo
         repaired: AtomicU64::new(location.repaired),
     });
     shared.metrics.torn_frames.increment(report.torn_frames);
-    shared.metrics.damaged_frames.increment(report.damaged_frames);
+    shared
+        .metrics
+        .damaged_frames
+        .increment(report.damaged_frames);
     // `set` cannot fail, because this is the only place that sets the cell.
     let _ = recovered.set(Arc::downgrade(&shared));
-    let log = Log { shared: shared.clone() };
+    let log = Log {
+        shared: shared.clone(),
+    };
     let keeper = Keeper::new(shared.clone());
-    Ok(Opened::Ready { log, writer: Writer::new(shared, layout), keeper, report })
+    Ok(Opened::Ready {
+        log,
+        writer: Writer::new(shared, layout),
+        keeper,
+        report,
+    })
 }

@@ -1,5 +1,5 @@
-//! The types of the storage engine: log ids, votes, entries, versions, holes, errors. They are plain values; only the
-//! `format` module knows how they are encoded on disk.
+//! The types of the storage engine: log ids, votes, entries, versions, holes, errors. They are
+//! plain values; only the `format` module knows how they are encoded on disk.
 
 use std::fmt;
 use std::io;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use proto::ENTRY_OVERHEAD_BYTES;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Identity of a log entry. If two logs hold the same id, they hold the same entry at that position, and the same
-/// entries at all lower positions.
+/// Identity of a log entry. If two logs hold the same id, they hold the same entry at that
+/// position, and the same entries at all lower positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
     pub term: u64,
@@ -73,11 +73,12 @@ impl Kind {
     }
 }
 
-/// When a leader admitted a client's entry, and which client appended it. Entries that no client appended have the
-/// default stamp.
+/// When a leader admitted a client's entry, and which client appended it. Entries that no client
+/// appended have the default stamp.
 ///
-/// The leader chooses the time. No decision of the log depends on it, because it may run backward from one entry to
-/// the next. `writer` is the name in the client's certificate, and is empty without TLS.
+/// The leader chooses the time. No decision of the log depends on it, because it may run backward
+/// from one entry to the next. `writer` is the name in the client's certificate, and is empty
+/// without TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stamp {
     time_ms: u64,
@@ -90,12 +91,19 @@ impl Stamp {
     /// Maximum length of a writer's name in bytes, because the length is stored in one byte.
     pub const WRITER_BYTES_MAX: usize = u8::MAX as usize;
 
-    /// Creates a stamp that fits the format: clamps the time to `TIME_MS_MAX` and truncates the name to
-    /// `WRITER_BYTES_MAX`.
+    /// Creates a stamp that fits the format: clamps the time to `TIME_MS_MAX` and truncates the
+    /// name to `WRITER_BYTES_MAX`.
     pub fn new(time_ms: u64, writer: Arc<str>) -> Stamp {
         let end = writer.floor_char_boundary(Self::WRITER_BYTES_MAX);
-        let writer = if end < writer.len() { writer[..end].into() } else { writer };
-        Stamp { time_ms: time_ms.min(Self::TIME_MS_MAX), writer }
+        let writer = if end < writer.len() {
+            writer[..end].into()
+        } else {
+            writer
+        };
+        Stamp {
+            time_ms: time_ms.min(Self::TIME_MS_MAX),
+            writer,
+        }
     }
 
     /// Milliseconds since 1970.
@@ -108,8 +116,8 @@ impl Stamp {
     }
 }
 
-/// The distinct writers (client names) of a list of entries. Each entry refers to its writer by a small number: 0 means
-/// no writer, and `n` means the name at index `n - 1`.
+/// The distinct writers (client names) of a list of entries. Each entry refers to its writer by a
+/// small number: 0 means no writer, and `n` means the name at index `n - 1`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriterTable(Vec<Arc<str>>);
 
@@ -118,8 +126,12 @@ impl WriterTable {
         if writer.is_empty() {
             return 0;
         }
-        // Search from the end and compare pointers first, because consecutive entries usually share the same `Arc`.
-        let known = self.0.iter().rposition(|known| Arc::ptr_eq(known, writer) || known == writer);
+        // Search from the end and compare pointers first, because consecutive entries usually share
+        // the same `Arc`.
+        let known = self
+            .0
+            .iter()
+            .rposition(|known| Arc::ptr_eq(known, writer) || known == writer);
         let index = known.unwrap_or_else(|| {
             self.0.push(writer.clone());
             self.0.len() - 1
@@ -146,7 +158,8 @@ impl<T: Into<Arc<str>>> FromIterator<T> for WriterTable {
     }
 }
 
-/// One entry of the log. `crc` is the CRC-32 (IEEE) of `body`; the code that creates the body computes it.
+/// One entry of the log. `crc` is the CRC-32 (IEEE) of `body`; the code that creates the body
+/// computes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     pub id: LogId,
@@ -159,7 +172,13 @@ pub struct LogEntry {
 impl LogEntry {
     pub fn new(id: LogId, kind: Kind, body: impl Into<Bytes>) -> Self {
         let body = body.into();
-        LogEntry { id, kind, crc: crc32fast::hash(&body), stamp: Stamp::default(), body }
+        LogEntry {
+            id,
+            kind,
+            crc: crc32fast::hash(&body),
+            stamp: Stamp::default(),
+            body,
+        }
     }
 
     pub fn stamped(self, stamp: Stamp) -> Self {
@@ -177,8 +196,8 @@ impl LogEntry {
     }
 }
 
-/// Extends the checksum `chain` by one entry. The result depends only on the entries up to `id`, so all nodes compute
-/// the same checksum for the same log id. The chain of a new, empty log is 0.
+/// Extends the checksum `chain` by one entry. The result depends only on the entries up to `id`, so
+/// all nodes compute the same checksum for the same log id. The chain of a new, empty log is 0.
 pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) -> u64 {
     const FIXED_BYTES: usize = 37;
     let writer = stamp.writer.as_bytes();
@@ -194,13 +213,15 @@ pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) ->
     xxh3_64(&bytes[..end])
 }
 
-/// The chain checksum at a purge mark that lies beyond the log's last entry. This log never held all entries up to such
-/// a mark, so it cannot compute their checksum, and starts a new chain at the mark.
+/// The chain checksum at a purge mark that lies beyond the log's last entry. This log never held
+/// all entries up to such a mark, so it cannot compute their checksum, and starts a new chain at
+/// the mark.
 pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
     chain_next(0, mark, Kind::Blank, 0, &Stamp::default())
 }
 
-/// One version of the replicated state and membership, in force from `at` on. The log does not interpret the bytes.
+/// One version of the replicated state and membership, in force from `at` on. The log does not
+/// interpret the bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     pub at: LogId,
@@ -217,48 +238,53 @@ pub struct Ids {
 
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Size in bytes to which a segment is preallocated. A segment grows beyond it if a frame does not fit.
+    /// Size in bytes to which a segment is preallocated. A segment grows beyond it if a frame does
+    /// not fit.
     pub segment_bytes: u64,
-    /// Preallocate the next segment. If false, writes take longer, but the log uses only the disk space of its frames.
+    /// Preallocate the next segment. If false, writes take longer, but the log uses only the disk
+    /// space of its frames.
     pub preallocate: bool,
-    /// Nothing is preallocated while recent write batches have more than this many bytes on average. Preallocation
-    /// saves each sync a small write of metadata, but makes the disk write every byte twice, so it pays only for small
-    /// batches.
+    /// Nothing is preallocated while recent write batches have more than this many bytes on
+    /// average. Preallocation saves each sync a small write of metadata, but makes the disk write
+    /// every byte twice, so it pays only for small batches.
     pub preallocate_batch_bytes: u64,
-    /// Bytes of synced entries kept in memory for readers. Entries that are not synced are kept in any case.
+    /// Bytes of synced entries kept in memory for readers. Entries that are not synced are kept in
+    /// any case.
     pub ring_bytes: usize,
-    /// Limits the entries that several logs together keep in memory. It applies in addition to `ring_bytes`.
+    /// Limits the entries that several logs together keep in memory. It applies in addition to
+    /// `ring_bytes`.
     pub ring_budget: Arc<RingBudget>,
     /// Maximum number of bytes that one sync covers (a single append may exceed it).
     pub batch_bytes: usize,
     pub batch_entries: usize,
     /// Maximum number of bytes of entries in one frame (a single entry may exceed it).
     pub frame_bytes: usize,
-    /// How long the queue must have been empty before the writer adds an idle mark: a frame that proves that the last
-    /// write batch was synced.
+    /// How long the queue must have been empty before the writer adds an idle mark: a frame that
+    /// proves that the last write batch was synced.
     pub idle_mark: Duration,
     /// Distance in bytes between the frames that the sparse index points to.
     pub index_step_bytes: u64,
-    /// Create the log if it does not exist. If false, opening a log that has no readable segment fails with
-    /// `Error::Lost`.
+    /// Create the log if it does not exist. If false, opening a log that has no readable segment
+    /// fails with `Error::Lost`.
     pub create: bool,
-    /// Read every segment frame by frame at startup. If false, recovery reads only a sealed segment's footer where that
-    /// is enough.
+    /// Read every segment frame by frame at startup. If false, recovery reads only a sealed
+    /// segment's footer where that is enough.
     pub read_all: bool,
     /// Bytes that one scrubber step reads.
     pub scrub_step_bytes: u64,
     /// Observes every write batch, and every sync that the writer waits for.
     pub sync_watch: Option<Arc<dyn SyncWatch>>,
-    /// The value of the label `journal` in the log's metrics; `None` uses the group id. Short-lived logs share one
-    /// value, because the metrics recorder keeps every label value for ever.
+    /// The value of the label `journal` in the log's metrics; `None` uses the group id. Short-lived
+    /// logs share one value, because the metrics recorder keeps every label value for ever.
     pub metrics_label: Option<&'static str>,
     /// The journal's name in log lines.
     pub name: Arc<str>,
 }
 
-/// A memory budget that several logs share for their recent entries. Each log evicts entries until it holds no more
-/// bytes than the budget has free. So the largest logs evict first, and busy logs converge to equal shares. An idle log
-/// frees its memory, so it does not reduce the shares of the busy ones.
+/// A memory budget that several logs share for their recent entries. Each log evicts entries until
+/// it holds no more bytes than the budget has free. So the largest logs evict first, and busy logs
+/// converge to equal shares. An idle log frees its memory, so it does not reduce the shares of the
+/// busy ones.
 #[derive(Debug)]
 pub struct RingBudget {
     bytes_max: usize,
@@ -267,16 +293,23 @@ pub struct RingBudget {
 
 impl RingBudget {
     pub fn new(bytes_max: usize) -> RingBudget {
-        RingBudget { bytes_max, held: AtomicUsize::new(0) }
+        RingBudget {
+            bytes_max,
+            held: AtomicUsize::new(0),
+        }
     }
 
-    /// The bytes by which the logs exceed the budget. They can exceed it because a log never evicts an unsynced entry.
+    /// The bytes by which the logs exceed the budget. They can exceed it because a log never evicts
+    /// an unsynced entry.
     pub fn excess(&self) -> usize {
-        self.held.load(Ordering::Relaxed).saturating_sub(self.bytes_max)
+        self.held
+            .load(Ordering::Relaxed)
+            .saturating_sub(self.bytes_max)
     }
 
     pub(crate) fn free(&self) -> usize {
-        self.bytes_max.saturating_sub(self.held.load(Ordering::Relaxed))
+        self.bytes_max
+            .saturating_sub(self.held.load(Ordering::Relaxed))
     }
 
     pub(crate) fn take(&self, bytes: usize) {
@@ -295,14 +328,16 @@ impl Default for RingBudget {
     }
 }
 
-/// Measures syncs and write batches while they run, so that a stalled disk is detected before the call returns.
+/// Measures syncs and write batches while they run, so that a stalled disk is detected before the
+/// call returns.
 pub trait SyncWatch: fmt::Debug + Send + Sync {
     /// Runs one sync.
     fn watch(&self, sync: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
     /// Begins a sync in simulated time. The sync ends when the returned value is dropped.
     fn begins(&self) -> Box<dyn Send>;
-    /// Begins a write batch. The batch ends when the returned value is dropped. The whole batch is watched, because a
-    /// frozen file system blocks the writes, and the batch then never reaches its sync.
+    /// Begins a write batch. The batch ends when the returned value is dropped. The whole batch is
+    /// watched, because a frozen file system blocks the writes, and the batch then never reaches
+    /// its sync.
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
         Box::new(())
     }
@@ -331,8 +366,9 @@ impl Default for Options {
     }
 }
 
-/// The completion callback of a request, called once. The exception is [`crate::Log::append`]: if one sync covers
-/// several appends, only the newest append's callback is called, and the others are dropped.
+/// The completion callback of a request, called once. The exception is [`crate::Log::append`]: if
+/// one sync covers several appends, only the newest append's callback is called, and the others are
+/// dropped.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Positions that were synced on this node and cannot be read any more.
@@ -350,7 +386,8 @@ pub struct Hole {
     pub chain_before: Option<u64>,
     /// The id at position `last`.
     pub after: LogId,
-    /// The chain checksum at `after`, if it is known. The entries that repair the hole must reproduce it.
+    /// The chain checksum at `after`, if it is known. The entries that repair the hole must
+    /// reproduce it.
     pub chain_after: Option<u64>,
     /// The number of the damaged segment. The damage lies in its bytes `offset..end`.
     pub segment: u64,
@@ -375,7 +412,8 @@ pub enum Error {
     /// The files are inconsistent, and cannot be repaired.
     #[error("{}: {why}", path.display())]
     Invalid { path: PathBuf, why: String },
-    /// Segments that must exist are missing at this path, so entries and votes of this node are lost.
+    /// Segments that must exist are missing at this path, so entries and votes of this node are
+    /// lost.
     #[error("{}: missing, so this node has lost entries and votes: it must be replaced (journal members replace)", .0.display())]
     Lost(PathBuf),
     #[error("damaged: {hole}")]
@@ -383,7 +421,8 @@ pub enum Error {
     /// The position was purged; `first` is the lowest one that may be asked for.
     #[error("the entries below position {first} were purged from this node's log")]
     Purged { first: u64 },
-    /// A repair does not fit the log, for example because a peer offered other entries. Nothing was changed.
+    /// A repair does not fit the log, for example because a peer offered other entries. Nothing was
+    /// changed.
     #[error("refused: {why}")]
     Refused { why: String },
     /// A write or a sync failed earlier. This error is final.
@@ -401,8 +440,12 @@ impl Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         match error {
-            Error::Io { what, source } => io::Error::new(source.kind(), format!("{what}: {source}")),
-            Error::Damaged { .. } | Error::Invalid { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
+            Error::Io { what, source } => {
+                io::Error::new(source.kind(), format!("{what}: {source}"))
+            }
+            Error::Damaged { .. } | Error::Invalid { .. } => {
+                io::Error::new(io::ErrorKind::InvalidData, error)
+            }
             Error::Lost(_) => io::Error::new(io::ErrorKind::NotFound, error),
             other => io::Error::other(other),
         }

@@ -1,5 +1,5 @@
-//! Compares the simulated disk with the real one: the same calls must return the same results and leave the same bytes
-//! on both, as long as no fault is injected.
+//! Compares the simulated disk with the real one: the same calls must return the same results and
+//! leave the same bytes on both, as long as no fault is injected.
 
 #![allow(clippy::unwrap_used)]
 
@@ -29,8 +29,16 @@ enum Call {
     RemoveDir,
     SyncDir,
     List,
-    Write { name: Name, offset: u64, parts: Vec<Vec<u8>> },
-    Read { name: Name, offset: u64, len: usize },
+    Write {
+        name: Name,
+        offset: u64,
+        parts: Vec<Vec<u8>>,
+    },
+    Read {
+        name: Name,
+        offset: u64,
+        len: usize,
+    },
     Sync(Name),
     Len(Name),
     DropCache(Name),
@@ -98,11 +106,20 @@ impl Side {
             Call::RemoveDir => nothing(self.fs.remove_dir(&self.dir)),
             Call::SyncDir => nothing(self.fs.sync_dir(&self.dir)),
             Call::List => self.fs.list(&self.dir).map(|paths| {
-                let names = paths.iter().map(|path| path.file_name().expect("it has a name"));
-                names.flat_map(|name| name.as_encoded_bytes().to_vec()).collect()
+                let names = paths
+                    .iter()
+                    .map(|path| path.file_name().expect("it has a name"));
+                names
+                    .flat_map(|name| name.as_encoded_bytes().to_vec())
+                    .collect()
             }),
-            Call::Write { name, offset, parts } => {
-                let slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
+            Call::Write {
+                name,
+                offset,
+                parts,
+            } => {
+                let slices: Vec<IoSlice<'_>> =
+                    parts.iter().map(|part| IoSlice::new(part)).collect();
                 nothing(self.open.get(name)?.write_all_at(&slices, *offset))
             }
             Call::Read { name, offset, len } => {
@@ -111,7 +128,11 @@ impl Side {
                 read.map(|()| buffer)
             }
             Call::Sync(name) => nothing(self.open.get(name)?.sync()),
-            Call::Len(name) => self.open.get(name)?.len().map(|len| len.to_le_bytes().to_vec()),
+            Call::Len(name) => self
+                .open
+                .get(name)?
+                .len()
+                .map(|len| len.to_le_bytes().to_vec()),
             Call::DropCache(name) => nothing(self.open.get(name)?.drop_cache()),
         };
         Some(done.map_err(|error| error.kind()))
@@ -130,7 +151,10 @@ impl Side {
             file.read_exact_at(&mut bytes, 0).unwrap();
             bytes
         };
-        paths.iter().map(|path| (path.strip_prefix(&self.dir).unwrap().into(), content(path))).collect()
+        paths
+            .iter()
+            .map(|path| (path.strip_prefix(&self.dir).unwrap().into(), content(path)))
+            .collect()
     }
 }
 
@@ -162,7 +186,8 @@ proptest! {
         }
         prop_assert_eq!(real.contents(), fault.contents());
 
-        // A kill must keep all data, synced or not. Once everything is synced, a power cut must keep all data, too.
+        // A kill must keep all data, synced or not. Once everything is synced, a power cut must
+        // keep all data, too.
         let whole = fault.contents();
         disk.kill();
         fault.fs = disk.mount();

@@ -1,7 +1,7 @@
 //! Authentication: a caller's identity is the names in the client certificate of its connection.
 //!
-//! A [`Caller`] is put into the extensions of every request, and the access rules are applied to it. The content of a
-//! request cannot change the caller.
+//! A [`Caller`] is put into the extensions of every request, and the access rules are applied to
+//! it. The content of a request cannot change the caller.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use std::sync::Arc;
 pub enum Caller {
     /// No TLS. Rules call it `anonymous`.
     Anonymous,
-    /// The names in a certificate that the configured authority signed: first the common name, then the alternative
-    /// names.
+    /// The names in a certificate that the configured authority signed: first the common name, then
+    /// the alternative names.
     Certified { names: Vec<String> },
 }
 
@@ -34,7 +34,9 @@ impl Caller {
     pub fn writer(&self) -> Arc<str> {
         match self {
             Caller::Anonymous => Arc::default(),
-            Caller::Certified { names } => names.first().map_or_else(Arc::default, |name| name.as_str().into()),
+            Caller::Certified { names } => names
+                .first()
+                .map_or_else(Arc::default, |name| name.as_str().into()),
         }
     }
 
@@ -44,7 +46,9 @@ impl Caller {
             Caller::Anonymous => (Some(ANONYMOUS), &[][..]),
             Caller::Certified { names } => (None, &names[..]),
         };
-        anonymous.into_iter().chain(names.iter().map(String::as_str))
+        anonymous
+            .into_iter()
+            .chain(names.iter().map(String::as_str))
     }
 }
 
@@ -68,12 +72,17 @@ mod tests {
             "b.example".to_owned(),
         ])
         .unwrap();
-        params.distinguished_name.push(rcgen::DnType::CommonName, "b.example");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "b.example");
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
         let caller = Caller::of_certificate(certificate.der()).unwrap();
         assert_eq!(caller.to_string(), "b.example");
-        assert_eq!(caller.names().collect::<Vec<_>>(), ["b.example", "a.example", "127.0.0.1", "::1"]);
+        assert_eq!(
+            caller.names().collect::<Vec<_>>(),
+            ["b.example", "a.example", "127.0.0.1", "::1"]
+        );
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Limits for clients (admission control): their connections, the memory of requests and answers that are under way,
-//! and their turns on the runtime's thread (fair scheduling).
+//! Limits for clients (admission control): their connections, the memory of requests and answers
+//! that are under way, and their turns on the runtime's thread (fair scheduling).
 //!
-//! A client is identified by the first name of its certificate or, without TLS, its address. Each client has a share of
-//! the node's memory budget, so that a client's load slows down only that client (backpressure), and the node's memory
-//! has a bound. Calls from other nodes of the cluster are not charged to this budget, because replication must not wait
-//! for clients.
+//! A client is identified by the first name of its certificate or, without TLS, its address. Each
+//! client has a share of the node's memory budget, so that a client's load slows down only that
+//! client (backpressure), and the node's memory has a bound. Calls from other nodes of the cluster
+//! are not charged to this budget, because replication must not wait for clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,34 +20,35 @@ use tokio::time::Instant;
 
 use crate::api::caller::Caller;
 
-/// The node's memory budget for all clients together, in bytes. It covers requests that are being received and answers
-/// that are being sent.
+/// The node's memory budget for all clients together, in bytes. It covers requests that are being
+/// received and answers that are being sent.
 const NODE_BYTES: usize = 1 << 30;
 /// Largest share of one client, in bytes.
 const CLIENT_BYTES: usize = NODE_BYTES / 4;
-/// Connection limit for all clients together. Each connection uses a file descriptor, and some descriptors must be left
-/// for the segments.
+/// Connection limit for all clients together. Each connection uses a file descriptor, and some
+/// descriptors must be left for the segments.
 const NODE_CONNECTIONS: usize = 4096;
 /// Connection limit for one client.
 const CLIENT_CONNECTIONS: usize = 1024;
-/// Extra connections beyond [`NODE_CONNECTIONS`]. They are reserved for other nodes, because clients must not be able
-/// to block the heartbeats of those nodes.
+/// Extra connections beyond [`NODE_CONNECTIONS`]. They are reserved for other nodes, because
+/// clients must not be able to block the heartbeats of those nodes.
 const PEER_CONNECTIONS: usize = 256;
-/// Approximate limit on the bytes that one client has sent, over all its connections, and that this node has not read
-/// yet. HTTP/2's flow control enforces the limit.
+/// Approximate limit on the bytes that one client has sent, over all its connections, and that this
+/// node has not read yet. HTTP/2's flow control enforces the limit.
 const CLIENT_WINDOW_BYTES: u32 = 64 << 20;
 /// Bounds of the flow control window of one connection, in bytes.
 const WINDOW_BYTES_MIN: u32 = 1 << 20;
 const WINDOW_BYTES_MAX: u32 = 16 << 20;
-/// How long a request may wait for its client's budget. The limit breaks a deadlock: several requests of one client may
-/// each hold a part of the budget, and each wait for more.
+/// How long a request may wait for its client's budget. The limit breaks a deadlock: several
+/// requests of one client may each hold a part of the budget, and each wait for more.
 pub const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which the tasks of all clients together may run before they yield to Raft and the sockets. It is far below
-/// the heartbeat interval, and long enough that yielding has no measurable cost.
+/// Time for which the tasks of all clients together may run before they yield to Raft and the
+/// sockets. It is far below the heartbeat interval, and long enough that yielding has no measurable
+/// cost.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// The lock that a client's task must acquire to run. Its value is the time for which client tasks have run since the
-/// last yield.
+/// The lock that a client's task must acquire to run. Its value is the time for which client tasks
+/// have run since the last yield.
 type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 
 /// All clients of a node.
@@ -66,13 +67,14 @@ pub struct Client {
     bytes: Arc<Semaphore>,
     node_bytes: Arc<Semaphore>,
     connections: AtomicUsize,
-    /// A task of this client takes this lock before it waits for `node_turn`. So each client has at most one task
-    /// waiting there, and clients take turns.
+    /// A task of this client takes this lock before it waits for `node_turn`. So each client has at
+    /// most one task waiting there, and clients take turns.
     turn: tokio::sync::Mutex<()>,
     node_turn: NodeTurn,
 }
 
-/// Bytes taken from the memory budgets of a client and of the node. Dropping the charge returns them.
+/// Bytes taken from the memory budgets of a client and of the node. Dropping the charge returns
+/// them.
 #[derive(Debug)]
 pub struct Charge {
     client: OwnedSemaphorePermit,
@@ -83,7 +85,8 @@ pub struct Charge {
 #[derive(Debug)]
 pub struct ConnectionSlot {
     pub client: Arc<Client>,
-    /// The flow control window: how many bytes the other end may send on this connection ahead of this node's reads.
+    /// The flow control window: how many bytes the other end may send on this connection ahead of
+    /// this node's reads.
     pub window_bytes: u32,
     all: Arc<AtomicUsize>,
 }
@@ -91,7 +94,12 @@ pub struct ConnectionSlot {
 impl Default for Clients {
     fn default() -> Self {
         let bytes = Arc::new(Semaphore::new(NODE_BYTES));
-        Clients { bytes, connections: Arc::default(), turn: Arc::default(), known: Mutex::default() }
+        Clients {
+            bytes,
+            connections: Arc::default(),
+            turn: Arc::default(),
+            known: Mutex::default(),
+        }
     }
 }
 
@@ -118,9 +126,14 @@ impl Clients {
         client
     }
 
-    /// Counts one more connection of this client, or returns why it is refused. Connections of other nodes are counted
-    /// here, too.
-    pub fn admit(&self, caller: &Caller, address: IpAddr, is_peer: bool) -> Result<ConnectionSlot, String> {
+    /// Counts one more connection of this client, or returns why it is refused. Connections of
+    /// other nodes are counted here, too.
+    pub fn admit(
+        &self,
+        caller: &Caller,
+        address: IpAddr,
+        is_peer: bool,
+    ) -> Result<ConnectionSlot, String> {
         let client = self.client(caller, address);
         let connections = client.connections.fetch_add(1, Ordering::AcqRel) + 1;
         let all = self.connections.fetch_add(1, Ordering::AcqRel) + 1;
@@ -128,12 +141,21 @@ impl Clients {
         let window_bytes = CLIENT_WINDOW_BYTES / connections as u32;
         let window_bytes = window_bytes.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         // From here on a refusal drops `admitted`, which decrements the connection counts again.
-        let admitted = ConnectionSlot { client, window_bytes, all: self.connections.clone() };
+        let admitted = ConnectionSlot {
+            client,
+            window_bytes,
+            all: self.connections.clone(),
+        };
         if connections > CLIENT_CONNECTIONS {
-            return Err(format!("`{}` has {CLIENT_CONNECTIONS} connections already", admitted.client.name));
+            return Err(format!(
+                "`{}` has {CLIENT_CONNECTIONS} connections already",
+                admitted.client.name
+            ));
         }
         if all > NODE_CONNECTIONS + if is_peer { PEER_CONNECTIONS } else { 0 } {
-            return Err(format!("clients have {NODE_CONNECTIONS} connections already"));
+            return Err(format!(
+                "clients have {NODE_CONNECTIONS} connections already"
+            ));
         }
         Ok(admitted)
     }
@@ -149,29 +171,50 @@ impl Client {
     pub fn try_charge(&self, bytes: usize) -> Option<Charge> {
         let permits = permits(bytes);
         let client = self.bytes.clone().try_acquire_many_owned(permits).ok()?;
-        let node = self.node_bytes.clone().try_acquire_many_owned(permits).ok()?;
+        let node = self
+            .node_bytes
+            .clone()
+            .try_acquire_many_owned(permits)
+            .ok()?;
         Some(Charge { client, node })
     }
 
-    /// Takes this many bytes as soon as they are free. The client's own share is acquired before the node's budget, so
-    /// that a client which used up its share takes nothing from the others while it waits.
+    /// Takes this many bytes as soon as they are free. The client's own share is acquired before
+    /// the node's budget, so that a client which used up its share takes nothing from the others
+    /// while it waits.
     pub async fn charge(self: Arc<Self>, bytes: usize) -> Charge {
         let permits = permits(bytes);
         let open = "the budget is never closed";
-        let client = self.bytes.clone().acquire_many_owned(permits).await.expect(open);
-        let node = self.node_bytes.clone().acquire_many_owned(permits).await.expect(open);
+        let client = self
+            .bytes
+            .clone()
+            .acquire_many_owned(permits)
+            .await
+            .expect(open);
+        let node = self
+            .node_bytes
+            .clone()
+            .acquire_many_owned(permits)
+            .await
+            .expect(open);
         Charge { client, node }
     }
 
-    /// Runs a task of this client with fair scheduling: however many tasks the client has, they delay neither Raft nor
-    /// other clients. Once `is_exempt` returns true, the task runs like any other.
+    /// Runs a task of this client with fair scheduling: however many tasks the client has, they
+    /// delay neither Raft nor other clients. Once `is_exempt` returns true, the task runs like any
+    /// other.
     ///
-    /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that became ready before
-    /// it. To prevent that, each poll of a client's task needs two locks, the client's and the node's. Normally both
-    /// locks are free. At the end of a time slice, though, a task yields while it holds them. All other ready client
-    /// tasks then block on the locks, which takes them out of the runtime's queue, and they return to that queue one at
-    /// a time. The node's lock has at most one waiter of each client, so clients take turns (round robin).
-    pub async fn run<T>(self: Arc<Self>, task: impl Future<Output = T>, is_exempt: impl Fn() -> bool) -> T {
+    /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that
+    /// became ready before it. To prevent that, each poll of a client's task needs two locks, the
+    /// client's and the node's. Normally both locks are free. At the end of a time slice, though, a
+    /// task yields while it holds them. All other ready client tasks then block on the locks, which
+    /// takes them out of the runtime's queue, and they return to that queue one at a time. The
+    /// node's lock has at most one waiter of each client, so clients take turns (round robin).
+    pub async fn run<T>(
+        self: Arc<Self>,
+        task: impl Future<Output = T>,
+        is_exempt: impl Fn() -> bool,
+    ) -> T {
         let mut task = std::pin::pin!(task);
         while !is_exempt() {
             {
@@ -213,11 +256,12 @@ impl Charge {
     }
 }
 
-/// The part of a client's budget that the messages of one call hold. A request message holds its charge from the
-/// arrival of its first byte until the handler takes the message, or the call ends.
+/// The part of a client's budget that the messages of one call hold. A request message holds its
+/// charge from the arrival of its first byte until the handler takes the message, or the call ends.
 ///
-/// A handler that charges its answers puts a second `Charges` into the extensions of its response. That one holds the
-/// charge of each answer until the answer is encoded. `ChargedAnswer` then moves the charge to the encoded bytes.
+/// A handler that charges its answers puts a second `Charges` into the extensions of its response.
+/// That one holds the charge of each answer until the answer is encoded. `ChargedAnswer` then moves
+/// the charge to the encoded bytes.
 #[derive(Debug, Clone, Default)]
 pub struct Charges(Arc<Mutex<Option<Charge>>>);
 
@@ -243,7 +287,10 @@ struct ChargedBytes {
 
 /// The same bytes, which hold the charge until they are dropped.
 pub(super) fn with_charge(bytes: Bytes, charge: Charge) -> Bytes {
-    Bytes::from_owner(ChargedBytes { bytes, _charge: charge })
+    Bytes::from_owner(ChargedBytes {
+        bytes,
+        _charge: charge,
+    })
 }
 
 impl AsRef<[u8]> for ChargedBytes {
@@ -263,7 +310,11 @@ impl Drop for ConnectionSlot {
 #[cfg(test)]
 pub fn one_client() -> Arc<Client> {
     let address = std::net::Ipv4Addr::LOCALHOST.into();
-    Clients::default().admit(&Caller::Anonymous, address, false).unwrap().client.clone()
+    Clients::default()
+        .admit(&Caller::Anonymous, address, false)
+        .unwrap()
+        .client
+        .clone()
 }
 
 #[cfg(test)]
@@ -271,7 +322,9 @@ mod tests {
     use super::*;
 
     fn named(name: &str) -> Caller {
-        Caller::Certified { names: vec![name.to_owned()] }
+        Caller::Certified {
+            names: vec![name.to_owned()],
+        }
     }
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -279,13 +332,17 @@ mod tests {
     #[tokio::test]
     async fn one_client_cannot_use_up_the_budget_of_the_others() {
         let clients = Clients::default();
-        let [greedy, other] = ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
+        let [greedy, other] =
+            ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
         let held = greedy.client.try_charge(CLIENT_BYTES).unwrap();
         assert!(greedy.client.try_charge(1).is_none());
         let waits = greedy.client.clone().charge(CLIENT_BYTES);
         tokio::pin!(waits);
         assert!(futures::poll!(&mut waits).is_pending());
-        let _other = other.client.try_charge(CLIENT_BYTES).expect("a waiting client must not hold the node's budget");
+        let _other = other
+            .client
+            .try_charge(CLIENT_BYTES)
+            .expect("a waiting client must not hold the node's budget");
         drop(held);
         assert!(futures::poll!(&mut waits).is_ready());
     }
@@ -294,15 +351,17 @@ mod tests {
     async fn a_flood_of_calls_delays_neither_raft_nor_other_clients() {
         const CALLS: usize = 2000;
         let clients = Clients::default();
-        let [greedy, other] = ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
+        let [greedy, other] =
+            ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
         let served = Arc::new(AtomicUsize::new(0));
         let call = |served: Arc<AtomicUsize>| async move {
             let began = Instant::now();
             while began.elapsed() < TIME_SLICE / 50 {}
             served.fetch_add(1, Ordering::Relaxed)
         };
-        let flood: Vec<_> =
-            (0..CALLS).map(|_| tokio::spawn(greedy.client.clone().run(call(served.clone()), || false))).collect();
+        let flood: Vec<_> = (0..CALLS)
+            .map(|_| tokio::spawn(greedy.client.clone().run(call(served.clone()), || false)))
+            .collect();
         let of_other = tokio::spawn(other.client.clone().run(call(served.clone()), || false));
         let of_peer = tokio::spawn(greedy.client.clone().run(call(served.clone()), || true));
         let heartbeat = tokio::spawn(call(served.clone()));
@@ -310,18 +369,29 @@ mod tests {
             let before = task.await.unwrap();
             assert!(before < CALLS / 10, "the task waited for {before} calls");
         }
-        futures::future::try_join_all(flood).await.expect("the flood is served, too");
+        futures::future::try_join_all(flood)
+            .await
+            .expect("the flood is served, too");
     }
 
     #[test]
     fn connections_per_client_are_bounded() {
         let clients = Clients::default();
-        let open: Vec<_> =
-            (0..CLIENT_CONNECTIONS).map(|_| clients.admit(&named("a"), ADDRESS, false).unwrap()).collect();
+        let open: Vec<_> = (0..CLIENT_CONNECTIONS)
+            .map(|_| clients.admit(&named("a"), ADDRESS, false).unwrap())
+            .collect();
         assert!(clients.admit(&named("a"), ADDRESS, false).is_err());
-        let ahead: u64 = open.iter().map(|admitted| u64::from(admitted.window_bytes)).sum();
-        assert!(ahead < 2 * CLIENT_CONNECTIONS as u64 * u64::from(WINDOW_BYTES_MIN), "{ahead}");
-        clients.admit(&named("b"), ADDRESS, false).expect("another client has its own limit");
+        let ahead: u64 = open
+            .iter()
+            .map(|admitted| u64::from(admitted.window_bytes))
+            .sum();
+        assert!(
+            ahead < 2 * CLIENT_CONNECTIONS as u64 * u64::from(WINDOW_BYTES_MIN),
+            "{ahead}"
+        );
+        clients
+            .admit(&named("b"), ADDRESS, false)
+            .expect("another client has its own limit");
         drop(open);
         clients.admit(&named("a"), ADDRESS, false).unwrap();
     }
@@ -329,8 +399,11 @@ mod tests {
     #[test]
     fn clients_cannot_take_the_connections_of_other_nodes() {
         let clients = Clients::default();
-        let admit = |name: usize, is_peer| clients.admit(&named(&name.to_string()), ADDRESS, is_peer);
-        let _open: Vec<_> = (0..NODE_CONNECTIONS).map(|it| admit(it / CLIENT_CONNECTIONS, false).unwrap()).collect();
+        let admit =
+            |name: usize, is_peer| clients.admit(&named(&name.to_string()), ADDRESS, is_peer);
+        let _open: Vec<_> = (0..NODE_CONNECTIONS)
+            .map(|it| admit(it / CLIENT_CONNECTIONS, false).unwrap())
+            .collect();
         assert!(admit(NODE_CONNECTIONS, false).is_err());
         admit(NODE_CONNECTIONS, true).expect("another node must still be able to connect");
     }

@@ -11,7 +11,10 @@ use proto::{JournalName, NodeId, NodeKind};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{RetirementService, ServiceContext, ServiceGate, caller, checkpoints, journal_info, show_only, status_of};
+use super::{
+    RetirementService, ServiceContext, ServiceGate, caller, checkpoints, journal_info, show_only,
+    status_of,
+};
 use crate::api::rules::Action;
 use crate::journal::{Admission, Group};
 use crate::node::Node;
@@ -31,15 +34,25 @@ pub struct ClusterService {
 
 #[tonic::async_trait]
 impl cluster_server::Cluster for ClusterService {
-    async fn status(&self, request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusReply>, Status> {
+    async fn status(
+        &self,
+        request: Request<wire::StatusRequest>,
+    ) -> Result<Response<wire::StatusReply>, Status> {
         let mut status = self.node.status();
         self.retirement.add_to(&mut status);
         // A node that has no cluster yet answers with its own status only.
-        let Ok(context) = self.context.open_to_nodes() else { return Ok(Response::new(status)) };
+        let Ok(context) = self.context.open_to_nodes() else {
+            return Ok(Response::new(status));
+        };
         let groups = &context.groups;
-        // Read the status of the groups before the catalogue. That status includes the catalogue's own applied
-        // position, and the catalogue in the reply must be at least as new as that position.
-        status.groups = groups.all().iter().map(|group| self.group_status(groups, group)).collect();
+        // Read the status of the groups before the catalogue. That status includes the catalogue's
+        // own applied position, and the catalogue in the reply must be at least as new as that
+        // position.
+        status.groups = groups
+            .all()
+            .iter()
+            .map(|group| self.group_status(groups, group))
+            .collect();
         let catalogue = groups.with_catalogue(Catalogue::clone);
         status.level = catalogue.level;
         status.readers = context.readers.list();
@@ -47,29 +60,53 @@ impl cluster_server::Cluster for ClusterService {
         status.append_p50_us = appends.p50.as_micros() as u64;
         status.append_p99_us = appends.p99.as_micros() as u64;
         status.history = Some(self.node.history.lock().latencies());
-        for journal in status.groups.iter_mut().filter_map(|group| group.journal.as_mut()) {
+        for journal in status
+            .groups
+            .iter_mut()
+            .filter_map(|group| group.journal.as_mut())
+        {
             *journal = journal_info(journal.id, catalogue.journals.get(&journal.id));
         }
         for id in groups.closed().into_keys() {
             let journal = Some(journal_info(id, catalogue.journals.get(&id)));
             let role = "waiting".to_owned();
-            status.groups.push(wire::GroupStatus { journal, role, ..wire::GroupStatus::default() });
+            status.groups.push(wire::GroupStatus {
+                journal,
+                role,
+                ..wire::GroupStatus::default()
+            });
         }
         let asking = caller(request.extensions());
-        let wire::StatusRequest { archived_journal: name, archived_ms } = request.get_ref();
+        let wire::StatusRequest {
+            archived_journal: name,
+            archived_ms,
+        } = request.get_ref();
         let mut archived = context.archived_ms.lock();
-        if catalogue.listed_as(name).is_some() && context.rules.decide(asking, Action::Read, name).is_ok() {
+        if catalogue.listed_as(name).is_some()
+            && context.rules.decide(asking, Action::Read, name).is_ok()
+        {
             archived.retain(|name, _| catalogue.listed_as(name).is_some());
-            // Keep the latest time, because an archiver that has just restarted reports 0. A time in the future would
-            // hide a dead archiver.
+            // Keep the latest time, because an archiver that has just restarted reports 0. A time
+            // in the future would hide a dead archiver.
             let latest = archived.entry(name.clone()).or_default();
-            *latest = groups.shared().env.wall_clock.now_ms().min(*archived_ms).max(*latest);
+            *latest = groups
+                .shared()
+                .env
+                .wall_clock
+                .now_ms()
+                .min(*archived_ms)
+                .max(*latest);
         }
         for group in &mut status.groups {
-            group.archived_ms = group.journal.as_ref().and_then(|it| archived.get(&it.name).copied());
+            group.archived_ms = group
+                .journal
+                .as_ref()
+                .and_then(|it| archived.get(&it.name).copied());
         }
         drop(archived);
-        show_only(&mut status, context.rules.shows_all(asking), |id| context.shows(asking, id));
+        show_only(&mut status, context.rules.shows_all(asking), |id| {
+            context.shows(asking, id)
+        });
         status.members = catalogue
             .members
             .iter()
@@ -88,7 +125,12 @@ impl cluster_server::Cluster for ClusterService {
             })
             .collect();
         let steps = catalogue.steps.into_iter();
-        status.steps = steps.map(|step| wire::ExchangeStep { time_ms: step.time_ms, text: step.text }).collect();
+        status.steps = steps
+            .map(|step| wire::ExchangeStep {
+                time_ms: step.time_ms,
+                text: step.text,
+            })
+            .collect();
         if let Some(change) = catalogue.change.filter(|_| status.follows_changes()) {
             status.change = describe(&change);
             status.change_position = change.id;
@@ -104,17 +146,29 @@ impl cluster_server::Cluster for ClusterService {
         let context = self.context.open()?;
         context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
         let system = context.groups.system();
-        // `caught_up` fails unless this node leads the catalogue. Check that first, because `change_of` may already
-        // admit a joining node, which only the leader may do.
+        // `caught_up` fails unless this node leads the catalogue. Check that first, because
+        // `change_of` may already admit a joining node, which only the leader may do.
         context.groups.caught_up().await?;
         let change = self.change_of(&context, request).await?;
         let node_id = change.node();
-        match system.command(&Command::ChangeMembers(change)).await.map_err(status_of)? {
+        match system
+            .command(&Command::ChangeMembers(change))
+            .await
+            .map_err(status_of)?
+        {
             Outcome::ChangeRecorded { id } => {
-                let message = format!("recorded at position {id}; every journal applies the change automatically");
-                Ok(Response::new(wire::ChangeMembersReply { node_id, message, position: id }))
+                let message = format!(
+                    "recorded at position {id}; every journal applies the change automatically"
+                );
+                Ok(Response::new(wire::ChangeMembersReply {
+                    node_id,
+                    message,
+                    position: id,
+                }))
             }
-            other => Err(status_of(CommandError::Unknown(format!("unexpected result of the change: {other:?}")))),
+            other => Err(status_of(CommandError::Unknown(format!(
+                "unexpected result of the change: {other:?}"
+            )))),
         }
     }
 
@@ -127,10 +181,18 @@ impl cluster_server::Cluster for ClusterService {
         context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
         context.groups.caught_up().await?;
         if let Some(raise) = self.node.level_raise_to(&context.groups, level)? {
-            context.groups.system().command(&raise).await.map_err(status_of)?;
+            context
+                .groups
+                .system()
+                .command(&raise)
+                .await
+                .map_err(status_of)?;
             tracing::info!(?raise, "feature level raised");
         }
-        let level = context.groups.with_catalogue(|catalogue| catalogue.level).max(level);
+        let level = context
+            .groups
+            .with_catalogue(|catalogue| catalogue.level)
+            .max(level);
         Ok(Response::new(wire::RaiseLevelReply { level }))
     }
 
@@ -152,11 +214,17 @@ impl cluster_server::Cluster for ClusterService {
         for group in groups {
             let name = context.name_of(group.id())?;
             if to == Some(own) && leads(&group) {
-                moved.push(format!("{name} is led by {} already", node_name(&group, own)));
+                moved.push(format!(
+                    "{name} is led by {} already",
+                    node_name(&group, own)
+                ));
                 continue;
             }
             let leader = group.transfer(to, |node| self.node.may_lead(node)).await?;
-            moved.push(format!("{name} is led by {} now", node_name(&group, leader)));
+            moved.push(format!(
+                "{name} is led by {} now",
+                node_name(&group, leader)
+            ));
         }
         Ok(Response::new(wire::TransferLeaderReply { moved }))
     }
@@ -168,12 +236,16 @@ fn leads(group: &Arc<Group>) -> bool {
 
 /// The display name of a member of the group.
 fn node_name(group: &Arc<Group>, node: u64) -> String {
-    let name = group.status().nodes.get(&node).map(|member| member.name.clone());
+    let name = group
+        .status()
+        .nodes
+        .get(&node)
+        .map(|member| member.name.clone());
     name.unwrap_or_else(|| NodeId(node).to_string())
 }
 
-/// The journal with this id. If this node does not find the journal, its catalogue may lag behind, so it catches up and
-/// looks again. Only the catalogue's leader can do that; other nodes refuse.
+/// The journal with this id. If this node does not find the journal, its catalogue may lag behind,
+/// so it catches up and looks again. Only the catalogue's leader can do that; other nodes refuse.
 async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusal> {
     match context.groups.get(id) {
         Err(refusal) if matches!(refusal.reason, Reason::NoSuchJournal | Reason::NotReady) => {
@@ -193,65 +265,105 @@ impl ClusterService {
             Trim::WaitsForSecond => "a second checkpoint".to_owned(),
             Trim::WaitsFor { checkpoint, nodes } => {
                 let nodes: Vec<String> = nodes.into_iter().map(name).collect();
-                format!("node {} to have all of checkpoint {checkpoint}", nodes.join(" and node "))
+                format!(
+                    "node {} to have all of checkpoint {checkpoint}",
+                    nodes.join(" and node ")
+                )
             }
         };
         let growth_bytes_per_hour = self.node.history.lock().growth(group.id());
         let checkpoints = checkpoints(groups, group);
-        wire::GroupStatus { checkpoints, trim_waits_for, growth_bytes_per_hour, ..group_status(group) }
+        wire::GroupStatus {
+            checkpoints,
+            trim_waits_for,
+            growth_bytes_per_hour,
+            ..group_status(group)
+        }
     }
 
     fn answers(&self, context: &ServiceContext, node: u64) -> bool {
         node == context.groups.shared().node() || self.node.reachable(NodeId(node))
     }
 
-    /// Refuses to remove `node` if it is in the middle of replacing an old node that is still healthy. The removal
-    /// would remove both nodes, but an operator who cancels an exchange means to remove only the new one.
-    fn check_removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
-        let old = context
-            .groups
-            .with_catalogue(|catalogue| healthy_replaced_node(catalogue, node, |it| self.answers(context, it)));
-        // Look up the old node's name and address in the catalogue's Raft group (`system`), because the catalogue
-        // itself no longer lists that node. The group still has the node, because `system` is the last group to remove
-        // a member.
+    /// Refuses to remove `node` if it is in the middle of replacing an old node that is still
+    /// healthy. The removal would remove both nodes, but an operator who cancels an exchange means
+    /// to remove only the new one.
+    fn check_removes_no_other_node(
+        &self,
+        context: &ServiceContext,
+        node: u64,
+    ) -> Result<(), Refusal> {
+        let old = context.groups.with_catalogue(|catalogue| {
+            healthy_replaced_node(catalogue, node, |it| self.answers(context, it))
+        });
+        // Look up the old node's name and address in the catalogue's Raft group (`system`), because
+        // the catalogue itself no longer lists that node. The group still has the node, because
+        // `system` is the last group to remove a member.
         let members = context.groups.system().status().nodes;
-        let Some(Member { name, address, .. }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
+        let Some(Member { name, address, .. }) = old.and_then(|old| members.get(&old)) else {
+            return Ok(());
+        };
         let back = format!("`journal members replace {} {address}`", NodeId(node));
-        let why = format!("this would also remove {name}, which the node was to replace: to keep {name}, use {back}");
+        let why = format!(
+            "this would also remove {name}, which the node was to replace: to keep {name}, use {back}"
+        );
         Err(Refusal::new(Reason::Invalid, why))
     }
 
-    /// Allows the removal of a voter only if a majority of the remaining voters answers, because the removal needs that
-    /// majority to finish, and cannot be undone. The voters are asked now, because a node that has just stopped still
-    /// has a recent report. A quarantined node counts as silent, because it helps to commit no entry.
-    async fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
+    /// Allows the removal of a voter only if a majority of the remaining voters answers, because
+    /// the removal needs that majority to finish, and cannot be undone. The voters are asked now,
+    /// because a node that has just stopped still has a recent report. A quarantined node counts as
+    /// silent, because it helps to commit no entry.
+    async fn check_quorum_without(
+        &self,
+        context: &ServiceContext,
+        node: u64,
+    ) -> Result<(), Refusal> {
         let groups = &context.groups;
         let own = groups.shared().node();
         let peers = &groups.shared().peers;
         let ask = async |id: u64, address: String| {
             let report = control_request::Kind::Health(self.node.health_report(groups));
-            peers.get(id, &address).control(report, SILENCE).await.ok().map(|_| id)
+            peers
+                .get(id, &address)
+                .control(report, SILENCE)
+                .await
+                .ok()
+                .map(|_| id)
         };
         let members = groups.with_catalogue(|catalogue| catalogue.members.clone());
-        let asked = members.into_iter().filter(|(id, record)| record.voter && ![own, node].contains(id));
-        let mut answers: FuturesUnordered<_> = asked.map(|(id, record)| ask(id, record.member.address)).collect();
+        let asked = members
+            .into_iter()
+            .filter(|(id, record)| record.voter && ![own, node].contains(id));
+        let mut answers: FuturesUnordered<_> = asked
+            .map(|(id, record)| ask(id, record.member.address))
+            .collect();
         let mut answered = BTreeSet::from([own]);
         loop {
-            // Read the members after each wait, because another removal may have been recorded meanwhile.
+            // Read the members after each wait, because another removal may have been recorded
+            // meanwhile.
             let members = groups.with_catalogue(|catalogue| catalogue.members.clone());
             if members.get(&node).is_none_or(|record| !record.voter) {
                 return Ok(());
             }
-            let others = || members.iter().filter(|(id, record)| record.voter && **id != node);
-            let silent = others().filter(|(id, _)| !answered.contains(id) || peers.quarantined().contains(**id));
-            let silent: Vec<&str> = silent.map(|(_, record)| record.member.name.as_str()).collect();
+            let others = || {
+                members
+                    .iter()
+                    .filter(|(id, record)| record.voter && **id != node)
+            };
+            let silent = others()
+                .filter(|(id, _)| !answered.contains(id) || peers.quarantined().contains(**id));
+            let silent: Vec<&str> = silent
+                .map(|(_, record)| record.member.name.as_str())
+                .collect();
             if silent.is_empty() || 2 * silent.len() < others().count() {
                 return Ok(());
             }
             let Some(answer) = answers.next().await else {
                 let silent = silent.join(", ");
-                let why =
-                    format!("too few voters would answer after this removal: first bring back or replace {silent}");
+                let why = format!(
+                    "too few voters would answer after this removal: first bring back or replace {silent}"
+                );
                 return Err(Refusal::new(Reason::Invalid, why));
             };
             answered.extend(answer);
@@ -265,47 +377,80 @@ impl ClusterService {
     ) -> Result<MemberChange, Refusal> {
         use change_members_request::Change;
         let invalid = |text: &str| Refusal::new(Reason::Invalid, text);
-        Ok(match request.change.ok_or_else(|| invalid("the request names no change"))? {
-            Change::AddLearner(address) => {
-                let (node, member) = self.node.admit_joining(&address, &context.groups).await?;
-                MemberChange::AddLearner { node, member }
-            }
-            Change::Promote(node) => MemberChange::Promote { node },
-            Change::Remove(node) => {
-                self.check_removes_no_other_node(context, node)?;
-                self.check_quorum_without(context, node).await?;
-                MemberChange::Remove { node }
-            }
-            Change::Replace(replace) => {
-                let (new, member) = self.node.admit_joining(&replace.new_address, &context.groups).await?;
-                MemberChange::Replace { old: replace.old_node, new, member }
-            }
-            Change::SetAddress(set) => {
-                let record = context.groups.with_catalogue(|c| c.members.get(&set.node_id).cloned());
-                let old = record.ok_or_else(|| invalid("that node is not a member"))?.member;
-                // A wrong address can cost the majority that its correction needs. But the program of a managed node
-                // may announce a new address before the node moves there.
-                if old.kind == NodeKind::Separate {
-                    self.node.check_address(set.node_id, &set.address).await?;
+        Ok(
+            match request
+                .change
+                .ok_or_else(|| invalid("the request names no change"))?
+            {
+                Change::AddLearner(address) => {
+                    let (node, member) = self.node.admit_joining(&address, &context.groups).await?;
+                    MemberChange::AddLearner { node, member }
                 }
-                // A name that is the address moves with it, so that another node can join at the old address.
-                let name = if old.name == old.address { set.address.clone() } else { old.name };
-                MemberChange::SetAddress {
-                    node: set.node_id,
-                    member: Member { name, address: set.address, kind: old.kind },
+                Change::Promote(node) => MemberChange::Promote { node },
+                Change::Remove(node) => {
+                    self.check_removes_no_other_node(context, node)?;
+                    self.check_quorum_without(context, node).await?;
+                    MemberChange::Remove { node }
                 }
-            }
-        })
+                Change::Replace(replace) => {
+                    let (new, member) = self
+                        .node
+                        .admit_joining(&replace.new_address, &context.groups)
+                        .await?;
+                    MemberChange::Replace {
+                        old: replace.old_node,
+                        new,
+                        member,
+                    }
+                }
+                Change::SetAddress(set) => {
+                    let record = context
+                        .groups
+                        .with_catalogue(|c| c.members.get(&set.node_id).cloned());
+                    let old = record
+                        .ok_or_else(|| invalid("that node is not a member"))?
+                        .member;
+                    // A wrong address can cost the majority that its correction needs. But the
+                    // program of a managed node may announce a new address before the node moves
+                    // there.
+                    if old.kind == NodeKind::Separate {
+                        self.node.check_address(set.node_id, &set.address).await?;
+                    }
+                    // A name that is the address moves with it, so that another node can join at
+                    // the old address.
+                    let name = if old.name == old.address {
+                        set.address.clone()
+                    } else {
+                        old.name
+                    };
+                    MemberChange::SetAddress {
+                        node: set.node_id,
+                        member: Member {
+                            name,
+                            address: set.address,
+                            kind: old.kind,
+                        },
+                    }
+                }
+            },
+        )
     }
 }
 
-/// Returns the old node that `node` is replacing, provided that the old node still answers and is not quarantined.
-fn healthy_replaced_node(catalogue: &Catalogue, node: u64, answers: impl Fn(u64) -> bool) -> Option<u64> {
+/// Returns the old node that `node` is replacing, provided that the old node still answers and is
+/// not quarantined.
+fn healthy_replaced_node(
+    catalogue: &Catalogue,
+    node: u64,
+    answers: impl Fn(u64) -> bool,
+) -> Option<u64> {
     let change = catalogue.change.as_ref()?;
     match change.what {
-        MemberChange::Replace { new, .. } if new == node => {
-            change.leaving.iter().copied().find(|it| answers(*it) && !catalogue.quarantined.contains(it))
-        }
+        MemberChange::Replace { new, .. } if new == node => change
+            .leaving
+            .iter()
+            .copied()
+            .find(|it| answers(*it) && !catalogue.quarantined.contains(it)),
         _ => None,
     }
 }
@@ -315,11 +460,19 @@ fn describe(change: &crate::state::PendingChange) -> String {
         MemberChange::AddLearner { member, .. } => format!("adding {member}"),
         MemberChange::Promote { node } => format!("promoting {}", NodeId(*node)),
         MemberChange::Remove { node } => format!("removing {}", NodeId(*node)),
-        MemberChange::Replace { old, member, .. } => format!("replacing {} by {member}", NodeId(*old)),
+        MemberChange::Replace { old, member, .. } => {
+            format!("replacing {} by {member}", NodeId(*old))
+        }
         MemberChange::SetAddress { member, .. } => format!("moving a member to {member}"),
-        MemberChange::Exchange { old, new } => format!("moving the vote of {} to {}", NodeId(*old), NodeId(*new)),
+        MemberChange::Exchange { old, new } => {
+            format!("moving the vote of {} to {}", NodeId(*old), NodeId(*new))
+        }
     };
-    format!("{what} (asked for at position {}; {} groups to go)", change.id, change.groups.len())
+    format!(
+        "{what} (asked for at position {}; {} groups to go)",
+        change.id,
+        change.groups.len()
+    )
 }
 
 fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
@@ -361,7 +514,12 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
         disk_bytes: log.disk_bytes(),
         is_over_quota: group.intake().is_over_quota(|| log.written_bytes()),
         peers,
-        learners: status.nodes.keys().filter(|node| !voters.contains(node)).copied().collect(),
+        learners: status
+            .nodes
+            .keys()
+            .filter(|node| !voters.contains(node))
+            .copied()
+            .collect(),
         voters: voters.into_iter().collect(),
         ..wire::GroupStatus::default()
     }
@@ -376,17 +534,46 @@ mod tests {
     fn a_new_voter_is_removed_only_without_a_healthy_original() {
         let member = |name: &str| Member::separate(name, format!("{name}:1"));
         let mut state = GroupState::Catalogue(Catalogue::default());
-        state.apply(1, &Command::Found { members: (1..=3).map(|node| (node, member("n"))).collect() });
-        // Node 9 is to replace node 2, and then node 10 is to replace node 9. Neither new node ever starts, so node 10
-        // in effect replaces node 2.
+        state.apply(
+            1,
+            &Command::Found {
+                members: (1..=3).map(|node| (node, member("n"))).collect(),
+            },
+        );
+        // Node 9 is to replace node 2, and then node 10 is to replace node 9. Neither new node ever
+        // starts, so node 10 in effect replaces node 2.
         for (at, old, new) in [(5, 2, 9), (6, 9, 10)] {
-            state.apply(at, &Command::ChangeMembers(MemberChange::Replace { old, new, member: member("new") }));
+            state.apply(
+                at,
+                &Command::ChangeMembers(MemberChange::Replace {
+                    old,
+                    new,
+                    member: member("new"),
+                }),
+            );
         }
-        let GroupState::Catalogue(mut catalogue) = state else { unreachable!("made as a catalogue") };
-        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), Some(2));
-        assert_eq!(healthy_replaced_node(&catalogue, 3, |node| node <= 3), None, "node 3 replaces no node");
-        assert_eq!(healthy_replaced_node(&catalogue, 10, |_| false), None, "the old node does not answer");
+        let GroupState::Catalogue(mut catalogue) = state else {
+            unreachable!("made as a catalogue")
+        };
+        assert_eq!(
+            healthy_replaced_node(&catalogue, 10, |node| node <= 3),
+            Some(2)
+        );
+        assert_eq!(
+            healthy_replaced_node(&catalogue, 3, |node| node <= 3),
+            None,
+            "node 3 replaces no node"
+        );
+        assert_eq!(
+            healthy_replaced_node(&catalogue, 10, |_| false),
+            None,
+            "the old node does not answer"
+        );
         catalogue.quarantined.insert(2);
-        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), None, "the old node is quarantined");
+        assert_eq!(
+            healthy_replaced_node(&catalogue, 10, |node| node <= 3),
+            None,
+            "the old node is quarantined"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Reads the journals of a data directory to the very end of their logs, including entries that may never have been
-//! committed. A recovery compares and copies these logs, whether their node runs, has retired, or is stopped.
+//! Reads the journals of a data directory to the very end of their logs, including entries that may
+//! never have been committed. A recovery compares and copies these logs, whether their node runs,
+//! has retired, or is stopped.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -26,13 +27,23 @@ use crate::refusal::{self, Reason, Refusal};
 use crate::state::{self, Catalogue, GroupState, Stage};
 use crate::stopped::{StoppedNode, Unreadable, WINDOW_BYTES, committed_of, end_of, state_of};
 
-/// Opens a journal in the data directory of a stopped node. With `locks`, no node can start there until the journal is
-/// dropped. This call and all reads block.
-pub fn stopped_journal(fs: Arc<dyn Fs>, dir: &Path, name: &JournalName, locks: bool) -> anyhow::Result<RetiredJournal> {
+/// Opens a journal in the data directory of a stopped node. With `locks`, no node can start there
+/// until the journal is dropped. This call and all reads block.
+pub fn stopped_journal(
+    fs: Arc<dyn Fs>,
+    dir: &Path,
+    name: &JournalName,
+    locks: bool,
+) -> anyhow::Result<RetiredJournal> {
     let failed = |status: Status| anyhow::anyhow!("{}", status.message());
     let mut directory = Directory::stopped(fs, dir, locks).map_err(failed)?;
-    let described = directory.describe(name.as_str(), |_| true).map_err(failed)?;
-    Ok(RetiredJournal::new(described, Arc::new(Local(Mutex::new(directory))))?)
+    let described = directory
+        .describe(name.as_str(), |_| true)
+        .map_err(failed)?;
+    Ok(RetiredJournal::new(
+        described,
+        Arc::new(Local(Mutex::new(directory))),
+    )?)
 }
 
 struct Local(Mutex<Directory>);
@@ -40,7 +51,10 @@ struct Local(Mutex<Directory>);
 #[tonic::async_trait]
 impl RetiredLogs for Local {
     async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error> {
-        self.0.lock().read(journal_id, from).map_err(|status| error_of_status(&status))
+        self.0
+            .lock()
+            .read(journal_id, from)
+            .map_err(|status| error_of_status(&status))
     }
 }
 
@@ -65,17 +79,30 @@ impl Directory {
     pub fn running(groups: Arc<Groups>) -> Directory {
         let catalogue = groups.with_catalogue(Catalogue::clone);
         let cluster = ClusterId(groups.shared().cluster());
-        Directory { catalogue, cluster, logs: Logs::Running(groups) }
+        Directory {
+            catalogue,
+            cluster,
+            logs: Logs::Running(groups),
+        }
     }
 
     pub fn stopped(fs: Arc<dyn Fs>, path: &Path, locks: bool) -> Result<Directory, Status> {
-        // Check first, because taking the lock would create a directory that an operator has just deleted.
+        // Check first, because taking the lock would create a directory that an operator has just
+        // deleted.
         fs.list(path).map_err(|error| unreadable(error.into()))?;
         let lock = locks.then(|| DirLock::take(path)).transpose();
         let _lock = lock.map_err(|error| Status::unavailable(error.to_string()))?;
         let (node, catalogue) = StoppedNode::with_catalogue(fs, path).map_err(unreadable)?;
         let cluster = ClusterId(node.ids.cluster);
-        Ok(Directory { catalogue, cluster, logs: Logs::Stopped { node, open: BTreeMap::new(), _lock } })
+        Ok(Directory {
+            catalogue,
+            cluster,
+            logs: Logs::Stopped {
+                node,
+                open: BTreeMap::new(),
+                _lock,
+            },
+        })
     }
 
     fn log(&mut self, id: u64) -> Result<Log, Unreadable> {
@@ -95,13 +122,24 @@ impl Directory {
         may_read: impl Fn(&str) -> bool,
     ) -> Result<wire::DescribeRetiredReply, Status> {
         let may_read = |id: u64| self.catalogue.name_for_rules(id).is_some_and(&may_read);
-        let id = self.catalogue.by_name(name).map(|(id, _)| id).filter(|id| may_read(*id));
-        let id = id.ok_or_else(|| refusal::no_such_journal(format!("named `{name}` in this directory")))?;
+        let id = self
+            .catalogue
+            .by_name(name)
+            .map(|(id, _)| id)
+            .filter(|id| may_read(*id));
+        let id = id
+            .ok_or_else(|| refusal::no_such_journal(format!("named `{name}` in this directory")))?;
         let journals = self.catalogue.journals.iter().filter(|(other, it)| {
-            **other != id && it.stage == Stage::Published && it.checkpoint.is_none() && may_read(**other)
+            **other != id
+                && it.stage == Stage::Published
+                && it.checkpoint.is_none()
+                && may_read(**other)
         });
         let others = journals.map(|(_, it)| it.name.clone()).collect();
-        Ok(wire::DescribeRetiredReply { others, ..self.describe_log(id).map_err(unreadable)? })
+        Ok(wire::DescribeRetiredReply {
+            others,
+            ..self.describe_log(id).map_err(unreadable)?
+        })
     }
 
     fn describe_log(&mut self, id: u64) -> Result<wire::DescribeRetiredReply, Unreadable> {
@@ -116,15 +154,26 @@ impl Directory {
                 (state.start(), committed_of(&log), state.closed_at())
             }
         };
-        let first = self.catalogue.journals.get(&id).map_or(1, |record| record.first);
-        // The log begins above the state's `start` if `journal repair --accept-loss` has cut off a trim command.
+        let first = self
+            .catalogue
+            .journals
+            .get(&id)
+            .map_or(1, |record| record.first);
+        // The log begins above the state's `start` if `journal repair --accept-loss` has cut off a
+        // trim command.
         let start = start.max(log.first_position()).max(first);
         // Only Raft's own entries follow the closing entry.
         let tail = closed_at.unwrap_or_else(|| end_of(&log)).max(start);
-        let listed: Vec<_> = self.catalogue.checkpoints(id).map(|(id, it)| (id, it.clone())).collect();
+        let listed: Vec<_> = self
+            .catalogue
+            .checkpoints(id)
+            .map(|(id, it)| (id, it.clone()))
+            .collect();
         let mut checkpoints = Vec::new();
         for (id, checkpoint) in listed {
-            let Some(registered) = checkpoint.registered.filter(|it| it.position < tail) else { continue };
+            let Some(registered) = checkpoint.registered.filter(|it| it.position < tail) else {
+                continue;
+            };
             match self.log(id) {
                 Ok(pieces) if end_of(&pieces) >= registered.end => {
                     checkpoints.push(checkpoint_out(id, &checkpoint, &log));
@@ -152,7 +201,12 @@ impl Directory {
         };
         let description = Some(description);
         let mark = mark.map(Into::into);
-        Ok(wire::DescribeRetiredReply { description, committed, others: Vec::new(), mark })
+        Ok(wire::DescribeRetiredReply {
+            description,
+            committed,
+            others: Vec::new(),
+            mark,
+        })
     }
 
     pub fn read(&mut self, id: u64, from: u64) -> Result<wire::TailReply, Status> {
@@ -160,15 +214,30 @@ impl Directory {
         let start = log.first_position().max(1);
         let end = end_of(&log);
         if from < start {
-            return Ok(wire::TailReply { kind: Some(tail_reply::Kind::Gap(wire::Gap { start })) });
+            return Ok(wire::TailReply {
+                kind: Some(tail_reply::Kind::Gap(wire::Gap { start })),
+            });
         }
-        let entries = if from < end { log.read_blocking(from, end, WINDOW_BYTES) } else { Ok(Vec::new()) };
+        let entries = if from < end {
+            log.read_blocking(from, end, WINDOW_BYTES)
+        } else {
+            Ok(Vec::new())
+        };
         let mut entries = entries.map_err(|error| unreadable(error.into()))?;
         let to = entries.last().map_or(from, |last| last.id.position + 1);
         entries.retain(LogEntry::is_from_client);
         let term = log.last().map_or(0, |last| last.term);
-        let run = run_out(Run { from, to, entries, watermark: end, term, mark: None });
-        Ok(wire::TailReply { kind: Some(tail_reply::Kind::Run(run)) })
+        let run = run_out(Run {
+            from,
+            to,
+            entries,
+            watermark: end,
+            term,
+            mark: None,
+        });
+        Ok(wire::TailReply {
+            kind: Some(tail_reply::Kind::Run(run)),
+        })
     }
 }
 

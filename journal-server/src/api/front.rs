@@ -1,8 +1,10 @@
-//! The node's sockets: accepts connections, authenticates callers, and hands requests to the services and pages.
+//! The node's sockets: accepts connections, authenticates callers, and hands requests to the
+//! services and pages.
 //!
-//! A panic in here, or in the handling of a client's call, ends only that connection or call, and the node keeps
-//! running ([`fatal::contained`]), because a connection or call owns no state that other tasks need. A panic in a call
-//! from another node is fatal, because the process must exit if a part of Raft has panicked.
+//! A panic in here, or in the handling of a client's call, ends only that connection or call, and
+//! the node keeps running ([`fatal::contained`]), because a connection or call owns no state that
+//! other tasks need. A panic in a call from another node is fatal, because the process must exit if
+//! a part of Raft has panicked.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -35,23 +37,27 @@ use crate::process::metrics;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A connection that sends nothing for this long after it was opened is closed, because idle connections must not use
-/// up the file descriptors that the logs need.
+/// A connection that sends nothing for this long after it was opened is closed, because idle
+/// connections must not use up the file descriptors that the logs need.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass it.
+/// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass
+/// it.
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long connections may send their last answers at a stop. It is short, because the journals are closed by then,
-/// and because every stop waits for all of it: the streams of other nodes never end.
+/// How long connections may send their last answers at a stop. It is short, because the journals
+/// are closed by then, and because every stop waits for all of it: the streams of other nodes never
+/// end.
 const LAST_ANSWERS_MAX: Duration = Duration::from_millis(100);
 /// Limit on the TLS handshakes under way. Each uses a file descriptor.
 pub const HANDSHAKES_MAX: usize = 4096;
-/// Limit on the connections of the metrics listener. It is below the limit of one client, so that none is refused.
+/// Limit on the connections of the metrics listener. It is below the limit of one client, so that
+/// none is refused.
 const PROBES_MAX: usize = 512;
 /// Limit on concurrent calls (HTTP/2 streams) on one connection of a client.
 const CLIENT_STREAMS: u32 = 256;
-/// The same limit for a connection of another node. It is higher, because a node has a stream for each journal.
+/// The same limit for a connection of another node. It is higher, because a node has a stream for
+/// each journal.
 const PEER_STREAMS: u32 = 4096;
 /// Largest flow control window of one stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -61,15 +67,15 @@ const PEER_PATH: &str = "/journal.peer.v1.Peer/";
 /// Serves the connections of a listening socket.
 #[derive(Clone)]
 pub struct Front {
-    /// The gRPC services, and the gate through which HTTP reaches the journals. `None` if this socket serves only the
-    /// pages, because it asks for no certificate.
+    /// The gRPC services, and the gate through which HTTP reaches the journals. `None` if this
+    /// socket serves only the pages, because it asks for no certificate.
     pub routes: Option<(Routes, ServiceGate)>,
     pub pages: Pages,
     pub tls: Option<Arc<Reloading<rustls::ServerConfig>>>,
     pub clients: Arc<Clients>,
     pub handshakes: Arc<Handshakes>,
-    /// The clients whose TLS handshake is under way. A client has no name before its certificate is verified, so these
-    /// clients take turns by address.
+    /// The clients whose TLS handshake is under way. A client has no name before its certificate is
+    /// verified, so these clients take turns by address.
     pub unverified: Arc<Clients>,
     pub rules: Rules,
 }
@@ -84,9 +90,13 @@ impl Front {
     ) {
         let graceful = GracefulShutdown::new();
         let close_connections = fatal_error.token().child_token();
-        // Any program may connect to the metrics listener. At its limit, it evicts an old connection, because refusing
-        // the new one would let idle connections fail the liveness probe.
-        let probes = self.routes.is_none().then(|| Arc::new(Handshakes::new(PROBES_MAX)));
+        // Any program may connect to the metrics listener. At its limit, it evicts an old
+        // connection, because refusing the new one would let idle connections fail the liveness
+        // probe.
+        let probes = self
+            .routes
+            .is_none()
+            .then(|| Arc::new(Handshakes::new(PROBES_MAX)));
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -104,7 +114,9 @@ impl Front {
                     let served = fatal::contained(async move {
                         let address = accepted.address;
                         let served = front.serve(accepted, watcher);
-                        let Some(probes) = probes else { return served.await };
+                        let Some(probes) = probes else {
+                            return served.await;
+                        };
                         if probes.run(Some(address.ip()), served).await.is_err() {
                             refuse("the metrics listener has too many connections");
                         }
@@ -122,14 +134,25 @@ impl Front {
         close_connections.cancel();
     }
 
-    async fn serve(self, Accepted { io, address, has_tls }: Accepted, watcher: Watcher) {
+    async fn serve(
+        self,
+        Accepted {
+            io,
+            address,
+            has_tls,
+        }: Accepted,
+        watcher: Watcher,
+    ) {
         let address = address.ip();
         let has_tls = has_tls || self.tls.is_some();
         let (io, caller) = match &self.tls {
             None => (io, Caller::Anonymous),
             Some(tls) => {
                 let client = self.unverified.client(&Caller::Anonymous, address);
-                let secured = self.handshakes.run(Some(address), client.run(handshake(tls.clone(), io), || false));
+                let secured = self.handshakes.run(
+                    Some(address),
+                    client.run(handshake(tls.clone(), io), || false),
+                );
                 match secured.await.unwrap_or_else(|evicted| Err(evicted.into())) {
                     Ok(secured) => secured,
                     Err(error) => {
@@ -142,9 +165,12 @@ impl Front {
         let is_peer = self.rules.decide_node(&caller).is_ok();
         let admitted = match self.clients.admit(&caller, address, is_peer) {
             Ok(admitted) => admitted,
-            // Refusing another node is logged as an error, because its heartbeats then do not arrive. Without TLS,
-            // `is_peer` is true for clients too, so the refusal is treated as a client's.
-            Err(why) if is_peer && self.tls.is_some() => return tracing::error!("refused a node's connection: {why}"),
+            // Refusing another node is logged as an error, because its heartbeats then do not
+            // arrive. Without TLS, `is_peer` is true for clients too, so the refusal is treated as
+            // a client's.
+            Err(why) if is_peer && self.tls.is_some() => {
+                return tracing::error!("refused a node's connection: {why}");
+            }
             Err(why) => return refuse(&why),
         };
         let mut io = BufReader::with_capacity(FIRST_BYTES_BUFFER, io);
@@ -154,7 +180,10 @@ impl Front {
         }
         let client = admitted.client.clone();
         let window_bytes = admitted.window_bytes;
-        let executor = Executor { client: client.clone(), is_peer_connection: Arc::default() };
+        let executor = Executor {
+            client: client.clone(),
+            is_peer_connection: Arc::default(),
+        };
         let is_peer_connection = executor.is_peer_connection.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
             let is_peer_call = is_peer && request.uri().path().starts_with(PEER_PATH);
@@ -162,21 +191,33 @@ impl Front {
             let front = self.clone();
             let caller = caller.clone();
             let client = client.clone();
-            async move { Ok::<_, Infallible>(front.answer(request, caller, client, is_peer_call, has_tls).await) }
+            async move {
+                Ok::<_, Infallible>(
+                    front
+                        .answer(request, caller, client, is_peer_call, has_tls)
+                        .await,
+                )
+            }
         });
         let mut builder = auto::Builder::new(executor.clone());
         builder
             .http2()
             .timer(TokioTimer::new())
-            .max_concurrent_streams(if is_peer { PEER_STREAMS } else { CLIENT_STREAMS })
+            .max_concurrent_streams(if is_peer {
+                PEER_STREAMS
+            } else {
+                CLIENT_STREAMS
+            })
             .initial_stream_window_size(window_bytes.min(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(window_bytes)
-            // These keep-alives can be rare, because the connecting end sends its own more often. That end must notice
-            // a dead connection quickly, because its calls would hang.
+            // These keep-alives can be rare, because the connecting end sends its own more often.
+            // That end must notice a dead connection quickly, because its calls would hang.
             .keep_alive_interval(Some(Duration::from_secs(5)))
             .keep_alive_timeout(Duration::from_secs(2));
         builder.http1().timer(TokioTimer::new());
-        let connection = builder.serve_connection(TokioIo::new(io), service).into_owned();
+        let connection = builder
+            .serve_connection(TokioIo::new(io), service)
+            .into_owned();
         if let Err(error) = executor.run(watcher.watch(connection).boxed()).await {
             tracing::debug!("a connection ended: {error}");
         }
@@ -191,18 +232,30 @@ impl Front {
         has_tls: bool,
     ) -> http::Response<tonic::body::Body> {
         let is_about_entries = request.uri().path().starts_with(entries::PATH);
-        let Some((mut routes, gate)) = self.routes.filter(|_| is_about_entries || is_grpc(&request)) else {
+        let Some((mut routes, gate)) = self
+            .routes
+            .filter(|_| is_about_entries || is_grpc(&request))
+        else {
             return self.pages.answer(&request, &caller).await;
         };
         request.extensions_mut().insert(caller);
         if is_peer_call {
             let answered = fatal::essential(tower::Service::call(&mut routes, request)).await;
-            return answered.map_or_else(|never| match never {}, |response| response.map(essential_body));
+            return answered.map_or_else(
+                |never| match never {},
+                |response| response.map(essential_body),
+            );
         }
         let charges = Charges::default();
         request.extensions_mut().insert(client.clone());
         request.extensions_mut().insert(charges.clone());
-        let request = request.map(|body| BudgetedBody { body, client, charges, held: None, waits: None });
+        let request = request.map(|body| BudgetedBody {
+            body,
+            client,
+            charges,
+            held: None,
+            waits: None,
+        });
         if is_about_entries {
             return Box::pin(entries::answer(gate, has_tls, request)).await;
         }
@@ -218,36 +271,45 @@ impl Front {
 
 /// Counts a connection that is closed because there are too many.
 fn refuse(why: &str) {
-    metrics::journal_connections_refused_total.series([]).increment(1);
+    metrics::journal_connections_refused_total
+        .series([])
+        .increment(1);
     tracing::debug!("refused a connection: {why}");
 }
 
-async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Result<(BoxedIo, Caller), BoxError> {
+async fn handshake(
+    tls: Arc<Reloading<rustls::ServerConfig>>,
+    io: BoxedIo,
+) -> Result<(BoxedIo, Caller), BoxError> {
     let config = tokio::task::spawn_blocking(move || tls.current()).await?;
     let accept = tokio_rustls::TlsAcceptor::from(config).accept(io);
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, accept).await??;
     let caller = {
         let (_, connection) = stream.get_ref();
-        let certificate = connection.peer_certificates().and_then(|chain| chain.first());
+        let certificate = connection
+            .peer_certificates()
+            .and_then(|chain| chain.first());
         Caller::of_certificate(certificate.ok_or("no certificate was shown")?)?
     };
     Ok((Box::new(stream), caller))
 }
 
-/// Runs the tasks of one connection under the fair scheduling of its client ([`Client::run`]). These tasks are the
-/// connection itself, and hyper's task for each call.
+/// Runs the tasks of one connection under the fair scheduling of its client ([`Client::run`]).
+/// These tasks are the connection itself, and hyper's task for each call.
 #[derive(Clone)]
 struct Executor {
     client: Arc<Client>,
-    /// Set once another node has made a call on this connection. From then on the connection's tasks do not wait for
-    /// the turns of clients. The caller's name alone does not set the flag, because without TLS every caller passes as
-    /// a node.
+    /// Set once another node has made a call on this connection. From then on the connection's
+    /// tasks do not wait for the turns of clients. The caller's name alone does not set the flag,
+    /// because without TLS every caller passes as a node.
     is_peer_connection: Arc<AtomicBool>,
 }
 
 impl Executor {
     fn run<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
-        self.client.run(task, move || self.is_peer_connection.load(Ordering::Relaxed))
+        self.client.run(task, move || {
+            self.is_peer_connection.load(Ordering::Relaxed)
+        })
     }
 }
 
@@ -260,9 +322,9 @@ where
     }
 }
 
-/// Wraps the body of an answer to another node. A panic while the body is polled is then fatal, like a panic in the
-/// handler. Covering the handler is not enough, because the body is produced while it is sent, after the handler has
-/// returned.
+/// Wraps the body of an answer to another node. A panic while the body is polled is then fatal,
+/// like a panic in the handler. Covering the handler is not enough, because the body is produced
+/// while it is sent, after the handler has returned.
 fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
     struct Essential(tonic::body::Body);
     impl hyper::body::Body for Essential {
@@ -305,7 +367,10 @@ where
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.held.is_none() {
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
@@ -318,12 +383,15 @@ where
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 None => {
-                    let charged = tokio::time::timeout(BUDGET_TIMEOUT, self.client.clone().charge(bytes));
+                    let charged =
+                        tokio::time::timeout(BUDGET_TIMEOUT, self.client.clone().charge(bytes));
                     (self.held, self.waits) = (Some(frame), Some(charged.map(Result::ok).boxed()));
                 }
             }
         }
-        let Some(waits) = &mut self.waits else { return Poll::Ready(None) };
+        let Some(waits) = &mut self.waits else {
+            return Poll::Ready(None);
+        };
         let charge = ready!(waits.as_mut().poll(cx));
         self.waits = None;
         let frame = self.held.take();
@@ -348,9 +416,10 @@ where
     }
 }
 
-/// The body of an answer whose messages are charged to its client. Each message's bytes hold its charge until the
-/// transport has sent them. Releasing the charge at the next poll would be too early, because the transport asks for
-/// the next message while the previous one still waits for flow control.
+/// The body of an answer whose messages are charged to its client. Each message's bytes hold its
+/// charge until the transport has sent them. Releasing the charge at the next poll would be too
+/// early, because the transport asks for the next message while the previous one still waits for
+/// flow control.
 struct ChargedAnswer<B> {
     body: B,
     charges: Charges,
@@ -363,7 +432,10 @@ where
     type Data = Bytes;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let charged = |bytes: Bytes| match self.charges.take() {
             Some(charge) => with_charge(bytes, charge),
@@ -393,18 +465,25 @@ mod tests {
     use crate::process::health::Health;
     use crate::view::live::LiveView;
 
-    /// Handshakes need a limit, because each uses a file descriptor. Silent sockets that reach the limit must not keep
-    /// a new connection out.
+    /// Handshakes need a limit, because each uses a file descriptor. Silent sockets that reach the
+    /// limit must not keep a new connection out.
     #[tokio::test]
     async fn silent_handshakes_make_room_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let cert = dir.path().join("cert");
         let key = dir.path().join("key");
         let signer = rcgen::KeyPair::generate().unwrap();
-        let certificate = rcgen::CertificateParams::new(vec!["node".to_owned()]).unwrap().self_signed(&signer).unwrap();
+        let certificate = rcgen::CertificateParams::new(vec!["node".to_owned()])
+            .unwrap()
+            .self_signed(&signer)
+            .unwrap();
         std::fs::write(&cert, certificate.pem()).unwrap();
         std::fs::write(&key, signer.serialize_pem()).unwrap();
-        let tls = Tls { ca: cert.clone(), identity: Some(Identity { cert, key }), server_name: None };
+        let tls = Tls {
+            ca: cert.clone(),
+            identity: Some(Identity { cert, key }),
+            server_name: None,
+        };
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
         let front = Front {
@@ -416,7 +495,9 @@ mod tests {
                 gate: None,
                 rules: Rules::open(None),
             },
-            tls: Some(Arc::new(Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap())),
+            tls: Some(Arc::new(
+                Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap(),
+            )),
             clients: Arc::default(),
             handshakes: Arc::new(Handshakes::new(4)),
             unverified: Arc::default(),
@@ -425,14 +506,21 @@ mod tests {
         let graceful = GracefulShutdown::new();
         let connect = || {
             let (client, server) = tokio::io::duplex(64);
-            let accepted = Accepted { io: Box::new(server), address: ([10, 0, 0, 1], 1).into(), has_tls: false };
+            let accepted = Accepted {
+                io: Box::new(server),
+                address: ([10, 0, 0, 1], 1).into(),
+                has_tls: false,
+            };
             tokio::spawn(front.clone().serve(accepted, graceful.watcher()));
             client
         };
         let mut silent: Vec<_> = (0..5).map(|_| connect()).collect();
         assert_eq!(silent[0].read(&mut [0]).await.unwrap(), 0);
         for newer in &mut silent[1..] {
-            assert!(newer.read_u8().now_or_never().is_none(), "connections within the limit must stay open");
+            assert!(
+                newer.read_u8().now_or_never().is_none(),
+                "connections within the limit must stay open"
+            );
         }
     }
 
@@ -453,12 +541,18 @@ mod tests {
         assert!(futures::poll!(&mut read).is_pending());
         drop(all);
         assert_eq!(read.await.unwrap().unwrap().into_data().unwrap(), "message");
-        assert!(client.try_charge(usize::MAX).is_none(), "the message must be charged");
+        assert!(
+            client.try_charge(usize::MAX).is_none(),
+            "the message must be charged"
+        );
         drop(charges.take());
 
         let _all = client.try_charge(usize::MAX).unwrap();
         let refused = request().frame().await.unwrap().unwrap_err();
-        assert!(refused.to_string().contains("hold all the memory"), "{refused}");
+        assert!(
+            refused.to_string().contains("hold all the memory"),
+            "{refused}"
+        );
     }
 
     #[tokio::test]
@@ -466,11 +560,17 @@ mod tests {
         let client = one_client();
         let charges = Charges::default();
         charges.add(client.try_charge(usize::MAX).unwrap());
-        let mut answer = ChargedAnswer { body: Full::new(Bytes::from_static(b"message")), charges };
+        let mut answer = ChargedAnswer {
+            body: Full::new(Bytes::from_static(b"message")),
+            charges,
+        };
         let unsent = answer.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(unsent, "message");
         drop(answer);
-        assert!(client.try_charge(1).is_none(), "unsent bytes must stay charged");
+        assert!(
+            client.try_charge(1).is_none(),
+            "unsent bytes must stay charged"
+        );
         drop(unsent);
         assert!(client.try_charge(usize::MAX).is_some());
     }

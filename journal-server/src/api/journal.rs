@@ -8,7 +8,9 @@ use proto::JournalId;
 use proto::journal::{self as wire, describe_request, journal_server, tail_reply};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ServiceContext, ServiceGate, append, caller, checkpoints, denied, journal_info, status_of};
+use super::{
+    ServiceContext, ServiceGate, append, caller, checkpoints, denied, journal_info, status_of,
+};
 use crate::api::clients::{Charge, Charges, Client};
 use crate::api::readers::Reader;
 use crate::api::rules::{Action, Permission};
@@ -32,31 +34,46 @@ impl journal_server::Journal for JournalService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (_, extensions, mut requests) = request.into_parts();
         let first = requests.message().await?;
-        let first = first.ok_or_else(|| Status::invalid_argument("the append stream ended before any message"))?;
+        let first = first.ok_or_else(|| {
+            Status::invalid_argument("the append stream ended before any message")
+        })?;
         let id = first.journal_id;
         if id == JournalId::SYSTEM.0 {
             let message = "the first message must give a journal's id; 0 is the catalogue, which takes no entries";
             return Err(Refusal::new(Reason::Invalid, message).into());
         }
-        let (group, permission) = self.0.open()?.group_for_stream(&extensions, Action::Append, id)?;
+        let (group, permission) =
+            self.0
+                .open()?
+                .group_for_stream(&extensions, Action::Append, id)?;
         if let Some(mark) = first.mark {
             group.find_mark(mark.into(), false).await?;
         }
         let charges = extensions.get::<Charges>().cloned().unwrap_or_default();
         let writer = caller(&extensions).writer();
         let may_copy = self.0.open()?.may_copy(caller(&extensions), id);
-        let replies = append::serve(&group, permission, writer, may_copy, charges, first, requests)?;
+        let replies = append::serve(
+            &group, permission, writer, may_copy, charges, first, requests,
+        )?;
         Ok(Response::new(replies.boxed()))
     }
 
-    async fn tail(&self, request: Request<wire::TailRequest>) -> Result<Response<Self::TailStream>, Status> {
+    async fn tail(
+        &self,
+        request: Request<wire::TailRequest>,
+    ) -> Result<Response<Self::TailStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         let context = self.0.open()?;
-        let (group, permission) = context.group_for_stream(&extensions, Action::Read, request.journal_id)?;
-        let name = extensions.get().map_or("", |client: &Arc<Client>| client.name());
+        let (group, permission) =
+            context.group_for_stream(&extensions, Action::Read, request.journal_id)?;
+        let name = extensions
+            .get()
+            .map_or("", |client: &Arc<Client>| client.name());
         let charges = Charges::default();
         let reading = Reading {
-            reader: context.readers.begin(request.journal_id, name, request.from),
+            reader: context
+                .readers
+                .begin(request.journal_id, name, request.from),
             cursor: group.tail(request.from).after(request.mark.map(Into::into)),
             permission,
             context: self.0.clone(),
@@ -74,25 +91,47 @@ impl journal_server::Journal for JournalService {
     ) -> Result<Response<wire::CheckTailReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let group = if request.journal_id == JournalId::SYSTEM.0 {
-            // The catalogue's tail needs no permission. Nodes and adapters ask for it in order to follow the catalogue,
-            // and the reply reveals only positions and a term, but no content.
+            // The catalogue's tail needs no permission. Nodes and adapters ask for it in order to
+            // follow the catalogue, and the reply reveals only positions and a term, but no
+            // content.
             self.0.open()?.groups.system().clone()
         } else {
-            self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
+            self.0
+                .open()?
+                .group(&extensions, Action::Read, request.journal_id)?
         };
-        let confirmed @ ConfirmedTail { start, tail, term } =
-            if request.follower_may_answer { group.check_tail_anywhere().await? } else { group.check_tail().await? };
+        let confirmed @ ConfirmedTail { start, tail, term } = if request.follower_may_answer {
+            group.check_tail_anywhere().await?
+        } else {
+            group.check_tail().await?
+        };
         if let Some(mark) = request.mark {
             group.check_mark(mark.into(), confirmed)?;
         }
-        Ok(Response::new(wire::CheckTailReply { tail, start, term, mark: group.mark_of(confirmed).map(Into::into) }))
+        Ok(Response::new(wire::CheckTailReply {
+            tail,
+            start,
+            term,
+            mark: group.mark_of(confirmed).map(Into::into),
+        }))
     }
 
-    async fn trim(&self, request: Request<wire::TrimRequest>) -> Result<Response<wire::TrimReply>, Status> {
+    async fn trim(
+        &self,
+        request: Request<wire::TrimRequest>,
+    ) -> Result<Response<wire::TrimReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let group = self.0.open()?.group(&extensions, Action::Trim, request.journal_id)?;
-        let record = self.0.open()?.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
-        // `record` is `None` for `system`, because the catalogue does not list its own group. That group trims itself.
+        let group = self
+            .0
+            .open()?
+            .group(&extensions, Action::Trim, request.journal_id)?;
+        let record = self
+            .0
+            .open()?
+            .groups
+            .with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
+        // `record` is `None` for `system`, because the catalogue does not list its own group. That
+        // group trims itself.
         if let Some(why) = record.and_then(|record| why_not_trimmable(&record)) {
             return Err(Refusal::new(Reason::Invalid, why).into());
         }
@@ -100,32 +139,54 @@ impl journal_server::Journal for JournalService {
         Ok(Response::new(wire::TrimReply { start }))
     }
 
-    async fn close(&self, request: Request<wire::CloseRequest>) -> Result<Response<wire::CloseReply>, Status> {
+    async fn close(
+        &self,
+        request: Request<wire::CloseRequest>,
+    ) -> Result<Response<wire::CloseReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let context = self.0.open()?;
         let group = context.group(&extensions, Action::Administer, request.journal_id)?;
         // A checkpoint is not closed, because its readers expect it to stay as it was registered.
         let is_named = |it: &JournalRecord| it.checkpoint.is_none();
-        if !context.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).is_some_and(is_named)) {
-            return Err(Refusal::new(Reason::Invalid, "neither the catalogue nor a checkpoint can be closed").into());
+        if !context
+            .groups
+            .with_catalogue(|catalogue| catalogue.journals.get(&group.id()).is_some_and(is_named))
+        {
+            return Err(Refusal::new(
+                Reason::Invalid,
+                "neither the catalogue nor a checkpoint can be closed",
+            )
+            .into());
         }
-        Ok(Response::new(wire::CloseReply { tail: group.end().await.map_err(status_of)? }))
+        Ok(Response::new(wire::CloseReply {
+            tail: group.end().await.map_err(status_of)?,
+        }))
     }
 
-    async fn describe(&self, request: Request<wire::DescribeRequest>) -> Result<Response<wire::DescribeReply>, Status> {
+    async fn describe(
+        &self,
+        request: Request<wire::DescribeRequest>,
+    ) -> Result<Response<wire::DescribeReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let id = match request.which {
             Some(describe_request::Which::Id(id)) => id,
             Some(describe_request::Which::Name(name)) => {
                 let context = self.0.open()?;
-                context.allow_any(&extensions, &context.asked_name_for_rules(&extensions, &name))?;
-                let id = context.groups.with_catalogue(|catalogue| catalogue.by_name(&name).map(|(id, _)| id));
+                context.allow_any(
+                    &extensions,
+                    &context.asked_name_for_rules(&extensions, &name),
+                )?;
+                let id = context
+                    .groups
+                    .with_catalogue(|catalogue| catalogue.by_name(&name).map(|(id, _)| id));
                 id.ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?
             }
-            None => return Err(Refusal::new(Reason::Invalid, "name a journal, or give its id").into()),
+            None => {
+                return Err(Refusal::new(Reason::Invalid, "name a journal, or give its id").into());
+            }
         };
-        // Any permission is enough, because clients open journals with this call, including clients that may only
-        // append or only trim.
+        // Any permission is enough, because clients open journals with this call, including clients
+        // that may only append or only trim.
         let group = self.0.open()?.any_group(&extensions, id)?;
         Ok(Response::new(describe(&self.0.open()?, &group)))
     }
@@ -135,7 +196,9 @@ impl journal_server::Journal for JournalService {
 fn why_not_trimmable(record: &JournalRecord) -> Option<&'static str> {
     match record.policy {
         TrimPolicy::Free => None,
-        TrimPolicy::Checkpointed if record.checkpoint.is_some() => Some("a checkpoint is never trimmed, only replaced"),
+        TrimPolicy::Checkpointed if record.checkpoint.is_some() => {
+            Some("a checkpoint is never trimmed, only replaced")
+        }
         TrimPolicy::Checkpointed => Some(
             "this journal is trimmed automatically, up to the older of its two newest checkpoints, once all voters \
              that answer hold that one",
@@ -146,9 +209,13 @@ fn why_not_trimmable(record: &JournalRecord) -> Option<&'static str> {
 fn describe(context: &ServiceContext, group: &Arc<Group>) -> wire::DescribeReply {
     let progress = group.progress();
     let status = group.status();
-    let record = context.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
-    let address =
-        |(node, member): (u64, crate::state::Member)| wire::NodeAddress { node_id: node, address: member.address };
+    let record = context
+        .groups
+        .with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
+    let address = |(node, member): (u64, crate::state::Member)| wire::NodeAddress {
+        node_id: node,
+        address: member.address,
+    };
     wire::DescribeReply {
         journal: Some(journal_info(group.id(), record.as_ref())),
         start: progress.start,
@@ -171,20 +238,22 @@ struct Reading {
     permission: Permission,
     context: ServiceGate,
     client: Option<Arc<Client>>,
-    /// Each run is charged to the client's memory budget until it is sent. This field holds the charge until the run is
-    /// encoded. The response body then takes the charge out and attaches it to the encoded bytes.
+    /// Each run is charged to the client's memory budget until it is sent. This field holds the
+    /// charge until the run is encoded. The response body then takes the charge out and attaches it
+    /// to the encoded bytes.
     charges: Charges,
 }
 
-/// Sends runs, and finally a message that says why the stream ends. A failure of this node ends the stream with a gRPC
-/// status instead.
+/// Sends runs, and finally a message that says why the stream ends. A failure of this node ends the
+/// stream with a gRPC status instead.
 fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>> + Send {
     stream::unfold(Some(reading), |reading| async {
         let mut reading = reading?;
         let next = tokio::select! {
             biased;
             next = charged(&mut reading.cursor, reading.client.as_ref(), LogEntry::weight) => next,
-            // End the stream when this node is removed from its cluster, because no more entries will arrive.
+            // End the stream when this node is removed from its cluster, because no more entries
+            // will arrive.
             () = reading.context.closed() => return Some((Err(refusal::removed().into()), None)),
         };
         if let Err(why) = reading.permission.check() {
@@ -196,10 +265,15 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
                     reading.charges.add(charge);
                 }
                 reading.reader.sent(run.to);
-                return Some((Ok(reply(tail_reply::Kind::Run(run_out(run)))), Some(reading)));
+                return Some((
+                    Ok(reply(tail_reply::Kind::Run(run_out(run)))),
+                    Some(reading),
+                ));
             }
             Err(TailEnd::Gap { start }) => tail_reply::Kind::Gap(wire::Gap { start }),
-            Err(TailEnd::Behind { holds_from }) => tail_reply::Kind::Behind(wire::Behind { holds_from }),
+            Err(TailEnd::Behind { holds_from }) => {
+                tail_reply::Kind::Behind(wire::Behind { holds_from })
+            }
             Err(TailEnd::Failed(why)) => return Some((Err(Status::data_loss(why)), None)),
             Err(TailEnd::Closed) => return Some((Err(refusal::closed().into()), None)),
             Err(TailEnd::Refused(refusal)) => return Some((Err(refusal.into()), None)),
@@ -209,16 +283,19 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
     })
 }
 
-/// Reads the next run, and charges its size to the client's memory budget. If the budget is used up, this drops the
-/// run, waits for budget, and reads the run again. The run is dropped because each waiting stream would otherwise hold
-/// memory that no budget counts. `cost` gives the bytes to charge for an entry.
+/// Reads the next run, and charges its size to the client's memory budget. If the budget is used
+/// up, this drops the run, waits for budget, and reads the run again. The run is dropped because
+/// each waiting stream would otherwise hold memory that no budget counts. `cost` gives the bytes to
+/// charge for an entry.
 pub(super) async fn charged(
     cursor: &mut TailCursor,
     client: Option<&Arc<Client>>,
     cost: fn(&LogEntry) -> usize,
 ) -> Result<(Run, Option<Charge>), TailEnd> {
     let run = cursor.next().await?;
-    let Some(client) = client else { return Ok((run, None)) };
+    let Some(client) = client else {
+        return Ok((run, None));
+    };
     let bytes: usize = run.entries.iter().map(cost).sum();
     if let Some(charge) = client.try_charge(bytes) {
         return Ok((run, Some(charge)));
@@ -227,8 +304,8 @@ pub(super) async fn charged(
     drop(run);
     let charge = client.clone().charge(bytes).await;
     let mut run = cursor.next().await?;
-    // The second read may include entries that arrived during the wait. The charge covers only the size of the first
-    // read, so leave those entries to the next run.
+    // The second read may include entries that arrived during the wait. The charge covers only the
+    // size of the first read, so leave those entries to the next run.
     let mut weight = 0;
     let surplus = run.entries.iter().position(|entry| {
         weight += cost(entry);
@@ -283,7 +360,9 @@ mod tests {
         test_group::append(&group, vec![7; 1000].into()).await;
         let client = one_client();
         let mut cursor = group.tail(1);
-        let (run, charge) = charged(&mut cursor, Some(&client), LogEntry::weight).await.unwrap();
+        let (run, charge) = charged(&mut cursor, Some(&client), LogEntry::weight)
+            .await
+            .unwrap();
         assert_eq!(run.entries.len(), 1);
         assert!(client.try_charge(usize::MAX).is_none());
         drop(charge);
@@ -291,7 +370,10 @@ mod tests {
         let all = client.try_charge(usize::MAX).unwrap();
         cursor.go_back(run.from);
         let mut waits = std::pin::pin!(charged(&mut cursor, Some(&client), LogEntry::weight));
-        assert!(futures::poll!(&mut waits).is_pending(), "the run must wait for budget");
+        assert!(
+            futures::poll!(&mut waits).is_pending(),
+            "the run must wait for budget"
+        );
         drop(all);
         assert_eq!(waits.await.unwrap().0.entries, run.entries);
     }
@@ -312,11 +394,15 @@ mod tests {
         let (run, _charge) = waits.await.unwrap();
         assert_eq!(run.entries, small.entries);
         let next = cursor.next().await.unwrap();
-        assert_eq!((next.from, next.entries[0].body.len()), (run.to, 100_000), "no entry may be skipped");
+        assert_eq!(
+            (next.from, next.entries[0].body.len()),
+            (run.to, 100_000),
+            "no entry may be skipped"
+        );
     }
 
-    /// If the client is not reading, a run stays unsent, but the transport already asks for the next run. That request
-    /// must not release the charge of the unsent run.
+    /// If the client is not reading, a run stays unsent, but the transport already asks for the
+    /// next run. That request must not release the charge of the unsent run.
     #[tokio::test]
     async fn a_run_stays_charged_while_the_next_one_is_awaited() {
         let (_shared, group) = test_group::open().await;
@@ -328,7 +414,9 @@ mod tests {
         let reading = Reading {
             reader: Readers::default().begin(1, "", 1),
             cursor: group.tail(1),
-            permission: Rules::open(None).permit(&Caller::Anonymous, Action::Read, "a").unwrap(),
+            permission: Rules::open(None)
+                .permit(&Caller::Anonymous, Action::Read, "a")
+                .unwrap(),
             context: ServiceGate::new(context, removed),
             client: Some(client.clone()),
             charges: charges.clone(),
@@ -336,7 +424,10 @@ mod tests {
         let mut runs = std::pin::pin!(tail(reading));
         runs.next().await.unwrap().unwrap();
         assert!(futures::poll!(runs.next()).is_pending());
-        assert!(client.try_charge(usize::MAX).is_none(), "an unsent run must stay charged");
+        assert!(
+            client.try_charge(usize::MAX).is_none(),
+            "an unsent run must stay charged"
+        );
         drop(charges.take());
         assert!(client.try_charge(usize::MAX).is_some());
     }

@@ -1,4 +1,5 @@
-//! The gRPC services. They translate messages, check authorization, and delegate the work to the node and its groups.
+//! The gRPC services. They translate messages, check authorization, and delegate the work to the
+//! node and its groups.
 
 mod append;
 pub mod caller;
@@ -46,11 +47,12 @@ use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Checkpoint, JournalRecord, Registered, Stage, TrimPolicy, stem};
 
-/// Replaces the reason of a trouble for a caller that may not see all journals, because a reason can name any journal.
+/// Replaces the reason of a trouble for a caller that may not see all journals, because a reason
+/// can name any journal.
 const REASON_HIDDEN: &str = "the reason is shown only to callers with a rule for the journals `*`";
 
-/// Gives the services access to the [`ServiceContext`]. There is no context while the node is still forming a cluster
-/// or waiting to join one.
+/// Gives the services access to the [`ServiceContext`]. There is no context while the node is still
+/// forming a cluster or waiting to join one.
 #[derive(Clone)]
 pub struct ServiceGate {
     context: watch::Receiver<Option<ServiceContext>>,
@@ -58,41 +60,59 @@ pub struct ServiceGate {
 }
 
 impl ServiceGate {
-    /// `removed` says whether the node was removed from its cluster. A removed node refuses clients. It still serves
-    /// other nodes, because they may add it again.
-    pub fn new(context: watch::Receiver<Option<ServiceContext>>, removed: watch::Receiver<bool>) -> Self {
+    /// `removed` says whether the node was removed from its cluster. A removed node refuses
+    /// clients. It still serves other nodes, because they may add it again.
+    pub fn new(
+        context: watch::Receiver<Option<ServiceContext>>,
+        removed: watch::Receiver<bool>,
+    ) -> Self {
         ServiceGate { context, removed }
     }
 
     fn open(&self) -> Result<ServiceContext, Refusal> {
-        if *self.removed.borrow() { Err(refusal::removed()) } else { self.open_to_nodes() }
+        if *self.removed.borrow() {
+            Err(refusal::removed())
+        } else {
+            self.open_to_nodes()
+        }
     }
 
     fn open_to_nodes(&self) -> Result<ServiceContext, Refusal> {
-        let not_yet =
-            || Refusal::new(Reason::NotReady, "this node is still starting, or waits to be added to a cluster");
+        let not_yet = || {
+            Refusal::new(
+                Reason::NotReady,
+                "this node is still starting, or waits to be added to a cluster",
+            )
+        };
         self.context.borrow().clone().ok_or_else(not_yet)
     }
 
     /// Removes from a node's status everything that the caller may not see.
     pub fn limit(&self, status: &mut NodeStatus, caller: &Caller) {
         let context = self.context.borrow().clone();
-        let shows_all = context.as_ref().is_some_and(|context| context.rules.shows_all(caller));
-        show_only(status, shows_all, |id| context.as_ref().is_some_and(|context| context.shows(caller, id)));
+        let shows_all = context
+            .as_ref()
+            .is_some_and(|context| context.rules.shows_all(caller));
+        show_only(status, shows_all, |id| {
+            context
+                .as_ref()
+                .is_some_and(|context| context.shows(caller, id))
+        });
     }
 
     /// Waits until the node is removed from its cluster.
     async fn closed(&mut self) {
         if self.removed.wait_for(|removed| *removed).await.is_err() {
-            // The channel's sender was dropped, so no removal can be reported any more. Wait for ever.
+            // The channel's sender was dropped, so no removal can be reported any more. Wait for
+            // ever.
             std::future::pending().await
         }
     }
 }
 
-/// Refuses requests that are meant for another cluster, before a service handles them. Such a request can arrive if
-/// this node has the former address of a node of that cluster. Journal ids are unique only within one cluster, so the
-/// request could otherwise reach an unrelated journal.
+/// Refuses requests that are meant for another cluster, before a service handles them. Such a
+/// request can arrive if this node has the former address of a node of that cluster. Journal ids
+/// are unique only within one cluster, so the request could otherwise reach an unrelated journal.
 impl Interceptor for ServiceGate {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(context) = &*self.context.borrow() {
@@ -108,7 +128,8 @@ pub struct ServiceContext {
     pub groups: Arc<Groups>,
     pub rules: Rules,
     pub readers: Readers,
-    /// What archivers have reported, by the name of the journal. It is only shown, so it is kept in memory.
+    /// What archivers have reported, by the name of the journal. It is only shown, so it is kept in
+    /// memory.
     pub archived_ms: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
@@ -123,30 +144,40 @@ fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
     Refusal::new(Reason::Forbidden, denied.to_string())
 }
 
-/// Keeps in a status only the journals for which `shows` returns true. The catalogue's group (`system`) is always kept,
-/// because every caller may see who leads it. The reasons of troubles are kept only with `shows_all`.
+/// Keeps in a status only the journals for which `shows` returns true. The catalogue's group
+/// (`system`) is always kept, because every caller may see who leads it. The reasons of troubles
+/// are kept only with `shows_all`.
 fn show_only(status: &mut NodeStatus, shows_all: bool, shows: impl Fn(u64) -> bool) {
     for trouble in status.troubles.iter_mut().filter(|_| !shows_all) {
-        *trouble = format!("{}: {REASON_HIDDEN}", trouble.split(':').next().unwrap_or_default());
+        *trouble = format!(
+            "{}: {REASON_HIDDEN}",
+            trouble.split(':').next().unwrap_or_default()
+        );
     }
     status.readers.retain(|reader| shows(reader.journal_id));
-    status.groups.retain(|group| group.id() == JournalId::SYSTEM || shows(group.id().0));
+    status
+        .groups
+        .retain(|group| group.id() == JournalId::SYSTEM || shows(group.id().0));
 }
 
 impl ServiceContext {
     /// Refuses the action unless the rules permit it to the caller.
     fn allow(&self, extensions: &Extensions, action: Action, journal: &str) -> Result<(), Refusal> {
-        self.rules.decide(caller(extensions), action, journal).map_err(denied)
+        self.rules
+            .decide(caller(extensions), action, journal)
+            .map_err(denied)
     }
 
     /// Requires that the caller has at least one permission, of any kind, for the journal.
     fn allow_any(&self, extensions: &Extensions, journal: &str) -> Result<(), Refusal> {
-        self.rules.decide_any(caller(extensions), journal).map_err(denied)
+        self.rules
+            .decide_any(caller(extensions), journal)
+            .map_err(denied)
     }
 
-    /// Whether the caller may learn that the journal exists. Other nodes always may, because they collect the status of
-    /// all nodes to show it to operators. A `false` only leaves the journal out of a list and refuses no request, so it
-    /// is not counted in `journal_denied_total`.
+    /// Whether the caller may learn that the journal exists. Other nodes always may, because they
+    /// collect the status of all nodes to show it to operators. A `false` only leaves the journal
+    /// out of a list and refuses no request, so it is not counted in `journal_denied_total`.
     fn shows(&self, caller: &Caller, id: u64) -> bool {
         self.rules.is_certified_node(caller) || {
             let name = self.groups.name_for_rules(id);
@@ -155,12 +186,18 @@ impl ServiceContext {
     }
 
     /// The group with this id, if the caller has the permission.
-    fn group(&self, extensions: &Extensions, action: Action, id: u64) -> Result<Arc<Group>, Refusal> {
+    fn group(
+        &self,
+        extensions: &Extensions,
+        action: Action,
+        id: u64,
+    ) -> Result<Arc<Group>, Refusal> {
         self.allow(extensions, action, &self.name_for_rules(extensions, id)?)?;
         self.groups.get(id)
     }
 
-    /// Like `group`, but also returns the [`Permission`], so that a stream can recheck it while the stream is open.
+    /// Like `group`, but also returns the [`Permission`], so that a stream can recheck it while the
+    /// stream is open.
     fn group_for_stream(
         &self,
         extensions: &Extensions,
@@ -168,7 +205,10 @@ impl ServiceContext {
         id: u64,
     ) -> Result<(Arc<Group>, Permission), Refusal> {
         let name = self.name_for_rules(extensions, id)?;
-        let permission = self.rules.permit(caller(extensions), action, &name).map_err(denied)?;
+        let permission = self
+            .rules
+            .permit(caller(extensions), action, &name)
+            .map_err(denied)?;
         Ok((self.groups.get(id)?, permission))
     }
 
@@ -178,30 +218,41 @@ impl ServiceContext {
         self.groups.get(id)
     }
 
-    /// Whether the caller may set the time and the writer of entries. Only an administrator may, and only in a filling,
-    /// because audit logs rely on both.
+    /// Whether the caller may set the time and the writer of entries. Only an administrator may,
+    /// and only in a filling, because audit logs rely on both.
     fn may_copy(&self, caller: &Caller, id: u64) -> bool {
         self.groups.with_catalogue(|catalogue| {
             let name = catalogue.name_for_rules(id);
-            catalogue.journals.get(&id).is_some_and(|record| record.stage == Stage::Filling)
-                && name.is_some_and(|name| self.rules.decide(caller, Action::Administer, name).is_ok())
+            catalogue
+                .journals
+                .get(&id)
+                .is_some_and(|record| record.stage == Stage::Filling)
+                && name
+                    .is_some_and(|name| self.rules.decide(caller, Action::Administer, name).is_ok())
         })
     }
 
-    /// The name under which the rules list the journal with this id. A caller without any permission for the journal
-    /// is refused here, because the refusals of later checks contain the name.
+    /// The name under which the rules list the journal with this id. A caller without any
+    /// permission for the journal is refused here, because the refusals of later checks contain the
+    /// name.
     fn name_for_rules(&self, extensions: &Extensions, id: u64) -> Result<String, Refusal> {
-        let name = self.groups.name_for_rules(id).ok_or_else(|| self.groups.absent(id))?;
+        let name = self
+            .groups
+            .name_for_rules(id)
+            .ok_or_else(|| self.groups.absent(id))?;
         if id != JournalId::SYSTEM.0 && self.rules.decide_any(caller(extensions), &name).is_err() {
             return Err(denied(self.rules.deny_id(caller(extensions), id)));
         }
         Ok(name)
     }
 
-    /// The name under which the rules list the journal that the caller asks for by name. For a journal that the caller
-    /// may not see, this is the asked name itself, so that a refusal does not show whether the journal exists.
+    /// The name under which the rules list the journal that the caller asks for by name. For a
+    /// journal that the caller may not see, this is the asked name itself, so that a refusal does
+    /// not show whether the journal exists.
     fn asked_name_for_rules(&self, extensions: &Extensions, name: &str) -> String {
-        let id = self.groups.with_catalogue(|catalogue| catalogue.listed_as(name).map(|(id, _)| id));
+        let id = self
+            .groups
+            .with_catalogue(|catalogue| catalogue.listed_as(name).map(|(id, _)| id));
         let listed = id.and_then(|id| self.groups.name_for_rules(id));
         listed
             .filter(|it| self.rules.decide_any(caller(extensions), it).is_ok())
@@ -209,7 +260,9 @@ impl ServiceContext {
     }
 
     fn name_of(&self, id: u64) -> Result<String, Refusal> {
-        self.groups.name_of(id).ok_or_else(|| self.groups.absent(id))
+        self.groups
+            .name_of(id)
+            .ok_or_else(|| self.groups.absent(id))
     }
 }
 
@@ -233,16 +286,24 @@ fn journal_info(id: u64, record: Option<&JournalRecord>) -> wire::JournalInfo {
     let filled_from = record.and_then(|record| record.filled_from);
     wire::JournalInfo {
         id,
-        name: record.map_or_else(|| JournalName::SYSTEM.to_owned(), |record| record.listed_name(id).into_owned()),
+        name: record.map_or_else(
+            || JournalName::SYSTEM.to_owned(),
+            |record| record.listed_name(id).into_owned(),
+        ),
         policy: record.map_or(wire::TrimPolicy::Unspecified, policy).into(),
         quota_bytes: record.map_or(0, |record| record.quota_bytes),
-        retention: record
-            .map(|it| wire::Retention { age_seconds: it.retention.age_seconds, bytes: it.retention.bytes }),
+        retention: record.map(|it| wire::Retention {
+            age_seconds: it.retention.age_seconds,
+            bytes: it.retention.bytes,
+        }),
         lineage: record.map_or(0, |record| record.lineage),
         generation: record.map_or(0, |record| record.generation),
         parent: record.map_or(0, |record| record.parent),
         replaces: record.map_or_else(Vec::new, |record| record.replaces.clone()),
-        filled_from: filled_from.map(|from| wire::FilledFrom { key: from.key, position: from.position }),
+        filled_from: filled_from.map(|from| wire::FilledFrom {
+            key: from.key,
+            position: from.position,
+        }),
         stage: stage.into(),
     }
 }
@@ -250,11 +311,16 @@ fn journal_info(id: u64, record: Option<&JournalRecord>) -> wire::JournalInfo {
 /// The checkpoints of a journal, with their sizes on this node's disk.
 fn checkpoints(groups: &Groups, journal: &Group) -> Vec<wire::Checkpoint> {
     let checkpoints: Vec<(u64, Checkpoint)> = groups.with_catalogue(|catalogue| {
-        catalogue.checkpoints(journal.id()).map(|(id, checkpoint)| (id, checkpoint.clone())).collect()
+        catalogue
+            .checkpoints(journal.id())
+            .map(|(id, checkpoint)| (id, checkpoint.clone()))
+            .collect()
     });
     let log = journal.replica().log();
     let checkpoint = |(id, it): (u64, Checkpoint)| wire::Checkpoint {
-        disk_bytes: groups.get(id).map_or(0, |group| group.replica().log().written_bytes()),
+        disk_bytes: groups
+            .get(id)
+            .map_or(0, |group| group.replica().log().written_bytes()),
         ..checkpoint_out(id, &it, log)
     };
     checkpoints.into_iter().map(checkpoint).collect()

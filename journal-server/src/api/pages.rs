@@ -1,7 +1,9 @@
-//! The HTTP pages for operators, health probes and Prometheus: `/`, `/livez`, `/readyz`, `/metrics`, `/status.json`.
+//! The HTTP pages for operators, health probes and Prometheus: `/`, `/livez`, `/readyz`,
+//! `/metrics`, `/status.json`.
 //!
-//! The pages are served over HTTP/1.1 and HTTP/2, on the same port as the gRPC services. If `metrics-listen` is set,
-//! they are served at that address, too. The pages show nothing about entries and change nothing.
+//! The pages are served over HTTP/1.1 and HTTP/2, on the same port as the gRPC services. If
+//! `metrics-listen` is set, they are served at that address, too. The pages show nothing about
+//! entries and change nothing.
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
@@ -24,15 +26,18 @@ pub struct Pages {
     pub live_view: LiveView,
     /// Limits `/status.json` to what the caller may see. With `None`, the page shows everything.
     pub gate: Option<ServiceGate>,
-    /// Decides which callers get the metrics and the reasons of troubles. Both can name any journal.
+    /// Decides which callers get the metrics and the reasons of troubles. Both can name any
+    /// journal.
     pub rules: Rules,
 }
 
-/// Whether the request is a gRPC call, to be answered by a service. HTTP/1.1 does not count, because a browser speaks
-/// it in plaintext: by DNS rebinding, any web page could then call a node without TLS.
+/// Whether the request is a gRPC call, to be answered by a service. HTTP/1.1 does not count,
+/// because a browser speaks it in plaintext: by DNS rebinding, any web page could then call a node
+/// without TLS.
 pub fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
-    request.version() == Version::HTTP_2 && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    request.version() == Version::HTTP_2
+        && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 #[derive(Serialize)]
@@ -44,8 +49,13 @@ struct Report {
 impl Pages {
     pub async fn answer<B>(&self, request: &Request<B>, caller: &Caller) -> Response<Body> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET is answered here\n".into());
-            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
+            let mut response = text(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "only GET is answered here\n".into(),
+            );
+            response
+                .headers_mut()
+                .insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }
         let shows_all = self.rules.shows_all(caller);
@@ -80,7 +90,13 @@ impl Pages {
         }
     }
 
-    fn state<B>(&self, request: &Request<B>, shows_all: bool, what: &str, passes: fn(&Line) -> bool) -> Response<Body> {
+    fn state<B>(
+        &self,
+        request: &Request<B>,
+        shows_all: bool,
+        what: &str,
+        passes: fn(&Line) -> bool,
+    ) -> Response<Body> {
         let mut checks = self.health.report();
         if !shows_all {
             // The name of a check can contain a journal's name, too.
@@ -90,14 +106,26 @@ impl Pages {
             }
         }
         let ok = checks.iter().all(passes);
-        let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let status = if ok {
+            StatusCode::OK
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        };
 
-        let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+        let accept = request
+            .headers()
+            .get(header::ACCEPT)
+            .and_then(|accept| accept.to_str().ok())
+            .unwrap_or_default();
         if accept.contains("application/json") {
-            let page = serde_json::to_string(&Report { ok, checks }).expect("names and reasons are texts");
+            let page =
+                serde_json::to_string(&Report { ok, checks }).expect("names and reasons are texts");
             return respond(status, "application/json", page + "\n");
         }
-        let verbose = request.uri().query().is_some_and(|query| query.split('&').any(|key| key.starts_with("verbose")));
+        let verbose = request
+            .uri()
+            .query()
+            .is_some_and(|query| query.split('&').any(|key| key.starts_with("verbose")));
         let mut page = String::new();
         for line in checks.iter().filter(|line| verbose || !passes(line)) {
             let mark = if passes(line) { '+' } else { '-' };
@@ -107,7 +135,11 @@ impl Pages {
                 format!("[{mark}] {}: {}\n", line.trouble, line.reason)
             });
         }
-        page.push_str(&if ok { "ok\n".to_owned() } else { format!("not {what}\n") });
+        page.push_str(&if ok {
+            "ok\n".to_owned()
+        } else {
+            format!("not {what}\n")
+        });
         text(status, page)
     }
 }
@@ -119,8 +151,12 @@ fn text(status: StatusCode, page: String) -> Response<Body> {
 fn respond(status: StatusCode, kind: &'static str, page: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(page.into())));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+        .headers_mut()
+        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
@@ -139,11 +175,20 @@ mod tests {
         let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
         let health = Health::default();
         let metrics = crate::process::metrics::handle();
-        Pages { health, metrics, live_view: LiveView::new(cluster.admin()), gate: None, rules: Rules::open(None) }
+        Pages {
+            health,
+            metrics,
+            live_view: LiveView::new(cluster.admin()),
+            gate: None,
+            rules: Rules::open(None),
+        }
     }
 
     async fn get(pages: &Pages, path: &str, accept: &str) -> (StatusCode, String) {
-        let request = Request::get(path).header(header::ACCEPT, accept).body(()).unwrap();
+        let request = Request::get(path)
+            .header(header::ACCEPT, accept)
+            .body(())
+            .unwrap();
         let response = pages.answer(&request, &Caller::Anonymous).await;
         let status = response.status();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -155,7 +200,10 @@ mod tests {
         let pages = pages();
         let disk = pages.health.check("disk");
         let group = pages.health.check("group kubernetes");
-        assert_eq!(get(&pages, "/readyz", "*/*").await, (StatusCode::OK, "ok\n".into()));
+        assert_eq!(
+            get(&pages, "/readyz", "*/*").await,
+            (StatusCode::OK, "ok\n".into())
+        );
 
         group.not_ready(Trouble::NO_LEADER, "kubernetes, for 3 s");
         disk.degraded(Trouble::DISK_SLOW, "a sync takes 2 s");
@@ -164,7 +212,10 @@ mod tests {
         assert_eq!(page, "[-] no-leader: kubernetes, for 3 s\nnot ready\n");
         let (status, page) = get(&pages, "/livez?verbose", "*/*").await;
         assert_eq!(status, StatusCode::OK, "an unready node is still live");
-        assert_eq!(page, "[+] disk-slow: a sync takes 2 s\n[+] no-leader: kubernetes, for 3 s\nok\n");
+        assert_eq!(
+            page,
+            "[+] disk-slow: a sync takes 2 s\n[+] no-leader: kubernetes, for 3 s\nok\n"
+        );
 
         let (status, page) = get(&pages, "/readyz", "application/json").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
@@ -176,15 +227,24 @@ mod tests {
 
     #[tokio::test]
     async fn no_page_names_a_journal_to_a_caller_without_rules() {
-        let pages = Pages { rules: Rules::parse("rules".as_ref(), "", None).unwrap(), ..pages() };
+        let pages = Pages {
+            rules: Rules::parse("rules".as_ref(), "", None).unwrap(),
+            ..pages()
+        };
         let check = pages.health.check("entries of kubernetes");
         check.not_ready(Trouble::NO_LEADER, "kubernetes, for 3 s");
         for accept in ["*/*", "application/json"] {
             let (status, page) = get(&pages, "/readyz", accept).await;
             assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-            assert!(page.contains("no-leader") && !page.contains("kubernetes"), "{page}");
+            assert!(
+                page.contains("no-leader") && !page.contains("kubernetes"),
+                "{page}"
+            );
         }
-        assert_eq!(get(&pages, "/metrics", "*/*").await.0, StatusCode::FORBIDDEN);
+        assert_eq!(
+            get(&pages, "/metrics", "*/*").await.0,
+            StatusCode::FORBIDDEN
+        );
     }
 
     #[tokio::test]
@@ -192,6 +252,9 @@ mod tests {
         let pages = pages();
         assert_eq!(get(&pages, "/other", "*/*").await.0, StatusCode::NOT_FOUND);
         let post = Request::post("/livez").body(()).unwrap();
-        assert_eq!(pages.answer(&post, &Caller::Anonymous).await.status(), StatusCode::METHOD_NOT_ALLOWED);
+        assert_eq!(
+            pages.answer(&post, &Caller::Anonymous).await.status(),
+            StatusCode::METHOD_NOT_ALLOWED
+        );
     }
 }

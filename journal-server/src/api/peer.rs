@@ -1,5 +1,5 @@
-//! The gRPC service `Peer`: the calls of other nodes. The certificate, cluster, sender and receiver of a call are
-//! checked before anything reaches Raft.
+//! The gRPC service `Peer`: the calls of other nodes. The certificate, cluster, sender and receiver
+//! of a call are checked before anything reaches Raft.
 
 use std::sync::Arc;
 
@@ -27,14 +27,16 @@ use crate::refusal::{Reason, Refusal};
 use crate::state;
 use journal_log::WriterTable;
 
-/// Limits the bytes of entries in one answer to a repair request, including the overhead of each entry. The purpose is
-/// to keep the answer within `FIELDS_MAX` protobuf fields, because the receiver accepts no more. An entry takes up to
-/// two fields: one for itself, and one if its writer's name is new in this answer. Each entry counts as at least
-/// `ENTRY_OVERHEAD_BYTES`, so this limit admits fewer than `FIELDS_MAX / 2` entries.
+/// Limits the bytes of entries in one answer to a repair request, including the overhead of each
+/// entry. The purpose is to keep the answer within `FIELDS_MAX` protobuf fields, because the
+/// receiver accepts no more. An entry takes up to two fields: one for itself, and one if its
+/// writer's name is new in this answer. Each entry counts as at least `ENTRY_OVERHEAD_BYTES`, so
+/// this limit admits fewer than `FIELDS_MAX / 2` entries.
 const FETCH_BYTES_MAX: usize = (FIELDS_MAX / 2 - 16) * ENTRY_OVERHEAD_BYTES;
 
-/// How many requests of one control stream are handled at the same time. This is enough for several heartbeats of each
-/// group. Vote requests do not compete with heartbeats for this limit, because a peer sends them on a second stream.
+/// How many requests of one control stream are handled at the same time. This is enough for several
+/// heartbeats of each group. Vote requests do not compete with heartbeats for this limit, because a
+/// peer sends them on a second stream.
 const CONTROL_CONCURRENCY: usize = 512;
 
 #[derive(Clone)]
@@ -49,7 +51,11 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    fn admit(&self, metadata: &MetadataMap, extensions: &Extensions) -> Result<(NodeId, ServiceContext), Status> {
+    fn admit(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<(NodeId, ServiceContext), Status> {
         self.admit_node(extensions)?;
         let from = Handshake::check(metadata, &self.identity)?;
         Ok((from, self.context.open_to_nodes()?))
@@ -71,9 +77,13 @@ impl peer_server::Peer for PeerService {
         request: Request<Streaming<wire::AppendEntries>>,
     ) -> Result<Response<Self::ReplicateStream>, Status> {
         let (_, context) = self.admit(request.metadata(), request.extensions())?;
-        let group = request.metadata().get("journal-group").and_then(|value| value.to_str().ok());
+        let group = request
+            .metadata()
+            .get("journal-group")
+            .and_then(|value| value.to_str().ok());
         let group = group.and_then(|text| text.parse().ok());
-        let group = group.ok_or_else(|| Refusal::new(Reason::Invalid, "`journal-group` is missing or wrong"))?;
+        let group = group
+            .ok_or_else(|| Refusal::new(Reason::Invalid, "`journal-group` is missing or wrong"))?;
         let replica = context.groups.get(group)?.replica().clone();
         let replies = replica.replicate(request.into_inner(), Arc::new(self.node.disk.clone()));
         Ok(Response::new(replies.map(Ok).boxed()))
@@ -95,53 +105,95 @@ impl peer_server::Peer for PeerService {
                     None => Err("a control request without content".to_owned()),
                 };
                 let kind = Some(kind.unwrap_or_else(control_reply::Kind::Failed));
-                Ok::<_, Status>(wire::ControlReply { number: request.number, kind })
+                Ok::<_, Status>(wire::ControlReply {
+                    number: request.number,
+                    kind,
+                })
             }
         };
         let requests = in_order_until_error(request.into_inner());
-        Ok(Response::new(requests.map(answer).buffer_unordered(CONTROL_CONCURRENCY).boxed()))
+        Ok(Response::new(
+            requests
+                .map(answer)
+                .buffer_unordered(CONTROL_CONCURRENCY)
+                .boxed(),
+        ))
     }
 
-    async fn snapshot(&self, request: Request<wire::SnapshotRequest>) -> Result<Response<wire::SnapshotReply>, Status> {
+    async fn snapshot(
+        &self,
+        request: Request<wire::SnapshotRequest>,
+    ) -> Result<Response<wire::SnapshotReply>, Status> {
         let (_, context) = self.admit(request.metadata(), request.extensions())?;
         let request = request.into_inner();
         let replica = context.groups.get(request.group_id)?.replica().clone();
-        Ok(Response::new(replica.snapshot(request).await.map_err(Status::internal)?))
+        Ok(Response::new(
+            replica.snapshot(request).await.map_err(Status::internal)?,
+        ))
     }
 
-    async fn fetch(&self, request: Request<wire::FetchRequest>) -> Result<Response<wire::FetchReply>, Status> {
-        // Skip `admit`, because it refuses calls until this node's groups run. The caller needs entries to repair its
-        // log, and must get an answer even if this node cannot start its groups because it is damaged, too.
+    async fn fetch(
+        &self,
+        request: Request<wire::FetchRequest>,
+    ) -> Result<Response<wire::FetchReply>, Status> {
+        // Skip `admit`, because it refuses calls until this node's groups run. The caller needs
+        // entries to repair its log, and must get an answer even if this node cannot start its
+        // groups because it is damaged, too.
         self.admit_node(request.extensions())?;
         Handshake::check(request.metadata(), &self.identity)?;
         let wire::FetchRequest { group_id, from, to } = request.into_inner();
-        let answer = self.repairs.answer(self.offload, group_id, from, to, FETCH_BYTES_MAX).await;
+        let answer = self
+            .repairs
+            .answer(self.offload, group_id, from, to, FETCH_BYTES_MAX)
+            .await;
         let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(answer.map(answer_out).unwrap_or_default()))
     }
 
-    async fn propose(&self, request: Request<wire::ProposeRequest>) -> Result<Response<wire::ProposeReply>, Status> {
+    async fn propose(
+        &self,
+        request: Request<wire::ProposeRequest>,
+    ) -> Result<Response<wire::ProposeReply>, Status> {
         let (_, context) = self.admit(request.metadata(), request.extensions())?;
         let command = state::decode_command(&request.into_inner().command);
         let command = command.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let reply = match context.groups.system().command(&command).await {
-            Ok(_) => wire::ProposeReply { accepted: true, why: String::new() },
-            Err(error) => wire::ProposeReply { accepted: false, why: error.to_string() },
+            Ok(_) => wire::ProposeReply {
+                accepted: true,
+                why: String::new(),
+            },
+            Err(error) => wire::ProposeReply {
+                accepted: false,
+                why: error.to_string(),
+            },
         };
         Ok(Response::new(reply))
     }
 
-    async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeReply>, Status> {
+    async fn probe(
+        &self,
+        request: Request<wire::ProbeRequest>,
+    ) -> Result<Response<wire::ProbeReply>, Status> {
         self.admit_node(request.extensions())?;
-        self.retirement.on_supersession(request.get_ref().supersession.as_ref()).await;
+        self.retirement
+            .on_supersession(request.get_ref().supersession.as_ref())
+            .await;
         let supersession = self.retirement.supersession();
-        Ok(Response::new(wire::ProbeReply { supersession, ..self.node.forming.probe() }))
+        Ok(Response::new(wire::ProbeReply {
+            supersession,
+            ..self.node.forming.probe()
+        }))
     }
 
-    async fn offer(&self, request: Request<wire::OfferRequest>) -> Result<Response<wire::OfferReply>, Status> {
+    async fn offer(
+        &self,
+        request: Request<wire::OfferRequest>,
+    ) -> Result<Response<wire::OfferReply>, Status> {
         self.admit_node(request.extensions())?;
         let (metadata, _, request) = request.into_parts();
-        Ok(Response::new(self.node.forming.offer(&metadata, request).await?))
+        Ok(Response::new(
+            self.node.forming.offer(&metadata, request).await?,
+        ))
     }
 }
 
@@ -168,11 +220,14 @@ impl PeerService {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
             control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
-                // Refuse the leadership, because this node's disk is slow or has failed. The leader's information about
-                // this disk must be out of date, because a leader does not knowingly choose such a node as its
-                // successor.
+                // Refuse the leadership, because this node's disk is slow or has failed. The
+                // leader's information about this disk must be out of date, because a leader does
+                // not knowingly choose such a node as its successor.
                 let why = format!("the disk here is {}", self.node.disk.health());
-                control_reply::Kind::Transfer(wire::TransferReply { accepted: false, why })
+                control_reply::Kind::Transfer(wire::TransferReply {
+                    accepted: false,
+                    why,
+                })
             }
             control_request::Kind::Transfer(request) => {
                 control_reply::Kind::Transfer(replica(request.group_id)?.transfer(request).await?)
@@ -187,8 +242,12 @@ impl PeerService {
             }
             control_request::Kind::Compare(request) => {
                 forks.compare(from.0, &request.histories);
-                let you_are_quarantined = self.node.answer(from, &context.groups).you_are_quarantined;
-                control_reply::Kind::Compare(wire::Comparison { histories: forks.all(), you_are_quarantined })
+                let you_are_quarantined =
+                    self.node.answer(from, &context.groups).you_are_quarantined;
+                control_reply::Kind::Compare(wire::Comparison {
+                    histories: forks.all(),
+                    you_are_quarantined,
+                })
             }
             control_request::Kind::Confirm(request) => {
                 control_reply::Kind::Confirm(replica(request.group_id)?.confirm())
@@ -197,7 +256,10 @@ impl PeerService {
                 control_reply::Kind::Poll(replica(request.group_id)?.poll(self.node.reluctance()))
             }
             control_request::Kind::LeaderTail(request) => {
-                let group = context.groups.get(request.group_id).map_err(|refusal| refusal.to_string())?;
+                let group = context
+                    .groups
+                    .get(request.group_id)
+                    .map_err(|refusal| refusal.to_string())?;
                 control_reply::Kind::LeaderTail(group.tail_for(from.0)?)
             }
             control_request::Kind::Health(health) => {
@@ -208,8 +270,8 @@ impl PeerService {
     }
 }
 
-/// Lives as long as a control stream, and tells the followers on this node when that ends, because the sender may have
-/// been their leader.
+/// Lives as long as a control stream, and tells the followers on this node when that ends, because
+/// the sender may have been their leader.
 struct ControlStream(ServiceContext);
 
 impl ControlStream {
@@ -224,8 +286,8 @@ impl Drop for ControlStream {
     }
 }
 
-/// Yields the requests, and ends at the first error. The error can be dropped, because the peer opens a new stream when
-/// this one ends.
+/// Yields the requests, and ends at the first error. The error can be dropped, because the peer
+/// opens a new stream when this one ends.
 fn in_order_until_error<T>(requests: Streaming<T>) -> impl Stream<Item = T> + Send
 where
     T: Send + 'static,
@@ -238,16 +300,30 @@ where
 
 fn answer_out(answer: Answer) -> wire::FetchReply {
     let mut writers = WriterTable::default();
-    let entries = answer.entries.into_iter().map(|entry| log_entry_out(entry, &mut writers)).collect();
+    let entries = answer
+        .entries
+        .into_iter()
+        .map(|entry| log_entry_out(entry, &mut writers))
+        .collect();
     wire::FetchReply {
         entries,
         writers: writers_out(&writers),
-        vote: answer.vote.map(|v| wire::Vote { term: v.term, node_id: v.node, committed: v.committed }),
-        last: answer.last.map(|id| wire::LogId { term: id.term, position: id.position }),
+        vote: answer.vote.map(|v| wire::Vote {
+            term: v.term,
+            node_id: v.node,
+            committed: v.committed,
+        }),
+        last: answer.last.map(|id| wire::LogId {
+            term: id.term,
+            position: id.position,
+        }),
         first: answer.first,
         damaged: answer.damaged,
         known: true,
-        cut: answer.cut.map(|(id, _)| wire::LogId { term: id.term, position: id.position }),
+        cut: answer.cut.map(|(id, _)| wire::LogId {
+            term: id.term,
+            position: id.position,
+        }),
         cut_chain: answer.cut.map_or(0, |(_, chain)| chain),
     }
 }

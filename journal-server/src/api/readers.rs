@@ -1,5 +1,5 @@
-//! Tracks which clients tail journals on this node, so that operators can list them. These clients are usually etcd
-//! adapters.
+//! Tracks which clients tail journals on this node, so that operators can list them. These clients
+//! are usually etcd adapters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +22,18 @@ impl Readers {
     pub fn begin(&self, journal_id: u64, name: &str, next: u64) -> Reader {
         let mut readers = self.0.lock();
         let number = readers.last_key_value().map_or(0, |(last, _)| last + 1);
-        readers.insert(number, wire::Reader { journal_id, name: name.to_owned(), next });
-        Reader { readers: self.clone(), number }
+        readers.insert(
+            number,
+            wire::Reader {
+                journal_id,
+                name: name.to_owned(),
+                next,
+            },
+        );
+        Reader {
+            readers: self.clone(),
+            number,
+        }
     }
 
     pub fn list(&self) -> Vec<wire::Reader> {

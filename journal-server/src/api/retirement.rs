@@ -1,4 +1,5 @@
-//! The gRPC service `Retirement`: retires this node, and serves its logs to their very end, retired or not.
+//! The gRPC service `Retirement`: retires this node, and serves its logs to their very end, retired
+//! or not.
 //!
 //! No other service shows these ends, because they hold entries that may never have been committed.
 
@@ -23,8 +24,8 @@ use crate::process::env::{Drive, Env};
 use crate::refusal::{self, Reason, Refusal};
 use crate::stopped::WINDOW_BYTES;
 
-/// The node closes retired logs that were not read for this long, so that an operator can restore or delete them. It
-/// also lists the directories again at this interval.
+/// The node closes retired logs that were not read for this long, so that an operator can restore
+/// or delete them. It also lists the directories again at this interval.
 const IDLE: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -41,32 +42,52 @@ impl RetirementService {
         status.retired = self.logs.listed();
     }
 
-    /// Works on a retired directory, or on the data that this node runs on. That data has the name that it keeps when
-    /// the node retires, so a reader never gets the entries of two different logs.
+    /// Works on a retired directory, or on the data that this node runs on. That data has the name
+    /// that it keeps when the node retires, so a reader never gets the entries of two different
+    /// logs.
     async fn with<T: Send + 'static>(
         &self,
         name: String,
         work: impl FnOnce(&mut Directory) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let is_own = self.retirement.directory_name().is_some_and(|own| own == name);
+        let is_own = self
+            .retirement
+            .directory_name()
+            .is_some_and(|own| own == name);
         // A forked node has opened no log, so its data is read like a retired directory.
         if !is_own || self.retirement.is_forked() {
             return self.logs.with(name, is_own, work).await;
         }
-        let groups = self.retirement.groups().ok_or_else(|| Refusal::new(Reason::Invalid, "its logs are not open"))?;
-        self.logs.env.blocking(move || work(&mut Directory::running(groups))).await
+        let groups = self
+            .retirement
+            .groups()
+            .ok_or_else(|| Refusal::new(Reason::Invalid, "its logs are not open"))?;
+        self.logs
+            .env
+            .blocking(move || work(&mut Directory::running(groups)))
+            .await
     }
 }
 
 #[tonic::async_trait]
 impl retirement_server::Retirement for RetirementService {
-    async fn retire(&self, request: Request<wire::RetireRequest>) -> Result<Response<wire::RetireReply>, Status> {
+    async fn retire(
+        &self,
+        request: Request<wire::RetireRequest>,
+    ) -> Result<Response<wire::RetireReply>, Status> {
         let (_, extensions, wire::RetireRequest { cluster_id, gone }) = request.into_parts();
-        self.rules.decide(caller(&extensions), Action::Administer, JournalName::SYSTEM).map_err(denied)?;
+        self.rules
+            .decide(caller(&extensions), Action::Administer, JournalName::SYSTEM)
+            .map_err(denied)?;
         if self.retirement.belongs_to(&cluster_id) {
             self.retirement.on_request(&cluster_id, gone).await?;
             Err(Refusal::new(Reason::NotReady, "this node has retired, and is restarting").into())
-        } else if self.logs.listed().iter().any(|directory| directory.cluster_id == cluster_id) {
+        } else if self
+            .logs
+            .listed()
+            .iter()
+            .any(|directory| directory.cluster_id == cluster_id)
+        {
             Ok(Response::new(wire::RetireReply {}))
         } else {
             Err(Refusal::new(Reason::Invalid, "this node has no data of that cluster").into())
@@ -77,12 +98,15 @@ impl retirement_server::Retirement for RetirementService {
         &self,
         request: Request<wire::DescribeRetiredRequest>,
     ) -> Result<Response<wire::DescribeRetiredReply>, Status> {
-        let (_, extensions, wire::DescribeRetiredRequest { directory, name }) = request.into_parts();
+        let (_, extensions, wire::DescribeRetiredRequest { directory, name }) =
+            request.into_parts();
         let rules = self.rules.clone();
         let caller = caller(&extensions).clone();
         rules.decide(&caller, Action::Read, &name).map_err(denied)?;
         let describe = move |open: &mut Directory| {
-            open.describe(&name, |other| rules.decide(&caller, Action::Read, other).is_ok())
+            open.describe(&name, |other| {
+                rules.decide(&caller, Action::Read, other).is_ok()
+            })
         };
         self.with(directory, describe).await.map(Response::new)
     }
@@ -91,7 +115,15 @@ impl retirement_server::Retirement for RetirementService {
         &self,
         request: Request<wire::ReadRetiredRequest>,
     ) -> Result<Response<wire::TailReply>, Status> {
-        let (_, extensions, wire::ReadRetiredRequest { directory, journal_id, from }) = request.into_parts();
+        let (
+            _,
+            extensions,
+            wire::ReadRetiredRequest {
+                directory,
+                journal_id,
+                from,
+            },
+        ) = request.into_parts();
         let rules = self.rules.clone();
         let caller = caller(&extensions).clone();
         // Backpressure: the answer counts against the client's memory budget until it is sent.
@@ -100,8 +132,13 @@ impl retirement_server::Retirement for RetirementService {
             charges.add(client.charge(WINDOW_BYTES).await);
         }
         let read = move |open: &mut Directory| {
-            let name = open.catalogue.name_for_rules(journal_id).ok_or_else(|| refusal::no_such_journal(journal_id))?;
-            rules.decide(&caller, Action::Read, name).map_err(|_| denied(rules.deny_id(&caller, journal_id)))?;
+            let name = open
+                .catalogue
+                .name_for_rules(journal_id)
+                .ok_or_else(|| refusal::no_such_journal(journal_id))?;
+            rules
+                .decide(&caller, Action::Read, name)
+                .map_err(|_| denied(rules.deny_id(&caller, journal_id)))?;
             open.read(journal_id, from)
         };
         let mut response = Response::new(self.with(directory, read).await?);
@@ -115,13 +152,19 @@ pub struct RetiredLogs {
     env: Env,
     data_dir: PathBuf,
     listed: parking_lot::Mutex<Vec<wire::RetiredDirectory>>,
-    /// By name. Locked during each use, because opening a log writes to it, and so must not happen twice at once.
+    /// By name. Locked during each use, because opening a log writes to it, and so must not happen
+    /// twice at once.
     open: Arc<tokio::sync::Mutex<BTreeMap<String, (Directory, Instant)>>>,
 }
 
 impl RetiredLogs {
     pub async fn find(env: Env, data_dir: &Path) -> std::io::Result<Arc<RetiredLogs>> {
-        let logs = RetiredLogs { env, data_dir: data_dir.to_owned(), listed: Default::default(), open: Arc::default() };
+        let logs = RetiredLogs {
+            env,
+            data_dir: data_dir.to_owned(),
+            listed: Default::default(),
+            open: Arc::default(),
+        };
         logs.list().await?;
         Ok(Arc::new(logs))
     }
@@ -134,7 +177,10 @@ impl RetiredLogs {
     pub async fn watch(self: Arc<Self>) {
         while !self.listed().is_empty() {
             tokio::time::sleep(IDLE).await;
-            self.open.lock().await.retain(|_, (_, used)| used.elapsed() < IDLE);
+            self.open
+                .lock()
+                .await
+                .retain(|_, (_, used)| used.elapsed() < IDLE);
             // After an error the earlier list stays, because a recovery must know of every copy.
             drop(self.list().await);
         }
@@ -156,9 +202,17 @@ impl RetiredLogs {
     ) -> Result<T, Status> {
         // This also keeps a name such as `..` from reaching the logs of the running node.
         if !is_own && !self.listed().iter().any(|directory| directory.name == name) {
-            return Err(Refusal::new(Reason::Invalid, "this node has no retired directory of that name").into());
+            return Err(Refusal::new(
+                Reason::Invalid,
+                "this node has no retired directory of that name",
+            )
+            .into());
         }
-        let path = if is_own { self.data_dir.clone() } else { retired::path(&self.data_dir, &name) };
+        let path = if is_own {
+            self.data_dir.clone()
+        } else {
+            retired::path(&self.data_dir, &name)
+        };
         // This process holds the lock on its own directory already.
         let fs = self.env.fs.clone();
         let locks = self.env.drive == Drive::Threads && !is_own;
@@ -166,7 +220,9 @@ impl RetiredLogs {
         let work = move || {
             let (directory, used) = match open.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert((Directory::stopped(fs, &path, locks)?, Instant::now())),
+                Entry::Vacant(entry) => {
+                    entry.insert((Directory::stopped(fs, &path, locks)?, Instant::now()))
+                }
             };
             let result = work(directory);
             *used = Instant::now();

@@ -1,8 +1,9 @@
 //! Authorization: which caller may do what to which journal.
 //!
-//! A rule file is a list of permissions; an action that no rule permits is refused. Without a rule file, every caller
-//! that can connect may do everything. A decision is a pure function of the file's text and the caller. The file is
-//! read again when it changes (hot reload), and an invalid new file leaves the old rules in force.
+//! A rule file is a list of permissions; an action that no rule permits is refused. Without a rule
+//! file, every caller that can connect may do everything. A decision is a pure function of the
+//! file's text and the caller. The file is read again when it changes (hot reload), and an invalid
+//! new file leaves the old rules in force.
 //!
 //! ```toml
 //! [[rule]]
@@ -11,8 +12,8 @@
 //! journals = ["kubernetes"]            # `*` is every journal, but not `system`
 //! ```
 //!
-//! `system` stands for the cluster itself: its members, and which journals exist. No wildcard matches it; a rule must
-//! name it explicitly.
+//! `system` stands for the cluster itself: its members, and which journals exist. No wildcard
+//! matches it; a rule must name it explicitly.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -32,8 +33,8 @@ pub enum Action {
     Append,
     Read,
     Trim,
-    /// Create or delete a journal, or set its quota or retention. For `system`: change members, transfer leaderships,
-    /// and recover.
+    /// Create or delete a journal, or set its quota or retention. For `system`: change members,
+    /// transfer leaderships, and recover.
     Administer,
 }
 
@@ -49,7 +50,12 @@ impl fmt::Display for Action {
 }
 
 impl Action {
-    pub const ALL: [Action; 4] = [Action::Append, Action::Read, Action::Trim, Action::Administer];
+    pub const ALL: [Action; 4] = [
+        Action::Append,
+        Action::Read,
+        Action::Trim,
+        Action::Administer,
+    ];
 }
 
 /// The refusal, as a message for the caller.
@@ -62,19 +68,27 @@ pub struct AccessDenied(String);
 pub struct Rules {
     source: Option<Arc<PathBuf>>,
     table: Arc<ArcSwap<Table>>,
-    /// A caller counts as a node if a name in its certificate matches one of these patterns. `None` without TLS: no
-    /// caller can prove a name then, so every caller counts as a node.
+    /// A caller counts as a node if a name in its certificate matches one of these patterns. `None`
+    /// without TLS: no caller can prove a name then, so every caller counts as a node.
     peer_names: Arc<Option<Vec<String>>>,
 }
 
 impl Rules {
     /// Permits every action to every caller. Only [`Rules::decide_node`] can still refuse.
     pub fn open(peer_names: Option<Vec<String>>) -> Rules {
-        Rules { source: None, table: Arc::new(ArcSwap::from_pointee(Table::Open)), peer_names: Arc::new(peer_names) }
+        Rules {
+            source: None,
+            table: Arc::new(ArcSwap::from_pointee(Table::Open)),
+            peer_names: Arc::new(peer_names),
+        }
     }
 
     /// Parses `text`, the content of the rule file at `path`.
-    pub fn parse(path: &Path, text: &str, peer_names: Option<Vec<String>>) -> Result<Rules, String> {
+    pub fn parse(
+        path: &Path,
+        text: &str,
+        peer_names: Option<Vec<String>>,
+    ) -> Result<Rules, String> {
         let table = Table::parse(path, text)?;
         Ok(Rules {
             source: Some(Arc::new(path.to_owned())),
@@ -90,7 +104,12 @@ impl Rules {
     }
 
     /// Whether the caller may do this to the journal of this name.
-    pub fn decide(&self, caller: &Caller, action: Action, journal: &str) -> Result<(), AccessDenied> {
+    pub fn decide(
+        &self,
+        caller: &Caller,
+        action: Action,
+        journal: &str,
+    ) -> Result<(), AccessDenied> {
         if self.table.load().permits(caller, action, journal) {
             Ok(())
         } else {
@@ -102,19 +121,34 @@ impl Rules {
         }
     }
 
-    /// Like [`Rules::decide`], but returns a [`Permission`] that a stream can check again while it is open.
-    pub fn permit(&self, caller: &Caller, action: Action, journal: &str) -> Result<Permission, AccessDenied> {
+    /// Like [`Rules::decide`], but returns a [`Permission`] that a stream can check again while it
+    /// is open.
+    pub fn permit(
+        &self,
+        caller: &Caller,
+        action: Action,
+        journal: &str,
+    ) -> Result<Permission, AccessDenied> {
         let by = self.table.load_full();
         self.decide(caller, action, journal)?;
-        Ok(Permission { rules: self.clone(), by, caller: caller.clone(), action, journal: journal.to_owned() })
+        Ok(Permission {
+            rules: self.clone(),
+            by,
+            caller: caller.clone(),
+            action,
+            journal: journal.to_owned(),
+        })
     }
 
-    /// Whether the caller has at least one permission for the journal of this name. Any permission is enough to look
-    /// the journal up, because a client needs the journal's name, start, tail and leader before it can perform any
-    /// action.
+    /// Whether the caller has at least one permission for the journal of this name. Any permission
+    /// is enough to look the journal up, because a client needs the journal's name, start, tail and
+    /// leader before it can perform any action.
     pub fn decide_any(&self, caller: &Caller, journal: &str) -> Result<(), AccessDenied> {
         let table = self.table.load();
-        if Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
+        if Action::ALL
+            .into_iter()
+            .any(|action| table.permits(caller, action, journal))
+        {
             Ok(())
         } else {
             let source = self.source();
@@ -127,10 +161,14 @@ impl Rules {
 
     /// The refusal for a caller that gave a journal's id, and must not learn its name.
     pub fn deny_id(&self, caller: &Caller, id: u64) -> AccessDenied {
-        AccessDenied(format!("`{caller}` may do nothing with journal {id}: no rule in {} permits it", self.source()))
+        AccessDenied(format!(
+            "`{caller}` may do nothing with journal {id}: no rule in {} permits it",
+            self.source()
+        ))
     }
 
-    /// Whether the caller may learn the name of every journal: it is a node, or has a rule for the journals `*`.
+    /// Whether the caller may learn the name of every journal: it is a node, or has a rule for the
+    /// journals `*`.
     pub fn shows_all(&self, caller: &Caller) -> bool {
         self.is_certified_node(caller) || self.decide_any(caller, "*").is_ok()
     }
@@ -141,14 +179,23 @@ impl Rules {
     }
 
     fn source(&self) -> String {
-        self.source.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
+        self.source
+            .as_ref()
+            .map(|path| path.display().to_string())
+            .unwrap_or_default()
     }
 
     /// Whether the caller may call as a node of this cluster.
     pub fn decide_node(&self, caller: &Caller) -> Result<(), AccessDenied> {
-        let Some(patterns) = self.peer_names.as_ref() else { return Ok(()) };
+        let Some(patterns) = self.peer_names.as_ref() else {
+            return Ok(());
+        };
         let certified = matches!(caller, Caller::Certified { .. });
-        if certified && caller.names().any(|name| patterns.iter().any(|pattern| matches(pattern, name))) {
+        if certified
+            && caller
+                .names()
+                .any(|name| patterns.iter().any(|pattern| matches(pattern, name)))
+        {
             Ok(())
         } else {
             Err(AccessDenied(format!(
@@ -158,7 +205,8 @@ impl Rules {
     }
 }
 
-/// A hint to append to a refusal. Only `system` gets one, because an operator might expect `*` to match it.
+/// A hint to append to a refusal. Only `system` gets one, because an operator might expect `*` to
+/// match it.
 fn hint(journal: &str) -> &'static str {
     if journal == JournalName::SYSTEM {
         " (`*` does not include `system`, the cluster itself: write journals = [\"*\", \"system\"])"
@@ -167,7 +215,8 @@ fn hint(journal: &str) -> &'static str {
     }
 }
 
-/// The permission of a stream. It is checked repeatedly, because streams stay open for weeks and rules change.
+/// The permission of a stream. It is checked repeatedly, because streams stay open for weeks and
+/// rules change.
 #[derive(Debug)]
 pub struct Permission {
     rules: Rules,
@@ -179,11 +228,13 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// Whether the permission still holds. While the same rules are in force, this only compares two pointers.
+    /// Whether the permission still holds. While the same rules are in force, this only compares
+    /// two pointers.
     pub fn check(&mut self) -> Result<(), AccessDenied> {
         let now = self.rules.table.load_full();
         if !Arc::ptr_eq(&now, &self.by) {
-            self.rules.decide(&self.caller, self.action, &self.journal)?;
+            self.rules
+                .decide(&self.caller, self.action, &self.journal)?;
             self.by = now;
         }
         Ok(())
@@ -213,15 +264,20 @@ struct Rule {
 
 impl Table {
     fn parse(path: &Path, text: &str) -> Result<Table, String> {
-        let file: File =
-            toml::from_str(text).map_err(|error| format!("{} cannot be read as rules: {error}", path.display()))?;
+        let file: File = toml::from_str(text)
+            .map_err(|error| format!("{} cannot be read as rules: {error}", path.display()))?;
         for (number, rule) in file.rule.iter().enumerate() {
-            for (list, empty) in
-                [("who", rule.who.is_empty()), ("may", rule.may.is_empty()), ("journals", rule.journals.is_empty())]
-            {
+            for (list, empty) in [
+                ("who", rule.who.is_empty()),
+                ("may", rule.may.is_empty()),
+                ("journals", rule.journals.is_empty()),
+            ] {
                 if empty {
                     let number = number + 1;
-                    return Err(format!("{}: rule {number} permits nothing: `{list}` is empty", path.display()));
+                    return Err(format!(
+                        "{}: rule {number} permits nothing: `{list}` is empty",
+                        path.display()
+                    ));
                 }
             }
         }
@@ -233,12 +289,22 @@ impl Table {
             Table::Open => return true,
             Table::Rules(rules) => rules,
         };
-        rules.iter().filter(|rule| rule.may.contains(&action)).any(|rule| {
-            let covers_journal = rule.journals.iter().any(|pattern| {
-                if journal == JournalName::SYSTEM { pattern == journal } else { matches(pattern, journal) }
-            });
-            covers_journal && caller.names().any(|name| rule.who.iter().any(|pattern| matches(pattern, name)))
-        })
+        rules
+            .iter()
+            .filter(|rule| rule.may.contains(&action))
+            .any(|rule| {
+                let covers_journal = rule.journals.iter().any(|pattern| {
+                    if journal == JournalName::SYSTEM {
+                        pattern == journal
+                    } else {
+                        matches(pattern, journal)
+                    }
+                });
+                covers_journal
+                    && caller
+                        .names()
+                        .any(|name| rule.who.iter().any(|pattern| matches(pattern, name)))
+            })
     }
 }
 
@@ -273,7 +339,9 @@ mod tests {
     }
 
     fn named(name: &str) -> Caller {
-        Caller::Certified { names: name.split('|').map(str::to_owned).collect() }
+        Caller::Certified {
+            names: name.split('|').map(str::to_owned).collect(),
+        }
     }
 
     #[test]
@@ -309,26 +377,51 @@ mod tests {
             );
         }
         assert!(rules().decide(&Caller::Anonymous, Read, "public").is_ok());
-        assert!(rules().decide(&Caller::Anonymous, Read, "kubernetes").is_err());
+        assert!(
+            rules()
+                .decide(&Caller::Anonymous, Read, "kubernetes")
+                .is_err()
+        );
     }
 
     #[test]
     fn a_refusal_names_caller_action_and_journal() {
-        let refusal = rules().decide(&named("adapter-1|x"), Action::Append, "audit").unwrap_err().to_string();
-        assert_eq!(refusal, "`adapter-1` may not append to journal `audit`: no rule in rules.toml permits it");
-        let refusal = rules().decide(&named("auditor"), Action::Administer, "system").unwrap_err().to_string();
-        assert!(refusal.contains(r#"write journals = ["*", "system"]"#), "{refusal}");
+        let refusal = rules()
+            .decide(&named("adapter-1|x"), Action::Append, "audit")
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            refusal,
+            "`adapter-1` may not append to journal `audit`: no rule in rules.toml permits it"
+        );
+        let refusal = rules()
+            .decide(&named("auditor"), Action::Administer, "system")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            refusal.contains(r#"write journals = ["*", "system"]"#),
+            "{refusal}"
+        );
     }
 
     #[test]
     fn the_documented_rules_permit_what_their_comments_say() {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/tls.md");
         let page = std::fs::read_to_string(page).unwrap();
-        let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
+        let example = page
+            .split("```toml\n")
+            .nth(1)
+            .unwrap()
+            .split("```")
+            .next()
+            .unwrap();
         let rules = Rules::parse(Path::new("rules.toml"), example, None).unwrap();
-        let permits = |who: &str, action, journal| rules.decide(&named(who), action, journal).is_ok();
+        let permits =
+            |who: &str, action, journal| rules.decide(&named(who), action, journal).is_ok();
         let writer = "journal:program:audit-writer";
-        assert!(permits(writer, Action::Append, "audit") && !permits(writer, Action::Read, "audit"));
+        assert!(
+            permits(writer, Action::Append, "audit") && !permits(writer, Action::Read, "audit")
+        );
     }
 
     #[test]
@@ -344,20 +437,43 @@ mod tests {
             ("nobody", "audit", false),
         ];
         for (who, journal, permitted) in table {
-            assert_eq!(rules.decide_any(&named(who), journal).is_ok(), permitted, "{who} looks for {journal}");
+            assert_eq!(
+                rules.decide_any(&named(who), journal).is_ok(),
+                permitted,
+                "{who} looks for {journal}"
+            );
         }
-        let refusal = rules.decide_any(&named("nobody"), "audit").unwrap_err().to_string();
-        assert_eq!(refusal, "`nobody` may do nothing with journal `audit`: no rule in rules.toml permits it");
+        let refusal = rules
+            .decide_any(&named("nobody"), "audit")
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            refusal,
+            "`nobody` may do nothing with journal `audit`: no rule in rules.toml permits it"
+        );
     }
 
     #[test]
     fn a_permission_ends_with_the_rules_that_gave_it() {
         let rules = rules();
-        let mut permission = rules.permit(&named("adapter-1"), Action::Append, "kubernetes").unwrap();
-        assert!(rules.permit(&named("adapter-1"), Action::Append, "audit").is_err());
-        rules.replace(Path::new("rules.toml"), &TEXT.replace("ops", "others")).unwrap();
+        let mut permission = rules
+            .permit(&named("adapter-1"), Action::Append, "kubernetes")
+            .unwrap();
+        assert!(
+            rules
+                .permit(&named("adapter-1"), Action::Append, "audit")
+                .is_err()
+        );
+        rules
+            .replace(Path::new("rules.toml"), &TEXT.replace("ops", "others"))
+            .unwrap();
         permission.check().unwrap();
-        rules.replace(Path::new("rules.toml"), &TEXT.replace("adapter-*", "others")).unwrap();
+        rules
+            .replace(
+                Path::new("rules.toml"),
+                &TEXT.replace("adapter-*", "others"),
+            )
+            .unwrap();
         for _ in 0..2 {
             assert!(permission.check().is_err());
         }
@@ -390,10 +506,16 @@ mod tests {
         ] {
             let problem = rules.replace(path, bad).unwrap_err();
             assert!(problem.contains("rules.toml"), "{problem}");
-            rules.decide(&named("ops"), Action::Administer, "system").unwrap();
+            rules
+                .decide(&named("ops"), Action::Administer, "system")
+                .unwrap();
         }
         rules.replace(path, "").unwrap();
-        assert!(rules.decide(&named("ops"), Action::Administer, "system").is_err());
+        assert!(
+            rules
+                .decide(&named("ops"), Action::Administer, "system")
+                .is_err()
+        );
     }
 
     #[test]
@@ -401,11 +523,17 @@ mod tests {
         let rules = Rules::open(Some(vec!["journal-*.example".into(), "10.0.0.1".into()]));
         rules.decide_node(&named("journal-a.example")).unwrap();
         rules.decide_node(&named("x|10.0.0.1")).unwrap();
-        for unknown in [Caller::Anonymous, named("adapter-1"), named("journal-a.example.evil")] {
+        for unknown in [
+            Caller::Anonymous,
+            named("adapter-1"),
+            named("journal-a.example.evil"),
+        ] {
             let refusal = rules.decide_node(&unknown).unwrap_err().to_string();
             assert!(refusal.contains("tls-peer-names"), "{refusal}");
         }
-        Rules::open(None).decide_node(&Caller::Anonymous).expect("plaintext proves no names");
+        Rules::open(None)
+            .decide_node(&Caller::Anonymous)
+            .expect("plaintext proves no names");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! gRPC's standard services for health and reflection.
 //!
-//! Every caller that the port admits may use them, without a rule. Health says less than `/readyz`, which is open to
-//! the same callers, and reflection shows only the published protocol. Neither names a journal.
+//! Every caller that the port admits may use them, without a rule. Health says less than `/readyz`,
+//! which is open to the same callers, and reflection shows only the published protocol. Neither
+//! names a journal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,9 @@ use proto::health::{HealthCheckRequest, HealthCheckResponse, health_server};
 use proto::journal::{catalogue_server, cluster_server, journal_server, retirement_server};
 use proto::reflection::server_reflection_request::MessageRequest;
 use proto::reflection::server_reflection_response::MessageResponse;
-use proto::reflection::{self, ServerReflectionRequest, ServerReflectionResponse, server_reflection_server as v1};
+use proto::reflection::{
+    self, ServerReflectionRequest, ServerReflectionResponse, server_reflection_server as v1,
+};
 use proto::reflection_v1alpha::server_reflection_server as v1alpha;
 use proto::{NODE_FILES, ProtocolFile};
 use tonic::service::Routes;
@@ -39,40 +42,67 @@ const SERVICES: [&str; 5] = [
 
 pub fn add_standard_services(routes: Routes, health: Health) -> Routes {
     routes
-        .add_service(health_server::HealthServer::new(health).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(v1::ServerReflectionServer::new(Reflection).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(v1alpha::ServerReflectionServer::new(Reflection).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(
+            health_server::HealthServer::new(health).max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
+        .add_service(
+            v1::ServerReflectionServer::new(Reflection)
+                .max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
+        .add_service(
+            v1alpha::ServerReflectionServer::new(Reflection)
+                .max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
 }
 
-/// The empty name stands for the node, and has the meaning of `/readyz`, because probes ask for it. The journal's
-/// service also serves on a node that cannot vote.
+/// The empty name stands for the node, and has the meaning of `/readyz`, because probes ask for it.
+/// The journal's service also serves on a node that cannot vote.
 fn status_of(health: &Health, service: &str) -> ServingStatus {
     let serves = match service {
         "" => health.ready(),
         journal_server::SERVICE_NAME => health.serves(),
         _ => return ServingStatus::ServiceUnknown,
     };
-    if serves { ServingStatus::Serving } else { ServingStatus::NotServing }
+    if serves {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    }
 }
 
 #[tonic::async_trait]
 impl health_server::Health for Health {
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
         match status_of(self, &request.get_ref().service) {
-            ServingStatus::ServiceUnknown => Err(Status::not_found("ask for \"\" or for \"journal.v1.Journal\"")),
-            status => Ok(Response::new(HealthCheckResponse { status: status.into() })),
+            ServingStatus::ServiceUnknown => Err(Status::not_found(
+                "ask for \"\" or for \"journal.v1.Journal\"",
+            )),
+            status => Ok(Response::new(HealthCheckResponse {
+                status: status.into(),
+            })),
         }
     }
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let watch = (self.clone(), request.into_inner().service, None);
         let changes = stream::unfold(watch, |(health, service, last)| async move {
             loop {
                 let status = status_of(&health, &service);
                 if last != Some(status) {
-                    return Some((Ok(HealthCheckResponse { status: status.into() }), (health, service, Some(status))));
+                    return Some((
+                        Ok(HealthCheckResponse {
+                            status: status.into(),
+                        }),
+                        (health, service, Some(status)),
+                    ));
                 }
                 tokio::time::sleep(WATCH_INTERVAL).await;
             }
@@ -90,7 +120,10 @@ type Answers = BoxStream<'static, Result<ServerReflectionResponse, Status>>;
 impl v1::ServerReflection for Reflection {
     type ServerReflectionInfoStream = Answers;
 
-    async fn server_reflection_info(&self, request: Questions) -> Result<Response<Answers>, Status> {
+    async fn server_reflection_info(
+        &self,
+        request: Questions,
+    ) -> Result<Response<Answers>, Status> {
         Ok(reflect(request))
     }
 }
@@ -99,12 +132,16 @@ impl v1::ServerReflection for Reflection {
 impl v1alpha::ServerReflection for Reflection {
     type ServerReflectionInfoStream = Answers;
 
-    async fn server_reflection_info(&self, request: Questions) -> Result<Response<Answers>, Status> {
+    async fn server_reflection_info(
+        &self,
+        request: Questions,
+    ) -> Result<Response<Answers>, Status> {
         Ok(reflect(request))
     }
 }
 
-/// Each answer is charged to the client's budget until it is sent, because it is far longer than its question.
+/// Each answer is charged to the client's budget until it is sent, because it is far longer than
+/// its question.
 fn reflect(request: Questions) -> Response<Answers> {
     let (_, extensions, questions) = request.into_parts();
     let client = extensions.get::<Arc<Client>>().cloned();
@@ -116,8 +153,11 @@ fn reflect(request: Questions) -> Response<Answers> {
         drop(received.as_ref().map(Charges::take));
         let answer = answer(question?);
         if let Some(client) = &client {
-            charges
-                .add(client.try_charge(answer.encoded_len()).ok_or_else(|| Status::resource_exhausted(over_budget))?);
+            charges.add(
+                client
+                    .try_charge(answer.encoded_len())
+                    .ok_or_else(|| Status::resource_exhausted(over_budget))?,
+            );
         }
         Ok(answer)
     });
@@ -128,23 +168,38 @@ fn reflect(request: Questions) -> Response<Answers> {
 
 fn answer(question: ServerReflectionRequest) -> ServerReflectionResponse {
     let file = |is_asked: &dyn Fn(&ProtocolFile) -> bool| {
-        let file_descriptor_proto = vec![Bytes::from_static(NODE_FILES.iter().find(|file| is_asked(file))?.descriptor)];
-        Some(MessageResponse::FileDescriptorResponse(reflection::FileDescriptorResponse { file_descriptor_proto }))
+        let file_descriptor_proto = vec![Bytes::from_static(
+            NODE_FILES.iter().find(|file| is_asked(file))?.descriptor,
+        )];
+        Some(MessageResponse::FileDescriptorResponse(
+            reflection::FileDescriptorResponse {
+                file_descriptor_proto,
+            },
+        ))
     };
     let found = match &question.message_request {
         Some(MessageRequest::ListServices(_)) => {
-            let service = SERVICES.map(|name| reflection::ServiceResponse { name: name.into() }).into();
-            Some(MessageResponse::ListServicesResponse(reflection::ListServiceResponse { service }))
+            let service = SERVICES
+                .map(|name| reflection::ServiceResponse { name: name.into() })
+                .into();
+            Some(MessageResponse::ListServicesResponse(
+                reflection::ListServiceResponse { service },
+            ))
         }
         Some(MessageRequest::FileByFilename(name)) => file(&|file| file.name == name),
         // Each package has one file.
-        Some(MessageRequest::FileContainingSymbol(symbol)) => file(&|file| symbol.starts_with(file.package)),
+        Some(MessageRequest::FileContainingSymbol(symbol)) => {
+            file(&|file| symbol.starts_with(file.package))
+        }
         None => None,
     };
     let absent = || {
         let error_code = Code::NotFound.into();
         let error_message = "no such file, symbol or extension".into();
-        MessageResponse::ErrorResponse(reflection::ErrorResponse { error_code, error_message })
+        MessageResponse::ErrorResponse(reflection::ErrorResponse {
+            error_code,
+            error_message,
+        })
     };
     ServerReflectionResponse {
         valid_host: question.host.clone(),
@@ -164,13 +219,28 @@ mod tests {
         let health = Health::default();
         let check = health.check("vote");
         let request = Request::new(HealthCheckRequest::default());
-        let mut changes = health_server::Health::watch(&health, request).await.unwrap().into_inner();
-        assert_eq!(changes.next().await.unwrap().unwrap().status(), ServingStatus::Serving);
+        let mut changes = health_server::Health::watch(&health, request)
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            changes.next().await.unwrap().unwrap().status(),
+            ServingStatus::Serving
+        );
         assert!(futures::poll!(changes.next()).is_pending());
         check.cannot_vote(Trouble::FOLLOWER_BEHIND, "behind");
-        assert_eq!(changes.next().await.unwrap().unwrap().status(), ServingStatus::NotServing);
-        assert_eq!(status_of(&health, "journal.v1.Journal"), ServingStatus::Serving);
+        assert_eq!(
+            changes.next().await.unwrap().unwrap().status(),
+            ServingStatus::NotServing
+        );
+        assert_eq!(
+            status_of(&health, "journal.v1.Journal"),
+            ServingStatus::Serving
+        );
         check.not_ready(Trouble::NO_LEADER, "none");
-        assert_eq!(status_of(&health, "journal.v1.Journal"), ServingStatus::NotServing);
+        assert_eq!(
+            status_of(&health, "journal.v1.Journal"),
+            ServingStatus::NotServing
+        );
     }
 }

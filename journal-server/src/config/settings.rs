@@ -15,15 +15,45 @@ const LIMITS: &str = "Limits";
 const DISK: &str = "Disk";
 const TIMES: &str = "Times";
 
-/// A setting named `data-dir`, for example, can be given as the flag `--data-dir`, as the variable `JOURNAL_DATA_DIR`,
-/// or as the key `data-dir` in the file.
+/// A setting named `data-dir`, for example, can be given as the flag `--data-dir`, as the variable
+/// `JOURNAL_DATA_DIR`, or as the key `data-dir` in the file.
 pub const SETTINGS: &[Flag] = &[
-    flag(NODE, "config", "FILE", "", "A TOML file of settings; each key is a flag without the leading --"),
+    flag(
+        NODE,
+        "config",
+        "FILE",
+        "",
+        "A TOML file of settings; each key is a flag without the leading --",
+    ),
     flag(NODE, "name", "NAME", "", "Display name of this node"),
-    flag(NODE, "zone", "NAME", "", "Failure domain of this machine; no zone automatically gains a majority of votes"),
-    flag(NODE, "lead", "any|last", "any", "With `last`, this node leads only while no other voter can"),
-    flag(NODE, "data-dir", "DIR", "", "Directory for all durable data; two nodes must not share it"),
-    flag(NODE, "listen", "IP:PORT,...", "127.0.0.1:7400", "Addresses to listen on for clients and other nodes"),
+    flag(
+        NODE,
+        "zone",
+        "NAME",
+        "",
+        "Failure domain of this machine; no zone automatically gains a majority of votes",
+    ),
+    flag(
+        NODE,
+        "lead",
+        "any|last",
+        "any",
+        "With `last`, this node leads only while no other voter can",
+    ),
+    flag(
+        NODE,
+        "data-dir",
+        "DIR",
+        "",
+        "Directory for all durable data; two nodes must not share it",
+    ),
+    flag(
+        NODE,
+        "listen",
+        "IP:PORT,...",
+        "127.0.0.1:7400",
+        "Addresses to listen on for clients and other nodes",
+    ),
     flag(
         NODE,
         "advertise",
@@ -53,11 +83,41 @@ pub const SETTINGS: &[Flag] = &[
         "",
         "Forms a cluster of exactly these nodes; give each of them the same list",
     ),
-    flag(CLUSTER, "cluster-token", "TEXT", "", "Distinguishes clusters that have the same --initial-cluster"),
-    flag(CLUSTER, "join", "", "", "Waits until this node is added to a running cluster (journal members add)"),
-    flag(SECURITY, "ca-file", "FILE", "", "Certificates of the authorities that sign clients and nodes (PEM)"),
-    flag(SECURITY, "cert-file", "FILE", "", "This node's certificate chain (PEM), used as a server and as a client"),
-    flag(SECURITY, "key-file", "FILE", "", "Private key of --cert-file (PEM)"),
+    flag(
+        CLUSTER,
+        "cluster-token",
+        "TEXT",
+        "",
+        "Distinguishes clusters that have the same --initial-cluster",
+    ),
+    flag(
+        CLUSTER,
+        "join",
+        "",
+        "",
+        "Waits until this node is added to a running cluster (journal members add)",
+    ),
+    flag(
+        SECURITY,
+        "ca-file",
+        "FILE",
+        "",
+        "Certificates of the authorities that sign clients and nodes (PEM)",
+    ),
+    flag(
+        SECURITY,
+        "cert-file",
+        "FILE",
+        "",
+        "This node's certificate chain (PEM), used as a server and as a client",
+    ),
+    flag(
+        SECURITY,
+        "key-file",
+        "FILE",
+        "",
+        "Private key of --cert-file (PEM)",
+    ),
     flag(
         SECURITY,
         "tls-peer-names",
@@ -66,7 +126,13 @@ pub const SETTINGS: &[Flag] = &[
         "Names in the certificates of this cluster's nodes; `*` \
         stands for any text",
     ),
-    flag(SECURITY, "allow-plaintext", "", "", "Serves without TLS on addresses that are not loopback"),
+    flag(
+        SECURITY,
+        "allow-plaintext",
+        "",
+        "",
+        "Serves without TLS on addresses that are not loopback",
+    ),
     flag(
         SECURITY,
         "rules",
@@ -83,10 +149,34 @@ pub const SETTINGS: &[Flag] = &[
         program, separated by commas. The lines of openraft are off at every level \
         unless a directive names it, such as openraft=warn",
     ),
-    flag(LOGS, "log-format", "FORMAT", "json", "json, or console for plain text"),
-    flag(LIMITS, "entry-max", "SIZE", "4MiB", "The largest entry; 16MiB at most"),
-    flag(LIMITS, "inflight-max", "SIZE", "8MiB", "Limit on unanswered entries per append stream"),
-    flag(LIMITS, "segment-size", "SIZE", "64MiB", "Size of each segment file of a journal"),
+    flag(
+        LOGS,
+        "log-format",
+        "FORMAT",
+        "json",
+        "json, or console for plain text",
+    ),
+    flag(
+        LIMITS,
+        "entry-max",
+        "SIZE",
+        "4MiB",
+        "The largest entry; 16MiB at most",
+    ),
+    flag(
+        LIMITS,
+        "inflight-max",
+        "SIZE",
+        "8MiB",
+        "Limit on unanswered entries per append stream",
+    ),
+    flag(
+        LIMITS,
+        "segment-size",
+        "SIZE",
+        "64MiB",
+        "Size of each segment file of a journal",
+    ),
     flag(
         LIMITS,
         "ring-size",
@@ -94,7 +184,13 @@ pub const SETTINGS: &[Flag] = &[
         "16MiB",
         "Cache of recent entries per journal; all journals together use at most 16 times this size",
     ),
-    flag(DISK, "disk-quota", "SIZE", "0", "Size limit of the data directory; 0 means the whole file system"),
+    flag(
+        DISK,
+        "disk-quota",
+        "SIZE",
+        "0",
+        "Size limit of the data directory; 0 means the whole file system",
+    ),
     flag(
         DISK,
         "space-low",
@@ -109,14 +205,62 @@ pub const SETTINGS: &[Flag] = &[
         "1s",
         "Write latency at which the node transfers its leaderships; it warns at a tenth, and exits at ten times that",
     ),
-    flag(DISK, "scrub-rate", "SIZE", "1MiB", "Bytes of old segments to check for damage per second; 0 turns it off"),
-    flag(DISK, "scrub-interval", "TIME", "24h", "Time between the starts of two checks of all old segments"),
-    flag(TIMES, "heartbeat", "TIME", "200ms", "Interval of a leader's heartbeats; a multiple of 200ms"),
-    flag(TIMES, "election-min", "TIME", "500ms", "Lower bound of the random election timeout"),
-    flag(TIMES, "election-max", "TIME", "1s", "Upper bound of the random election timeout"),
-    flag(TIMES, "replace-after", "TIME", "30s", "Time after which an unready member is replaced; 0 turns it off"),
-    flag(TIMES, "drain-timeout", "TIME", "10s", "How long a stop may take before connections are cut"),
-    flag(TIMES, "reload-interval", "TIME", "5s", "Interval of checks for changed rules and certificates"),
+    flag(
+        DISK,
+        "scrub-rate",
+        "SIZE",
+        "1MiB",
+        "Bytes of old segments to check for damage per second; 0 turns it off",
+    ),
+    flag(
+        DISK,
+        "scrub-interval",
+        "TIME",
+        "24h",
+        "Time between the starts of two checks of all old segments",
+    ),
+    flag(
+        TIMES,
+        "heartbeat",
+        "TIME",
+        "200ms",
+        "Interval of a leader's heartbeats; a multiple of 200ms",
+    ),
+    flag(
+        TIMES,
+        "election-min",
+        "TIME",
+        "500ms",
+        "Lower bound of the random election timeout",
+    ),
+    flag(
+        TIMES,
+        "election-max",
+        "TIME",
+        "1s",
+        "Upper bound of the random election timeout",
+    ),
+    flag(
+        TIMES,
+        "replace-after",
+        "TIME",
+        "30s",
+        "Time after which an unready member is replaced; 0 turns it off",
+    ),
+    flag(
+        TIMES,
+        "drain-timeout",
+        "TIME",
+        "10s",
+        "How long a stop may take before connections are cut",
+    ),
+    flag(
+        TIMES,
+        "reload-interval",
+        "TIME",
+        "5s",
+        "Interval of checks for changed rules and certificates",
+    ),
 ];
 
 const EXAMPLES: &str = "\
@@ -135,7 +279,11 @@ pub fn command() -> Command {
         .about("A node of a replicated, fsync-batched journal")
         .version(RELEASE)
         .after_help(EXAMPLES)
-        .args(SETTINGS.iter().map(|setting| setting.arg(Some(variable(setting.name)))))
+        .args(
+            SETTINGS
+                .iter()
+                .map(|setting| setting.arg(Some(variable(setting.name)))),
+        )
         .subcommand(completions("journal-server"))
         .args_conflicts_with_subcommands(true)
 }
@@ -143,8 +291,8 @@ pub fn command() -> Command {
 pub fn collect(flags: &ArgMatches, environment: &BTreeMap<String, String>) -> GivenValues {
     let mut given = GivenValues::default();
     for setting in SETTINGS {
-        // Unknown JOURNAL_* variables are ignored instead of reported, because a Kubernetes service called `journal`
-        // puts JOURNAL_PORT and similar variables into every pod of its namespace.
+        // Unknown JOURNAL_* variables are ignored instead of reported, because a Kubernetes service
+        // called `journal` puts JOURNAL_PORT and similar variables into every pod of its namespace.
         let variable = variable(setting.name);
         if let Some(text) = flags.get_one::<String>(setting.name) {
             given.set(setting, text.clone(), format!("flag --{}", setting.name));
@@ -166,23 +314,36 @@ fn read(given: &mut GivenValues, path: &Path) {
     };
     let table: toml::Table = match text.parse() {
         Ok(table) => table,
-        Err(error) => return given.problems.push(format!("config: {} is not TOML: {error}", path.display())),
+        Err(error) => {
+            return given
+                .problems
+                .push(format!("config: {} is not TOML: {error}", path.display()));
+        }
     };
     for (key, value) in table {
-        let Some(setting) = SETTINGS.iter().find(|setting| setting.name == key && key != "config") else {
-            let known = SETTINGS.iter().find(|setting| setting.name == key.replace('_', "-"));
+        let Some(setting) = SETTINGS
+            .iter()
+            .find(|setting| setting.name == key && key != "config")
+        else {
+            let known = SETTINGS
+                .iter()
+                .find(|setting| setting.name == key.replace('_', "-"));
             let advice = match known {
                 Some(setting) => format!("did you mean `{}`?", setting.name),
                 None => "--help lists them".into(),
             };
-            given.problems.push(format!("{}: `{key}` is not a setting; {advice}", path.display()));
+            given.problems.push(format!(
+                "{}: `{key}` is not a setting; {advice}",
+                path.display()
+            ));
             continue;
         };
         match text_of(value) {
             Some(text) => given.set(setting, text, path.display().to_string()),
-            None => given
-                .problems
-                .push(format!("{}: {key}: write a text, a number, true or false, or a list of texts", path.display())),
+            None => given.problems.push(format!(
+                "{}: {key}: write a text, a number, true or false, or a list of texts",
+                path.display()
+            )),
         }
     }
 }

@@ -49,10 +49,13 @@ pub fn threshold(text: &str) -> Result<SpaceThreshold, String> {
     }
 }
 
-/// The lower limit keeps an election from counting as a failure. The upper limit bounds the memory for checks.
+/// The lower limit keeps an election from counting as a failure. The upper limit bounds the memory
+/// for checks.
 pub fn replace_after(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_secs(2)..=Duration::from_secs(3600);
-    let time = duration(text).ok().filter(|time| time.is_zero() || allowed.contains(time));
+    let time = duration(text)
+        .ok()
+        .filter(|time| time.is_zero() || allowed.contains(time));
     time.ok_or_else(|| "write 2s to 1h, or 0 to turn it off".into())
 }
 
@@ -79,7 +82,8 @@ pub fn node_name(text: &str) -> Result<String, String> {
 }
 
 pub fn socket(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| "write ip:port, such as 127.0.0.1:7400 or [::1]:7400".into())
+    text.parse()
+        .map_err(|_| "write ip:port, such as 127.0.0.1:7400 or [::1]:7400".into())
 }
 
 /// `host:port`, where host is a name or an address. An IPv6 address needs its brackets.
@@ -99,13 +103,19 @@ pub fn address(text: &str) -> Result<String, String> {
 pub fn address_override(text: &str) -> Result<(String, String), String> {
     let advice = || "write host:port=host:port".to_owned();
     let (advertised, actual) = text.split_once('=').ok_or_else(advice)?;
-    Ok((address(advertised.trim()).map_err(|_| advice())?, address(actual.trim()).map_err(|_| advice())?))
+    Ok((
+        address(advertised.trim()).map_err(|_| advice())?,
+        address(actual.trim()).map_err(|_| advice())?,
+    ))
 }
 
 pub fn member(text: &str) -> Result<(String, String), String> {
     let advice = || "write name=host:port".to_owned();
     let (name, at) = text.split_once('=').ok_or_else(advice)?;
-    Ok((node_name(name.trim()).map_err(|_| advice())?, address(at.trim()).map_err(|_| advice())?))
+    Ok((
+        node_name(name.trim()).map_err(|_| advice())?,
+        address(at.trim()).map_err(|_| advice())?,
+    ))
 }
 
 /// A name in which `*` stands for any text.
@@ -117,9 +127,10 @@ pub fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
-/// Checks the log filter directives in `text`, and returns them with the defaults in front. `text` can override the
-/// defaults, because a later directive for the same target wins. The defaults turn off openraft's logging, because
-/// openraft logs dozens of warnings a second while another node is down, and these hide all other lines.
+/// Checks the log filter directives in `text`, and returns them with the defaults in front. `text`
+/// can override the defaults, because a later directive for the same target wins. The defaults turn
+/// off openraft's logging, because openraft logs dozens of warnings a second while another node is
+/// down, and these hide all other lines.
 pub fn log_level(text: &str) -> Result<String, String> {
     match tracing_subscriber::EnvFilter::try_new(text) {
         Ok(_) => Ok(format!("info,openraft=off,{text}")),
@@ -133,10 +144,24 @@ mod tests {
 
     #[test]
     fn an_address_has_a_host_and_a_port() {
-        for good in ["h:1", "10.0.0.1:7400", "[::1]:7400", "journal-0.journal.svc:65535"] {
+        for good in [
+            "h:1",
+            "10.0.0.1:7400",
+            "[::1]:7400",
+            "journal-0.journal.svc:65535",
+        ] {
             assert_eq!(address(good), Ok(good.into()));
         }
-        for bad in ["", ":1", "h", "h:", "h:65536", "::1:7400", "a=b:1", "http://h:1"] {
+        for bad in [
+            "",
+            ":1",
+            "h",
+            "h:",
+            "h:65536",
+            "::1:7400",
+            "a=b:1",
+            "http://h:1",
+        ] {
             assert!(address(bad).is_err(), "{bad} was taken for an address");
         }
         assert!(address(&format!("{}:1", "h".repeat(254))).is_err());

@@ -1,7 +1,8 @@
-//! The file `forked`, which marks a data directory whose history contradicts that of a working majority (ADR 40).
+//! The file `forked`, which marks a data directory whose history contradicts that of a working
+//! majority (ADR 40).
 //!
-//! A node that starts with this file opens no log, so nothing changes its data, and no client reads it by accident. The
-//! file is deleted when the node retires.
+//! A node that starts with this file opens no log, so nothing changes its data, and no client reads
+//! it by accident. The file is deleted when the node retires.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::path::Path;
@@ -49,6 +50,10 @@ pub(super) fn load(fs: &dyn Fs, dir: &Path) -> io::Result<Option<Fork>> {
     };
     let mut bytes = vec![0; file.len()?.min(BYTES_MAX) as usize];
     file.read_exact_at(&mut bytes, 0)?;
-    // A damaged file still marks the directory. No generation is above this one, so only an operator retires the node.
-    Ok(Some(Fork::decode(&bytes[..]).unwrap_or(Fork { generation: u64::MAX, ..Fork::default() })))
+    // A damaged file still marks the directory. No generation is above this one, so only an
+    // operator retires the node.
+    Ok(Some(Fork::decode(&bytes[..]).unwrap_or(Fork {
+        generation: u64::MAX,
+        ..Fork::default()
+    })))
 }

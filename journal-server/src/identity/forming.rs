@@ -1,22 +1,26 @@
-//! The decision logic for forming a cluster (bootstrap) and for joining one. It does no I/O; `crate::node::forming`
-//! sends and receives the messages.
+//! The decision logic for forming a cluster (bootstrap) and for joining one. It does no I/O;
+//! `crate::node::forming` sends and receives the messages.
 //!
-//! "The list" below is the value of `--initial-cluster`. Every node of the list starts with an empty directory. The
-//! first node of the list (by name) asks all others for their identity. When all have answered, agree on the list and
-//! belong to no cluster, the first node generates a cluster id. The first node writes this id and the members' node ids
-//! durably to its node file (the file that stores its identity), and offers this cluster to the other nodes until each
-//! has accepted. Each of the others accepts only one offer, and only from the first node of its own list. The accepting
-//! node syncs the offer to disk before it answers, and belongs to the cluster from then on.
+//! "The list" below is the value of `--initial-cluster`. Every node of the list starts with an
+//! empty directory. The first node of the list (by name) asks all others for their identity. When
+//! all have answered, agree on the list and belong to no cluster, the first node generates a
+//! cluster id. The first node writes this id and the members' node ids durably to its node file
+//! (the file that stores its identity), and offers this cluster to the other nodes until each has
+//! accepted. Each of the others accepts only one offer, and only from the first node of its own
+//! list. The accepting node syncs the offer to disk before it answers, and belongs to the cluster
+//! from then on.
 //!
-//! When a node is asked for its identity (a probe), it also says whether it already belongs to a cluster. If it does,
-//! the asking node does not form a new one. So when a wiped node comes back with its old flags, it learns from the
-//! others that the cluster exists without it. The wiped node then waits to be added.
+//! When a node is asked for its identity (a probe), it also says whether it already belongs to a
+//! cluster. If it does, the asking node does not form a new one. So when a wiped node comes back
+//! with its old flags, it learns from the others that the cluster exists without it. The wiped node
+//! then waits to be added.
 //!
-//! Every node initialises the catalogue's Raft group (`system`) with exactly the members of the offer. That group can
-//! elect a leader only with a majority of *those node ids*, and each node id accepts only one offer. A wiped node gets
-//! a new id, so it no longer counts for the offer that it accepted earlier. Any two majorities of the list have a node
-//! in common, so two offers can never both have a majority. So one list can never have two working clusters at once,
-//! whichever nodes are wiped in between.
+//! Every node initialises the catalogue's Raft group (`system`) with exactly the members of the
+//! offer. That group can elect a leader only with a majority of *those node ids*, and each node id
+//! accepts only one offer. A wiped node gets a new id, so it no longer counts for the offer that it
+//! accepted earlier. Any two majorities of the list have a node in common, so two offers can never
+//! both have a majority. So one list can never have two working clusters at once, whichever nodes
+//! are wiped in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +47,10 @@ pub fn list_hash(list: &InitialCluster) -> u64 {
 
 /// The name of the node that draws the cluster id and offers it.
 pub fn first(list: &InitialCluster) -> &str {
-    list.members.keys().next().expect("a list that was parsed has members")
+    list.members
+        .keys()
+        .next()
+        .expect("a list that was parsed has members")
 }
 
 /// A node's answer to a probe, the request for its identity.
@@ -63,7 +70,8 @@ pub struct Offer {
     pub cluster: ClusterId,
     pub list_hash: u64,
     pub members: Vec<Member>,
-    /// True if the cluster is already running, so that the invited node joins it instead of helping to form it.
+    /// True if the cluster is already running, so that the invited node joins it instead of helping
+    /// to form it.
     pub join: bool,
 }
 
@@ -72,12 +80,13 @@ pub struct Offer {
 pub enum Step {
     /// Nothing can be done now, for this reason. Ask again later.
     Wait(String),
-    /// Generate a cluster id, and write it and these members durably to the node file, with [`Origin::Forming`].
+    /// Generate a cluster id, and write it and these members durably to the node file, with
+    /// [`Origin::Forming`].
     Record(Vec<Member>),
     /// Offer the recorded cluster to these members.
     Offer(Vec<Member>),
-    /// No member needs an offer from this node any more. If the node file still says `Forming`, change that durably to
-    /// [`Origin::Formed`].
+    /// No member needs an offer from this node any more. If the node file still says `Forming`,
+    /// change that durably to [`Origin::Formed`].
     Settle,
 }
 
@@ -106,7 +115,10 @@ impl Forming {
 
     /// Names and addresses of the other nodes of the list.
     pub fn others(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.list.members.iter().filter(|(name, _)| **name != self.name)
+        self.list
+            .members
+            .iter()
+            .filter(|(name, _)| **name != self.name)
     }
 
     /// Records a node's answer, or why there is none.
@@ -114,8 +126,8 @@ impl Forming {
         self.answers.insert(name.to_owned(), answer);
     }
 
-    /// Records that the member needs no further offer. Either it accepted, or it never will, because a different node
-    /// now answers at its address.
+    /// Records that the member needs no further offer. Either it accepted, or it never will,
+    /// because a different node now answers at its address.
     pub fn settled(&mut self, node: NodeId) {
         self.settled.insert(node);
     }
@@ -123,9 +135,15 @@ impl Forming {
     pub fn next(&self, file: &NodeFile) -> Step {
         match &file.cluster {
             Some(cluster) if cluster.origin == Origin::Forming => {
-                let due = |member: &&Member| member.node_id != file.node_id && !self.settled.contains(&member.node_id);
+                let due = |member: &&Member| {
+                    member.node_id != file.node_id && !self.settled.contains(&member.node_id)
+                };
                 let open: Vec<Member> = cluster.members.iter().filter(due).cloned().collect();
-                if open.is_empty() { Step::Settle } else { Step::Offer(open) }
+                if open.is_empty() {
+                    Step::Settle
+                } else {
+                    Step::Offer(open)
+                }
             }
             Some(_) => Step::Settle,
             None => self.gather(file.node_id),
@@ -138,7 +156,9 @@ impl Forming {
         for (name, address) in &self.list.members {
             let (node_id, kind) = match (*name == self.name, self.answers.get(name)) {
                 (true, _) => (own, self.kind),
-                (false, None) => return Step::Wait(format!("{name} ({address}) has not answered yet")),
+                (false, None) => {
+                    return Step::Wait(format!("{name} ({address}) has not answered yet"));
+                }
                 (false, Some(Err(why))) => {
                     return Step::Wait(format!("{name} ({address}) does not answer: {why}"));
                 }
@@ -148,14 +168,25 @@ impl Forming {
                 },
             };
             if !seen.insert(node_id) {
-                return Step::Wait(format!("{name} ({address}) has id {node_id}, as does another listed node"));
+                return Step::Wait(format!(
+                    "{name} ({address}) has id {node_id}, as does another listed node"
+                ));
             }
-            members.push(Member { node_id, name: name.clone(), address: address.clone(), voter: true, kind });
+            members.push(Member {
+                node_id,
+                name: name.clone(),
+                address: address.clone(),
+                voter: true,
+                kind,
+            });
         }
         if first(&self.list) == self.name {
             Step::Record(members)
         } else {
-            Step::Wait(format!("all nodes have answered; waiting for {} to form the cluster", first(&self.list)))
+            Step::Wait(format!(
+                "all nodes have answered; waiting for {} to form the cluster",
+                first(&self.list)
+            ))
         }
     }
 
@@ -168,7 +199,10 @@ impl Forming {
             ));
         }
         if probed.name != name {
-            return Some(format!("{address} should be {name}, but calls itself {}", probed.name));
+            return Some(format!(
+                "{address} should be {name}, but calls itself {}",
+                probed.name
+            ));
         }
         if probed.list_hash != self.hash {
             return Some(format!(
@@ -179,14 +213,22 @@ impl Forming {
     }
 }
 
-/// Accepts an offer and records it in `file`, or returns why it is refused. This changes `file` only in memory, so the
-/// caller must write and sync the file before it answers the offer.
-pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
+/// Accepts an offer and records it in `file`, or returns why it is refused. This changes `file`
+/// only in memory, so the caller must write and sync the file before it answers the offer.
+pub fn take(
+    file: &mut NodeFile,
+    name: &str,
+    list: Option<&InitialCluster>,
+    offer: &Offer,
+) -> Result<(), String> {
     if let Some(cluster) = &file.cluster {
         return if cluster.id == offer.cluster {
             Ok(())
         } else {
-            Err(format!("node {} belongs to cluster {}", file.node_id, cluster.id))
+            Err(format!(
+                "node {} belongs to cluster {}",
+                file.node_id, cluster.id
+            ))
         };
     }
     if offer.cluster.0 == 0 {
@@ -197,31 +239,58 @@ pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offe
     }
     file.cluster = Some(Cluster {
         id: offer.cluster,
-        origin: if offer.join { Origin::Joined } else { Origin::Formed },
+        origin: if offer.join {
+            Origin::Joined
+        } else {
+            Origin::Formed
+        },
         list_hash: offer.list_hash,
         members: offer.members.clone(),
     });
     Ok(())
 }
 
-fn check_forming_offer(own: NodeId, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
+fn check_forming_offer(
+    own: NodeId,
+    name: &str,
+    list: Option<&InitialCluster>,
+    offer: &Offer,
+) -> Result<(), String> {
     let Some(list) = list else {
-        return Err("this node was not started with initial-cluster: it waits to be added to a cluster".into());
+        return Err(
+            "this node was not started with initial-cluster: it waits to be added to a cluster"
+                .into(),
+        );
     };
     if offer.list_hash != list_hash(list) {
         return Err("this node was started with another initial-cluster or cluster-token".into());
     }
-    let offered: BTreeMap<_, _> = offer.members.iter().map(|member| (&member.name, &member.address)).collect();
+    let offered: BTreeMap<_, _> = offer
+        .members
+        .iter()
+        .map(|member| (&member.name, &member.address))
+        .collect();
     if offer.members.len() != list.members.len() || !offered.into_iter().eq(&list.members) {
         return Err("the offered members are not those of initial-cluster".into());
     }
-    let id_of = |name: &str| offer.members.iter().find(|member| member.name == name).map(|member| member.node_id);
+    let id_of = |name: &str| {
+        offer
+            .members
+            .iter()
+            .find(|member| member.name == name)
+            .map(|member| member.node_id)
+    };
     if id_of(first(list)) != Some(offer.from) {
-        return Err(format!("only {} may offer a cluster to this node", first(list)));
+        return Err(format!(
+            "only {} may offer a cluster to this node",
+            first(list)
+        ));
     }
     match id_of(name) {
         Some(id) if id == own => Ok(()),
-        Some(id) => Err(format!("`{name}` is node {own} now; the offer is for {id}, whose data directory is gone")),
+        Some(id) => Err(format!(
+            "`{name}` is node {own} now; the offer is for {id}, whose data directory is gone"
+        )),
         None => Err(format!("`{name}` is not among the offered members")),
     }
 }
@@ -232,15 +301,24 @@ mod tests {
     use proptest::prelude::*;
 
     fn list(names: &[&str]) -> InitialCluster {
-        let members = names.iter().map(|name| (name.to_string(), format!("{name}:1"))).collect();
-        InitialCluster { members, token: "t".into() }
+        let members = names
+            .iter()
+            .map(|name| (name.to_string(), format!("{name}:1")))
+            .collect();
+        InitialCluster {
+            members,
+            token: "t".into(),
+        }
     }
 
     #[test]
     fn the_hash_depends_on_names_addresses_and_token() {
         let base = list(&["a", "b"]);
         let mut others = vec![list(&["a", "c"]), list(&["a", "b", "c"]), list(&["a"])];
-        others.push(InitialCluster { token: "u".into(), ..base.clone() });
+        others.push(InitialCluster {
+            token: "u".into(),
+            ..base.clone()
+        });
         let mut moved = base.clone();
         moved.members.insert("b".into(), "b:2".into());
         others.push(moved);
@@ -250,8 +328,8 @@ mod tests {
         assert_eq!(list_hash(&base), list_hash(&list(&["b", "a"])));
     }
 
-    /// A model of several nodes and their node files. Each durable step is atomic, and any event may happen between two
-    /// steps.
+    /// A model of several nodes and their node files. Each durable step is atomic, and any event
+    /// may happen between two steps.
     struct World {
         list: InitialCluster,
         nodes: BTreeMap<String, Node>,
@@ -271,7 +349,8 @@ mod tests {
         Probe(usize, usize, bool),
         /// A node performs its next step. It may crash before or after the step is durable.
         Step(usize, Crash),
-        /// An offer arrives. The receiver may crash before it has stored the offer, and its answer may be lost.
+        /// An offer arrives. The receiver may crash before it has stored the offer, and its answer
+        /// may be lost.
         Arrive(usize, bool, bool),
         Restart(usize),
         Wipe(usize),
@@ -286,7 +365,12 @@ mod tests {
 
     impl World {
         fn new(names: &[&str]) -> World {
-            let mut world = World { list: list(names), nodes: BTreeMap::new(), drawn: 0, under_way: Vec::new() };
+            let mut world = World {
+                list: list(names),
+                nodes: BTreeMap::new(),
+                drawn: 0,
+                under_way: Vec::new(),
+            };
             for name in names {
                 world.wipe(name);
             }
@@ -299,16 +383,27 @@ mod tests {
         }
 
         fn name(&self, index: usize) -> String {
-            self.nodes.keys().nth(index % self.nodes.len()).unwrap().clone()
+            self.nodes
+                .keys()
+                .nth(index % self.nodes.len())
+                .unwrap()
+                .clone()
         }
 
         fn wipe(&mut self, name: &str) {
             let file = NodeFile::new(NodeId(self.draw()));
-            self.nodes.insert(name.into(), Node { file, forming: Forming::new(name, NodeKind::Separate, &self.list) });
+            self.nodes.insert(
+                name.into(),
+                Node {
+                    file,
+                    forming: Forming::new(name, NodeKind::Separate, &self.list),
+                },
+            );
         }
 
         fn restart(&mut self, name: &str) {
-            self.nodes.get_mut(name).unwrap().forming = Forming::new(name, NodeKind::Separate, &self.list);
+            self.nodes.get_mut(name).unwrap().forming =
+                Forming::new(name, NodeKind::Separate, &self.list);
         }
 
         fn probe(&mut self, from: &str, to: &str, lost: bool) {
@@ -320,8 +415,16 @@ mod tests {
                 cluster: there.cluster.as_ref().map(|cluster| cluster.id),
                 list_hash: list_hash(&self.list),
             };
-            let answer = if lost { Err("no route".into()) } else { Ok(probed) };
-            self.nodes.get_mut(from).unwrap().forming.on_answer(to, answer);
+            let answer = if lost {
+                Err("no route".into())
+            } else {
+                Ok(probed)
+            };
+            self.nodes
+                .get_mut(from)
+                .unwrap()
+                .forming
+                .on_answer(to, answer);
         }
 
         fn step(&mut self, name: &str, crash: Crash) {
@@ -333,7 +436,12 @@ mod tests {
                 Step::Wait(_) => None,
                 Step::Record(members) => {
                     let id = ClusterId(drawn.into());
-                    Some(Cluster { id, origin: Origin::Forming, list_hash: hash, members })
+                    Some(Cluster {
+                        id,
+                        origin: Origin::Forming,
+                        list_hash: hash,
+                        members,
+                    })
                 }
                 Step::Offer(members) => {
                     let cluster = node.file.cluster.clone().unwrap();
@@ -369,7 +477,8 @@ mod tests {
             if self.under_way.is_empty() {
                 return;
             }
-            // The offer stays in `under_way`, because a message may be delayed, and may be sent again.
+            // The offer stays in `under_way`, because a message may be delayed, and may be sent
+            // again.
             let (to, offer) = self.under_way[index % self.under_way.len()].clone();
             let list = self.list.clone();
             let node = self.nodes.get_mut(&to).unwrap();
@@ -380,8 +489,8 @@ mod tests {
                 node.file = file;
             }
             let first = self.nodes.get_mut(first(&list)).unwrap();
-            // Only the node that sent the offer can get the answer. If the first node was wiped since then, it has a
-            // new id, and the answer is lost.
+            // Only the node that sent the offer can get the answer. If the first node was wiped
+            // since then, it has a new id, and the answer is lost.
             if taken.is_ok() && !crash && !answer_lost && first.file.node_id == offer.from {
                 first.forming.settled(id);
             }
@@ -403,17 +512,29 @@ mod tests {
             }
         }
 
-        /// The clusters that a majority of the initial members belongs to. A node that was wiped since it accepted an
-        /// offer does not count.
+        /// The clusters that a majority of the initial members belongs to. A node that was wiped
+        /// since it accepted an offer does not count.
         fn with_majority(&self) -> BTreeSet<u128> {
             let mut accepted_by: BTreeMap<u128, (usize, usize)> = BTreeMap::new();
             for node in self.nodes.values() {
                 if let Some(cluster) = &node.file.cluster {
-                    assert!(cluster.members.iter().any(|member| member.node_id == node.file.node_id));
-                    accepted_by.entry(cluster.id.0).or_insert((0, cluster.members.len())).0 += 1;
+                    assert!(
+                        cluster
+                            .members
+                            .iter()
+                            .any(|member| member.node_id == node.file.node_id)
+                    );
+                    accepted_by
+                        .entry(cluster.id.0)
+                        .or_insert((0, cluster.members.len()))
+                        .0 += 1;
                 }
             }
-            accepted_by.into_iter().filter(|(_, (held, of))| held * 2 > *of).map(|(id, _)| id).collect()
+            accepted_by
+                .into_iter()
+                .filter(|(_, (held, of))| held * 2 > *of)
+                .map(|(id, _)| id)
+                .collect()
         }
 
         fn settle(&mut self) {
@@ -434,7 +555,8 @@ mod tests {
     }
 
     fn any_act(wipes: bool) -> impl Strategy<Value = Act> {
-        let crash = prop_oneof![4 => Just(Crash::No), 1 => Just(Crash::Before), 1 => Just(Crash::After)];
+        let crash =
+            prop_oneof![4 => Just(Crash::No), 1 => Just(Crash::Before), 1 => Just(Crash::After)];
         prop_oneof![
             8 => (0usize..5, 0usize..5, prop::bool::weighted(0.1)).prop_map(|(a, b, lost)| Act::Probe(a, b, lost)),
             6 => (0usize..5, crash).prop_map(|(who, crash)| Act::Step(who, crash)),
@@ -494,8 +616,13 @@ mod tests {
             world.settle();
             let node = &world.nodes[wiped];
             assert_eq!(node.file.cluster, None);
-            let Step::Wait(why) = node.forming.next(&node.file) else { panic!("{wiped} does not wait") };
-            assert!(why.contains("belongs to cluster") && why.contains("journal members replace"), "{why}");
+            let Step::Wait(why) = node.forming.next(&node.file) else {
+                panic!("{wiped} does not wait")
+            };
+            assert!(
+                why.contains("belongs to cluster") && why.contains("journal members replace"),
+                "{why}"
+            );
         }
     }
 
@@ -513,22 +640,44 @@ mod tests {
         };
         let table: Vec<(Result<ProbeAnswer, String>, &str)> = vec![
             (Err("refused".into()), "c (c:1) does not answer: refused"),
-            (Ok(ProbeAnswer { cluster: Some(ClusterId(7)), ..valid_answer(3, "c") }), "belongs to cluster"),
-            (Ok(valid_answer(3, "x")), "c:1 should be c, but calls itself x"),
             (
-                Ok(ProbeAnswer { list_hash: hash ^ 1, ..valid_answer(3, "c") }),
+                Ok(ProbeAnswer {
+                    cluster: Some(ClusterId(7)),
+                    ..valid_answer(3, "c")
+                }),
+                "belongs to cluster",
+            ),
+            (
+                Ok(valid_answer(3, "x")),
+                "c:1 should be c, but calls itself x",
+            ),
+            (
+                Ok(ProbeAnswer {
+                    list_hash: hash ^ 1,
+                    ..valid_answer(3, "c")
+                }),
                 "another initial-cluster or cluster-token",
             ),
-            (Ok(valid_answer(1, "c")), "has id 0000000000000001, as does another"),
-            (Ok(valid_answer(2, "c")), "has id 0000000000000002, as does another"),
+            (
+                Ok(valid_answer(1, "c")),
+                "has id 0000000000000001, as does another",
+            ),
+            (
+                Ok(valid_answer(2, "c")),
+                "has id 0000000000000002, as does another",
+            ),
         ];
         for (answer, expected) in table {
             let mut forming = Forming::new("a", NodeKind::Separate, &list);
-            let Step::Wait(why) = forming.next(&file) else { panic!("the node forms a cluster without the others") };
+            let Step::Wait(why) = forming.next(&file) else {
+                panic!("the node forms a cluster without the others")
+            };
             assert!(why.contains("b (b:1) has not answered yet"), "{why}");
             forming.on_answer("b", Ok(valid_answer(2, "b")));
             forming.on_answer("c", answer);
-            let Step::Wait(why) = forming.next(&file) else { panic!("it forms in spite of: {expected}") };
+            let Step::Wait(why) = forming.next(&file) else {
+                panic!("it forms in spite of: {expected}")
+            };
             assert!(why.contains(expected), "{why}");
             forming.on_answer("c", Ok(valid_answer(3, "c")));
             assert!(matches!(forming.next(&file), Step::Record(members) if members.len() == 3));
@@ -553,32 +702,95 @@ mod tests {
             join: false,
         };
         let table = [
-            (Offer { from: NodeId(2), ..good.clone() }, "only a may offer"),
-            (Offer { list_hash: 0, ..good.clone() }, "another initial-cluster"),
-            (Offer { members: vec![member(1, "a"), member(9, "b")], ..good.clone() }, "whose data directory is gone"),
-            (Offer { members: vec![member(1, "a")], ..good.clone() }, "not those of initial-cluster"),
-            (Offer { members: vec![member(1, "a"), member(2, "b"), member(2, "b")], ..good.clone() }, "not those of"),
-            (Offer { cluster: ClusterId(0), ..good.clone() }, "names no cluster"),
+            (
+                Offer {
+                    from: NodeId(2),
+                    ..good.clone()
+                },
+                "only a may offer",
+            ),
+            (
+                Offer {
+                    list_hash: 0,
+                    ..good.clone()
+                },
+                "another initial-cluster",
+            ),
+            (
+                Offer {
+                    members: vec![member(1, "a"), member(9, "b")],
+                    ..good.clone()
+                },
+                "whose data directory is gone",
+            ),
+            (
+                Offer {
+                    members: vec![member(1, "a")],
+                    ..good.clone()
+                },
+                "not those of initial-cluster",
+            ),
+            (
+                Offer {
+                    members: vec![member(1, "a"), member(2, "b"), member(2, "b")],
+                    ..good.clone()
+                },
+                "not those of",
+            ),
+            (
+                Offer {
+                    cluster: ClusterId(0),
+                    ..good.clone()
+                },
+                "names no cluster",
+            ),
         ];
         for (offer, expected) in table {
             let mut file = NodeFile::new(NodeId(2));
             let why = take(&mut file, "b", Some(&list), &offer).unwrap_err();
             assert!(why.contains(expected), "{why}");
-            assert_eq!(file, NodeFile::new(NodeId(2)), "a refused offer changes nothing");
+            assert_eq!(
+                file,
+                NodeFile::new(NodeId(2)),
+                "a refused offer changes nothing"
+            );
         }
         let mut file = NodeFile::new(NodeId(2));
-        assert!(take(&mut file, "b", None, &good).unwrap_err().contains("not started with initial-cluster"));
+        assert!(
+            take(&mut file, "b", None, &good)
+                .unwrap_err()
+                .contains("not started with initial-cluster")
+        );
         take(&mut file, "b", Some(&list), &good).unwrap();
         take(&mut file, "b", Some(&list), &good).expect("a repeated offer is accepted");
-        let other = Offer { cluster: ClusterId(6), ..good };
-        assert!(take(&mut file, "b", Some(&list), &other).unwrap_err().contains("belongs to cluster"));
-        let join = Offer { join: true, ..other };
-        assert!(take(&mut file, "b", Some(&list), &join).is_err(), "a node belongs to one cluster for ever");
+        let other = Offer {
+            cluster: ClusterId(6),
+            ..good
+        };
+        assert!(
+            take(&mut file, "b", Some(&list), &other)
+                .unwrap_err()
+                .contains("belongs to cluster")
+        );
+        let join = Offer {
+            join: true,
+            ..other
+        };
+        assert!(
+            take(&mut file, "b", Some(&list), &join).is_err(),
+            "a node belongs to one cluster for ever"
+        );
     }
 
     #[test]
     fn a_node_without_a_cluster_accepts_an_offer_to_join() {
-        let offer = Offer { from: NodeId(1), cluster: ClusterId(5), list_hash: 0, members: vec![], join: true };
+        let offer = Offer {
+            from: NodeId(1),
+            cluster: ClusterId(5),
+            list_hash: 0,
+            members: vec![],
+            join: true,
+        };
         for list in [None, Some(list(&["a", "b"]))] {
             let mut file = NodeFile::new(NodeId(2));
             take(&mut file, "b", list.as_ref(), &offer).unwrap();

@@ -1,9 +1,9 @@
-//! The handshake metadata of every call between nodes: the cluster, the calling node, the called node, and the feature
-//! level that the caller knows.
+//! The handshake metadata of every call between nodes: the cluster, the calling node, the called
+//! node, and the feature level that the caller knows.
 //!
-//! The metadata is checked before anything reaches Raft. Raft must never process a vote or an entry that comes from
-//! another cluster, or that was meant for a node whose disk has since been wiped. The metadata authenticates nothing;
-//! the certificate does that.
+//! The metadata is checked before anything reaches Raft. Raft must never process a vote or an entry
+//! that comes from another cluster, or that was meant for a node whose disk has since been wiped.
+//! The metadata authenticates nothing; the certificate does that.
 //!
 //! Clients send only the cluster id, as soon as they know it.
 
@@ -18,9 +18,9 @@ const FROM: &str = "journal-from";
 const TO: &str = "journal-to";
 const LEVEL: &str = "journal-level";
 
-/// A calling node must know at least this feature level. An older node is refused, because messages between nodes may
-/// change their meaning from one release to the next. A newer node is always accepted, because it uses only features of
-/// the level that is in force in the cluster.
+/// A calling node must know at least this feature level. An older node is refused, because messages
+/// between nodes may change their meaning from one release to the next. A newer node is always
+/// accepted, because it uses only features of the level that is in force in the cluster.
 const LEVEL_MIN: u32 = 1;
 
 /// The metadata of a call from one node to another.
@@ -49,40 +49,50 @@ impl Handshake {
         let here = identity.node_id();
         let level: u32 = read(metadata, LEVEL)?;
         if level < LEVEL_MIN {
-            let message = format!("{from} knows feature level {level}; node {here} needs {LEVEL_MIN}: upgrade {from}");
+            let message = format!(
+                "{from} knows feature level {level}; node {here} needs {LEVEL_MIN}: upgrade {from}"
+            );
             return Err(Refusal::new(Reason::Invalid, message));
         }
         match identity.cluster_id() {
-            None => {
-                Err(refuse(format!("node {here} belongs to no cluster yet; {from} of cluster {cluster} called it")))
-            }
-            Some(ours) if ours != cluster => {
-                Err(refuse(format!("node {here} belongs to cluster {ours}; {from} of cluster {cluster} called it")))
-            }
+            None => Err(refuse(format!(
+                "node {here} belongs to no cluster yet; {from} of cluster {cluster} called it"
+            ))),
+            Some(ours) if ours != cluster => Err(refuse(format!(
+                "node {here} belongs to cluster {ours}; {from} of cluster {cluster} called it"
+            ))),
             Some(_) if to != here => Err(refuse(format!(
                 "this is node {here}, not {to}: the node at this address has a different data directory now; \
                  {to} has to be replaced"
             ))),
-            Some(_) if from == here => Err(refuse(format!("node {here} called itself: two nodes share one address"))),
+            Some(_) if from == here => Err(refuse(format!(
+                "node {here} called itself: two nodes share one address"
+            ))),
             Some(_) => Ok(from),
         }
     }
 }
 
-/// Checks that a client's request is meant for this node's cluster. A request that names no cluster is accepted,
-/// because a new client does not know its cluster yet.
+/// Checks that a client's request is meant for this node's cluster. A request that names no cluster
+/// is accepted, because a new client does not know its cluster yet.
 pub fn check_client(metadata: &MetadataMap, identity: &Identity) -> Result<(), Refusal> {
-    let theirs = metadata.get(CLUSTER).map(|value| value.to_str().ok().and_then(|text| text.parse::<ClusterId>().ok()));
+    let theirs = metadata.get(CLUSTER).map(|value| {
+        value
+            .to_str()
+            .ok()
+            .and_then(|text| text.parse::<ClusterId>().ok())
+    });
     match (theirs, identity.cluster_id()) {
-        (Some(theirs), Some(ours)) if theirs != Some(ours) => {
-            Err(refuse(format!("node {} belongs to cluster {ours}; the call is meant for another", identity.node_id())))
-        }
+        (Some(theirs), Some(ours)) if theirs != Some(ours) => Err(refuse(format!(
+            "node {} belongs to cluster {ours}; the call is meant for another",
+            identity.node_id()
+        ))),
         _ => Ok(()),
     }
 }
 
-/// Writes only the caller's node id, because that is the only part of the handshake that a node has before it belongs
-/// to a cluster.
+/// Writes only the caller's node id, because that is the only part of the handshake that a node has
+/// before it belongs to a cluster.
 pub fn write_from(from: NodeId, metadata: &mut MetadataMap) {
     metadata.insert(FROM, hex(from));
 }
@@ -97,10 +107,17 @@ fn hex(value: impl std::fmt::Display) -> MetadataValue<Ascii> {
 
 fn read<T: std::str::FromStr>(metadata: &MetadataMap, key: &'static str) -> Result<T, Refusal> {
     let text = metadata.get(key).and_then(|value| value.to_str().ok());
-    text.and_then(|text| text.parse().ok())
-        .ok_or_else(|| refuse(format!("`{key}` is missing or wrong: only journal-server nodes call this service")))
+    text.and_then(|text| text.parse().ok()).ok_or_else(|| {
+        refuse(format!(
+            "`{key}` is missing or wrong: only journal-server nodes call this service"
+        ))
+    })
 }
 
 fn refuse(message: String) -> Refusal {
-    Refusal { reason: Reason::WrongCluster, message, leader: None }
+    Refusal {
+        reason: Reason::WrongCluster,
+        message,
+        leader: None,
+    }
 }

@@ -1,10 +1,11 @@
 //! Node identity: the data directory's node id, its cluster, and the groups that it has opened.
 //!
-//! The id is a random number drawn when the directory is created. An empty directory is therefore always a new node.
-//! Raft needs this, because a node with a wiped disk has forgotten its votes, and could vote twice in one term if it
-//! kept its old id. [`Identity`] owns the node file, which stores the identity; nothing else writes that file.
-//! [`forming`] decides how a cluster is formed, `crate::node::forming` sends the messages for that, and [`handshake`]
-//! is the metadata of every call between nodes. [`retired`] sets the data of a lost cluster aside.
+//! The id is a random number drawn when the directory is created. An empty directory is therefore
+//! always a new node. Raft needs this, because a node with a wiped disk has forgotten its votes,
+//! and could vote twice in one term if it kept its old id. [`Identity`] owns the node file, which
+//! stores the identity; nothing else writes that file. [`forming`] decides how a cluster is formed,
+//! `crate::node::forming` sends the messages for that, and [`handshake`] is the metadata of every
+//! call between nodes. [`retired`] sets the data of a lost cluster aside.
 
 pub mod fork;
 pub mod forming;
@@ -74,11 +75,18 @@ pub enum IdentityError {
          lost (a volume that is not mounted?). Bring it back, or empty the whole directory: it is then a new node, to \
          be put in the old one's place (journal members replace)"
     )]
-    LostGroup { dir: PathBuf, group: JournalId, group_dir: PathBuf },
+    LostGroup {
+        dir: PathBuf,
+        group: JournalId,
+        group_dir: PathBuf,
+    },
 }
 
 fn unusable(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    move |error| IdentityError::Unusable { path: path.to_owned(), error }
+    move |error| IdentityError::Unusable {
+        path: path.to_owned(),
+        error,
+    }
 }
 
 /// An exclusive lock on the data directory.
@@ -88,12 +96,17 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// Takes the lock, and creates the directory if needed. The lock is released when the process exits, even after a
-    /// crash.
+    /// Takes the lock, and creates the directory if needed. The lock is released when the process
+    /// exits, even after a crash.
     pub fn take(dir: &Path) -> Result<DirLock, IdentityError> {
         std::fs::create_dir_all(dir).map_err(unusable(dir))?;
         let path = dir.join("lock");
-        let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(unusable(&path))?;
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path)
+            .map_err(unusable(&path))?;
         match file.try_lock() {
             Ok(()) => Ok(DirLock { _file: file }),
             Err(TryLockError::WouldBlock) => Err(IdentityError::InUse(dir.to_owned())),
@@ -127,7 +140,9 @@ impl Identity {
             Err(NodeFileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
                 let groups = dir.join("groups");
                 if holds(&env, &groups, |_| true).map_err(unusable(&groups))? {
-                    return Err(IdentityError::NoNodeFile { dir: dir.to_owned() });
+                    return Err(IdentityError::NoNodeFile {
+                        dir: dir.to_owned(),
+                    });
                 }
                 // The mark of a fork concerns data that is not here any more.
                 let _ = env.fs.unlink(&dir.join(fork::FILE));
@@ -140,10 +155,14 @@ impl Identity {
         };
         for group in file.groups.keys() {
             let group_dir = group_dir(dir, *group);
-            // Require a segment, not just any file. A directory whose log is lost may still contain `lost+found` or an
-            // unfinished preallocated segment.
+            // Require a segment, not just any file. A directory whose log is lost may still contain
+            // `lost+found` or an unfinished preallocated segment.
             if !holds(&env, &group_dir, journal_log::is_segment).map_err(unusable(&group_dir))? {
-                return Err(IdentityError::LostGroup { dir: dir.to_owned(), group: *group, group_dir });
+                return Err(IdentityError::LostGroup {
+                    dir: dir.to_owned(),
+                    group: *group,
+                    group_dir,
+                });
             }
         }
         Ok(Identity(Arc::new(Inner {
@@ -176,13 +195,22 @@ impl Identity {
     }
 
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.0.file.borrow().cluster.as_ref().map(|cluster| cluster.id)
+        self.0
+            .file
+            .borrow()
+            .cluster
+            .as_ref()
+            .map(|cluster| cluster.id)
     }
 
-    /// Waits until the node belongs to a cluster. Only then can the catalogue's group (`system`) be opened.
+    /// Waits until the node belongs to a cluster. Only then can the catalogue's group (`system`) be
+    /// opened.
     pub async fn in_cluster(&self) -> Cluster {
         let mut changes = self.0.file.subscribe();
-        let file = changes.wait_for(|file| file.cluster.is_some()).await.expect("self holds the sender");
+        let file = changes
+            .wait_for(|file| file.cluster.is_some())
+            .await
+            .expect("self holds the sender");
         file.cluster.clone().expect("just waited for")
     }
 
@@ -201,9 +229,10 @@ impl Identity {
         group_dir(&self.0.dir, group)
     }
 
-    /// Lists the group in the node file. From then on, a start of the node reports data loss if the group's directory
-    /// is missing. So call this after the directory and its first segment are durable, or a crash could cause a false
-    /// report. Call it before the group acknowledges anything, or a real loss could go unnoticed.
+    /// Lists the group in the node file. From then on, a start of the node reports data loss if the
+    /// group's directory is missing. So call this after the directory and its first segment are
+    /// durable, or a crash could cause a false report. Call it before the group acknowledges
+    /// anything, or a real loss could go unnoticed.
     pub async fn note_opened(&self, group: JournalId) -> io::Result<()> {
         self.change(|file| {
             file.groups.entry(group).or_default();
@@ -211,8 +240,9 @@ impl Identity {
         .await
     }
 
-    /// Removes a deleted group from the node file. Call this before the group's files are unlinked. In the other order,
-    /// a crash could leave a listed group without files, which the next start would report as data loss.
+    /// Removes a deleted group from the node file. Call this before the group's files are unlinked.
+    /// In the other order, a crash could leave a listed group without files, which the next start
+    /// would report as data loss.
     pub async fn note_closed(&self, group: JournalId) -> io::Result<()> {
         self.change(|file| {
             file.groups.remove(&group);
@@ -230,10 +260,11 @@ impl Identity {
         .await
     }
 
-    /// Changes the node file. The change is durable when this returns. After an error this process keeps the old
-    /// content, and the disk may hold either version.
+    /// Changes the node file. The change is durable when this returns. After an error this process
+    /// keeps the old content, and the disk may hold either version.
     ///
-    /// Once the write has begun, it finishes and updates the content in memory even if the caller is cancelled.
+    /// Once the write has begun, it finishes and updates the content in memory even if the caller
+    /// is cancelled.
     pub async fn change<T>(&self, change: impl FnOnce(&mut NodeFile) -> T) -> io::Result<T> {
         let writing = self.0.writing.clone().lock_owned().await;
         let mut file = self.file();
@@ -286,6 +317,9 @@ mod tests {
         let lock = dir.path().join("lock");
         std::fs::create_dir(&lock).unwrap();
         let error = DirLock::take(dir.path()).unwrap_err().to_string();
-        assert!(error.starts_with(&format!("cannot use {}: ", lock.display())), "{error}");
+        assert!(
+            error.starts_with(&format!("cannot use {}: ", lock.display())),
+            "{error}"
+        );
     }
 }

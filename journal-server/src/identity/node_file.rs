@@ -1,7 +1,7 @@
 //! The node file, which stores the identity of this data directory, and its binary format.
 //!
-//! The file holds two identical copies in separate blocks. The second begins in the middle of the file. The layout of a
-//! copy:
+//! The file holds two identical copies in separate blocks. The second begins in the middle of the
+//! file. The layout of a copy:
 //!
 //! ```text
 //! offset  size  field
@@ -19,13 +19,14 @@
 //! text     length u16, UTF-8
 //! ```
 //!
-//! All numbers are little-endian. The file is small and is always replaced atomically: it is written under another
-//! name, synced, and renamed over the old file, and then the directory is synced. A crash leaves either the old or the
-//! new file.
+//! All numbers are little-endian. The file is small and is always replaced atomically: it is
+//! written under another name, synced, and renamed over the old file, and then the directory is
+//! synced. A crash leaves either the old or the new file.
 //!
-//! Both copies are always written together, so that neither is ever outdated. The node uses the file's list of groups
-//! to detect a lost group directory, and would miss such a loss if it fell back on an older list. Since the copies are
-//! identical, one intact copy is enough, and the node restores the other at startup.
+//! Both copies are always written together, so that neither is ever outdated. The node uses the
+//! file's list of groups to detect a lost group directory, and would miss such a loss if it fell
+//! back on an older list. Since the copies are identical, one intact copy is enough, and the node
+//! restores the other at startup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,8 +42,9 @@ use journal_log::disk::Fs;
 pub struct NodeFile {
     pub node_id: NodeId,
     pub cluster: Option<Cluster>,
-    /// The Raft groups whose directories must exist, each with its last known committed members. The members are stored
-    /// here because the repair of a damaged log must find peers before the group can start.
+    /// The Raft groups whose directories must exist, each with its last known committed members.
+    /// The members are stored here because the repair of a damaged log must find peers before the
+    /// group can start.
     pub groups: BTreeMap<JournalId, Vec<Member>>,
 }
 
@@ -51,20 +53,20 @@ pub struct NodeFile {
 pub struct Cluster {
     pub id: ClusterId,
     pub origin: Origin,
-    /// Hash of the `--initial-cluster` and `--cluster-token` values with which the cluster was formed; 0 for a node
-    /// that joined.
+    /// Hash of the `--initial-cluster` and `--cluster-token` values with which the cluster was
+    /// formed; 0 for a node that joined.
     pub list_hash: u64,
-    /// The members that formed the cluster. Only these nodes initialise `system` (the catalogue's Raft group), and each
-    /// of them uses exactly this set as the voters. On a node that joined later, this field holds the nodes to contact
-    /// instead.
+    /// The members that formed the cluster. Only these nodes initialise `system` (the catalogue's
+    /// Raft group), and each of them uses exactly this set as the voters. On a node that joined
+    /// later, this field holds the nodes to contact instead.
     pub members: Vec<Member>,
 }
 
 /// How the node became a member of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// This node is the first in `--initial-cluster`, so it offers the new cluster to the other initial members. Some
-    /// of them have yet to confirm that they accepted the offer.
+    /// This node is the first in `--initial-cluster`, so it offers the new cluster to the other
+    /// initial members. Some of them have yet to confirm that they accepted the offer.
     Forming,
     Formed,
     Joined,
@@ -84,7 +86,9 @@ pub struct Member {
 pub enum NodeFileError {
     #[error("it is not a node file")]
     NotOurs,
-    #[error("it has version {0}, which a newer journal-server wrote; this one knows version {VERSION}")]
+    #[error(
+        "it has version {0}, which a newer journal-server wrote; this one knows version {VERSION}"
+    )]
     Newer(u32),
     #[error("it is damaged: {0}")]
     Damaged(&'static str),
@@ -93,7 +97,8 @@ pub enum NodeFileError {
 }
 
 const MAGIC: [u8; 8] = *b"JNLNODE\n";
-/// A newer version may be written only from the feature level that brings it, so that a node can go back until then.
+/// A newer version may be written only from the feature level that brings it, so that a node can go
+/// back until then.
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 20;
 /// The bits in the flags of a member.
@@ -102,16 +107,21 @@ const MANAGED: u8 = 2;
 /// The unit in which a disk loses data, in bytes. The two copies have no block in common.
 const BLOCK: usize = 4096;
 
-/// A node file above this length, in bytes, counts as damaged. Real files are far smaller, because a member takes under
-/// 400 bytes.
+/// A node file above this length, in bytes, counts as damaged. Real files are far smaller, because
+/// a member takes under 400 bytes.
 const FILE_BYTES_MAX: u32 = 64 << 20;
 
 impl NodeFile {
     pub fn new(node_id: NodeId) -> NodeFile {
-        NodeFile { node_id, cluster: None, groups: BTreeMap::new() }
+        NodeFile {
+            node_id,
+            cluster: None,
+            groups: BTreeMap::new(),
+        }
     }
 
-    /// This node as the cluster knows it. `None` until the node has stored a membership that lists it.
+    /// This node as the cluster knows it. `None` until the node has stored a membership that lists
+    /// it.
     pub fn own(&self) -> Option<&Member> {
         let founders = self.cluster.iter().flat_map(|cluster| &cluster.members);
         let mut members = self.groups.values().flatten().chain(founders);
@@ -176,8 +186,9 @@ impl NodeFile {
         let version = header.u32()?;
         let length = header.u32()?;
         let crc = header.u32()?;
-        // Verify the checksum before the version, so that a damaged version field is not mistaken for a newer format.
-        // This works for newer formats too, because they may change the body, but keep this header and checksum.
+        // Verify the checksum before the version, so that a damaged version field is not mistaken
+        // for a newer format. This works for newer formats too, because they may change the body,
+        // but keep this header and checksum.
         let Some(body) = header.0.get(..length as usize) else {
             return Err(NodeFileError::Damaged("its length is wrong"));
         };
@@ -190,8 +201,9 @@ impl NodeFile {
         NodeFile::decode_body(Reader(body))
     }
 
-    /// Builds a whole file from an encoded body: adds the header with its checksum, pads the copy, and doubles it.
-    /// Fuzzers call this too, because a mutated body would otherwise fail the checksum and never reach `decode_body`.
+    /// Builds a whole file from an encoded body: adds the header with its checksum, pads the copy,
+    /// and doubles it. Fuzzers call this too, because a mutated body would otherwise fail the
+    /// checksum and never reach `decode_body`.
     pub(crate) fn seal(body: &[u8]) -> Vec<u8> {
         let length = u32::try_from(body.len()).expect("a node file stays far below 4 GiB");
         let head = [&MAGIC[..], &VERSION.to_le_bytes(), &length.to_le_bytes()].concat();
@@ -245,15 +257,19 @@ impl NodeFile {
             groups.insert(JournalId(body.u64()?), body.members()?);
         }
         if body.0.is_empty() {
-            Ok(NodeFile { node_id, cluster, groups })
+            Ok(NodeFile {
+                node_id,
+                cluster,
+                groups,
+            })
         } else {
             Err(NodeFileError::Damaged("it has extra bytes at its end"))
         }
     }
 }
 
-/// Reads the bytes of the file. If the disk cannot read one half, that half is returned as zeros, so that it counts as
-/// a damaged copy.
+/// Reads the bytes of the file. If the disk cannot read one half, that half is returned as zeros,
+/// so that it counts as a damaged copy.
 fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>, NodeFileError> {
     let file = fs.open(path)?;
     let length = file.len()?;
@@ -263,7 +279,10 @@ fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>, NodeFileError> {
     let mut bytes = vec![0; length as usize];
     let (first, second) = bytes.split_at_mut(length as usize / 2);
     let second_at = first.len() as u64;
-    match (file.read_exact_at(first, 0), file.read_exact_at(second, second_at)) {
+    match (
+        file.read_exact_at(first, 0),
+        file.read_exact_at(second, second_at),
+    ) {
         (Err(error), Err(_)) => return Err(error.into()),
         (Err(_), Ok(())) => first.fill(0),
         (Ok(()), Err(_)) => second.fill(0),
@@ -300,8 +319,8 @@ fn encode_members(members: &[Member], out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes a text, cut to 1024 bytes. Names and addresses are never cut, because the flags that set them have much
-/// lower limits.
+/// Encodes a text, cut to 1024 bytes. Names and addresses are never cut, because the flags that set
+/// them have much lower limits.
 fn encode_text(text: &str, out: &mut Vec<u8>) {
     let mut end = text.len().min(1024);
     while !text.is_char_boundary(end) {
@@ -316,13 +335,19 @@ struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], NodeFileError> {
-        let (head, rest) = self.0.split_at_checked(count).ok_or(NodeFileError::Damaged("it ends too early"))?;
+        let (head, rest) = self
+            .0
+            .split_at_checked(count)
+            .ok_or(NodeFileError::Damaged("it ends too early"))?;
         self.0 = rest;
         Ok(head)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], NodeFileError> {
-        Ok(self.take(N)?.try_into().expect("take gives as many as asked for"))
+        Ok(self
+            .take(N)?
+            .try_into()
+            .expect("take gives as many as asked for"))
     }
 
     fn u8(&mut self) -> Result<u8, NodeFileError> {
@@ -354,7 +379,11 @@ impl<'a> Reader<'a> {
             members.push(Member {
                 node_id,
                 voter: flags & VOTER != 0,
-                kind: if flags & MANAGED == 0 { NodeKind::Separate } else { NodeKind::Managed },
+                kind: if flags & MANAGED == 0 {
+                    NodeKind::Separate
+                } else {
+                    NodeKind::Managed
+                },
                 name: self.text()?,
                 address: self.text()?,
             });
@@ -371,8 +400,20 @@ mod tests {
 
     fn any_member() -> impl Strategy<Value = Member> {
         let kind = prop_oneof![Just(NodeKind::Separate), Just(NodeKind::Managed)];
-        (any::<u64>(), "\\PC{0,20}", "[a-z.:0-9]{0,30}", any::<bool>(), kind)
-            .prop_map(|(id, name, address, voter, kind)| Member { node_id: NodeId(id), name, address, voter, kind })
+        (
+            any::<u64>(),
+            "\\PC{0,20}",
+            "[a-z.:0-9]{0,30}",
+            any::<bool>(),
+            kind,
+        )
+            .prop_map(|(id, name, address, voter, kind)| Member {
+                node_id: NodeId(id),
+                name,
+                address,
+                voter,
+                kind,
+            })
     }
 
     fn any_members() -> impl Strategy<Value = Vec<Member>> {
@@ -380,15 +421,28 @@ mod tests {
     }
 
     fn any_file() -> impl Strategy<Value = NodeFile> {
-        let origin = prop_oneof![Just(Origin::Forming), Just(Origin::Formed), Just(Origin::Joined)];
-        let cluster = (any::<u128>(), origin, any::<u64>(), any_members())
-            .prop_map(|(id, origin, list_hash, members)| Cluster { id: ClusterId(id), origin, list_hash, members });
-        let groups = proptest::collection::btree_map(any::<u64>().prop_map(JournalId), any_members(), 0..5);
-        (any::<u64>(), proptest::option::of(cluster), groups).prop_map(|(node_id, cluster, groups)| NodeFile {
-            node_id: NodeId(node_id),
-            cluster,
-            groups,
-        })
+        let origin = prop_oneof![
+            Just(Origin::Forming),
+            Just(Origin::Formed),
+            Just(Origin::Joined)
+        ];
+        let cluster = (any::<u128>(), origin, any::<u64>(), any_members()).prop_map(
+            |(id, origin, list_hash, members)| Cluster {
+                id: ClusterId(id),
+                origin,
+                list_hash,
+                members,
+            },
+        );
+        let groups =
+            proptest::collection::btree_map(any::<u64>().prop_map(JournalId), any_members(), 0..5);
+        (any::<u64>(), proptest::option::of(cluster), groups).prop_map(
+            |(node_id, cluster, groups)| NodeFile {
+                node_id: NodeId(node_id),
+                cluster,
+                groups,
+            },
+        )
     }
 
     proptest! {
@@ -419,8 +473,8 @@ mod tests {
             prop_assert!(cut.is_err() || cut.unwrap() == file);
         }
 
-        /// Decodes the random bytes both as a whole file and as the body of a file with a valid checksum, because a
-        /// faulty program could write such a file.
+        /// Decodes the random bytes both as a whole file and as the body of a file with a valid
+        /// checksum, because a faulty program could write such a file.
         #[test]
         fn the_decoder_never_panics(body in any::<Vec<u8>>()) {
             let _ = NodeFile::decode(&NodeFile::seal(&body));
@@ -431,15 +485,23 @@ mod tests {
     /// Files of the first version must be readable for ever.
     #[test]
     fn the_format_is_the_documented_one() {
-        let member =
-            |id, voter, kind| Member { node_id: NodeId(id), name: "a".into(), address: "h:1".into(), voter, kind };
+        let member = |id, voter, kind| Member {
+            node_id: NodeId(id),
+            name: "a".into(),
+            address: "h:1".into(),
+            voter,
+            kind,
+        };
         let file = NodeFile {
             node_id: NodeId(0x0102_0304_0506_0708),
             cluster: Some(Cluster {
                 id: ClusterId(9),
                 origin: Origin::Formed,
                 list_hash: 10,
-                members: vec![member(11, true, NodeKind::Separate), member(12, false, NodeKind::Managed)],
+                members: vec![
+                    member(11, true, NodeKind::Separate),
+                    member(12, false, NodeKind::Managed),
+                ],
             }),
             groups: BTreeMap::from([(JournalId::SYSTEM, vec![])]),
         };
@@ -447,13 +509,25 @@ mod tests {
             &[8, 7, 6, 5, 4, 3, 2, 1, 2][..],
             &[9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             &[10, 0, 0, 0, 0, 0, 0, 0],
-            &[2, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, b'a', 3, 0, b'h', b':', b'1'],
-            &[12, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, b'a', 3, 0, b'h', b':', b'1'],
+            &[
+                2, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, b'a', 3, 0, b'h', b':', b'1',
+            ],
+            &[
+                12, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, b'a', 3, 0, b'h', b':', b'1',
+            ],
             &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
         ]
         .concat();
         let bytes = file.encode();
-        assert_eq!(bytes[..16], [&b"JNLNODE\n"[..], &[1, 0, 0, 0], &[body.len() as u8, 0, 0, 0]].concat());
+        assert_eq!(
+            bytes[..16],
+            [
+                &b"JNLNODE\n"[..],
+                &[1, 0, 0, 0],
+                &[body.len() as u8, 0, 0, 0]
+            ]
+            .concat()
+        );
         assert_eq!(bytes[20..20 + body.len()], body);
         assert!(bytes[20 + body.len()..4096].iter().all(|byte| *byte == 0));
         assert_eq!((bytes.len(), &bytes[..4096]), (8192, &bytes[4096..]));
@@ -468,7 +542,9 @@ mod tests {
             let mut bytes = file.encode();
             bytes[damaged] ^= 4;
             let written = fs.create(path).unwrap();
-            written.write_all_at(&[io::IoSlice::new(&bytes)], 0).unwrap();
+            written
+                .write_all_at(&[io::IoSlice::new(&bytes)], 0)
+                .unwrap();
             assert_eq!(NodeFile::load_and_repair(&*fs, path).unwrap(), file);
             assert_eq!(read(&*fs, path).unwrap(), file.encode());
         }
@@ -483,7 +559,13 @@ mod tests {
             let crc = checksum(&copy[..16], &copy[HEADER_BYTES..HEADER_BYTES + body]);
             copy[16..20].copy_from_slice(&crc.to_le_bytes());
         }
-        assert!(matches!(NodeFile::decode(&bytes), Err(NodeFileError::Newer(2))));
-        assert!(matches!(NodeFile::decode(&[b'x'; 40]), Err(NodeFileError::NotOurs)));
+        assert!(matches!(
+            NodeFile::decode(&bytes),
+            Err(NodeFileError::Newer(2))
+        ));
+        assert!(matches!(
+            NodeFile::decode(&[b'x'; 40]),
+            Err(NodeFileError::NotOurs)
+        ));
     }
 }

@@ -1,18 +1,20 @@
-//! One append stream. It admits a client's entries, applies backpressure, gives the entries to Raft in order, and ends
-//! at the first rejection.
+//! One append stream. It admits a client's entries, applies backpressure, gives the entries to Raft
+//! in order, and ends at the first rejection.
 //!
-//! - Once an entry is refused, the stream gives Raft no more entries, so the committed entries keep their order.
-//! - If this node loses its leadership, or Raft rejects an entry, the stream ends at once. The entries that Raft has
-//!   received but not decided get the outcome `Unknown`, so that no client waits for a deposed leader. The entries that
-//!   never reached Raft are refused, and the stream's last message gives the reason.
-//! - All streams of a node share one byte budget for undecided entries (inflight bytes). If a client does not read its
-//!   answers, the server stops polling that client's stream. This does not hold up the other streams: the stalled
-//!   stream still releases its part of the budget as Raft decides its entries, and it does not wait in the queue for
-//!   more budget.
-//! - If the leader's disk is slower than the followers' disks, the followers alone form the majority that commits.
-//!   Entries are then decided, and their part of the budget is released, before the leader has written them. So a
-//!   separate limit applies to the bytes that the leader's log still has to write. Above that limit, new entries wait,
-//!   too.
+//! - Once an entry is refused, the stream gives Raft no more entries, so the committed entries keep
+//!   their order.
+//! - If this node loses its leadership, or Raft rejects an entry, the stream ends at once. The
+//!   entries that Raft has received but not decided get the outcome `Unknown`, so that no client
+//!   waits for a deposed leader. The entries that never reached Raft are refused, and the stream's
+//!   last message gives the reason.
+//! - All streams of a node share one byte budget for undecided entries (inflight bytes). If a
+//!   client does not read its answers, the server stops polling that client's stream. This does not
+//!   hold up the other streams: the stalled stream still releases its part of the budget as Raft
+//!   decides its entries, and it does not wait in the queue for more budget.
+//! - If the leader's disk is slower than the followers' disks, the followers alone form the
+//!   majority that commits. Entries are then decided, and their part of the budget is released,
+//!   before the leader has written them. So a separate limit applies to the bytes that the leader's
+//!   log still has to write. Above that limit, new entries wait, too.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,9 +33,9 @@ use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
 use crate::refusal::{self, Reason, Refusal};
 use journal_log::{Kind, Stamp};
 
-/// New entries must wait while a journal's log has more than this many bytes left to write. The node's byte budget
-/// cannot bound these bytes: an entry releases its budget once it is committed, and the followers can commit it before
-/// the leader has written it.
+/// New entries must wait while a journal's log has more than this many bytes left to write. The
+/// node's byte budget cannot bound these bytes: an entry releases its budget once it is committed,
+/// and the followers can commit it before the leader has written it.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// Interval at which a stream that waits for the log checks whether the log has caught up.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -44,18 +46,21 @@ pub struct OfferedEntry {
     pub payload: Bytes,
     pub crc: u32,
     pub urgent: bool,
-    /// The stamp of an entry that is copied from another journal. Other entries are stamped when they are admitted.
+    /// The stamp of an entry that is copied from another journal. Other entries are stamped when
+    /// they are admitted.
     pub stamp: Option<Box<Stamp>>,
 }
 
 impl OfferedEntry {
     fn weight(&self) -> usize {
-        self.payload.len() + self.stamp.as_ref().map_or(0, |stamp| stamp.writer().len()) + ENTRY_OVERHEAD_BYTES
+        self.payload.len()
+            + self.stamp.as_ref().map_or(0, |stamp| stamp.writer().len())
+            + ENTRY_OVERHEAD_BYTES
     }
 }
 
-/// How long the stages of an append take. The time that an entry spends in the leader's own log is missing here,
-/// because the log has its own metric for that.
+/// How long the stages of an append take. The time that an entry spends in the leader's own log is
+/// missing here, because the log has its own metric for that.
 pub(super) struct Stages {
     admission: Histogram,
     commit: Histogram,
@@ -80,8 +85,9 @@ pub struct AppendStream {
     condition: Option<Condition>,
     leadership: watch::Receiver<Leadership>,
     outcomes: Arc<AppendOutcomes>,
-    /// One pair for each client message whose entries went to Raft and are not all answered yet: the value of `issued`
-    /// after the message's last entry, and the time at which that entry was proposed.
+    /// One pair for each client message whose entries went to Raft and are not all answered yet:
+    /// the value of `issued` after the message's last entry, and the time at which that entry was
+    /// proposed.
     fed: VecDeque<(u64, Instant)>,
     /// Number of entries that this stream has given to Raft.
     issued: u64,
@@ -91,12 +97,13 @@ pub struct AppendStream {
     /// Entries that waited, and have their part of the byte budget now.
     granted: Option<GrantedEntries>,
     ended: Option<Refusal>,
-    /// Set once the leadership has ended and every undecided entry has got the outcome `Unknown`. Later changes of the
-    /// leadership do not matter to this stream.
+    /// Set once the leadership has ended and every undecided entry has got the outcome `Unknown`.
+    /// Later changes of the leadership do not matter to this stream.
     deposed: bool,
 }
 
-/// Entries that wait for the node's byte budget. Meanwhile the stream still sends answers for earlier entries.
+/// Entries that wait for the node's byte budget. Meanwhile the stream still sends answers for
+/// earlier entries.
 struct Waiting {
     entries: Vec<OfferedEntry>,
     since: Instant,
@@ -109,8 +116,9 @@ struct GrantedEntries {
     permit: OwnedSemaphorePermit,
 }
 
-/// The resources that a client's message holds until Raft has decided all its entries: a part of the node's byte
-/// budget, and one count in `messages`. A transfer of the leadership waits until that counter is 0.
+/// The resources that a client's message holds until Raft has decided all its entries: a part of
+/// the node's byte budget, and one count in `messages`. A transfer of the leadership waits until
+/// that counter is 0.
 #[derive(Debug)]
 struct UndecidedMessage {
     _permit: OwnedSemaphorePermit,
@@ -120,7 +128,10 @@ struct UndecidedMessage {
 impl UndecidedMessage {
     fn hold(permit: OwnedSemaphorePermit, messages: &Arc<AtomicU64>) -> EntryResources {
         messages.fetch_add(1, Ordering::AcqRel);
-        Arc::new(UndecidedMessage { _permit: permit, messages: messages.clone() })
+        Arc::new(UndecidedMessage {
+            _permit: permit,
+            messages: messages.clone(),
+        })
     }
 }
 
@@ -137,7 +148,9 @@ impl Group {
         let leadership = self.leadership.watch();
         let term = match &*leadership.borrow() {
             Leadership::Leading { term } => *term,
-            Leadership::Transferring(refusal) | Leadership::Not(refusal) => return Err(refusal.clone()),
+            Leadership::Transferring(refusal) | Leadership::Not(refusal) => {
+                return Err(refusal.clone());
+            }
         };
         Ok(AppendStream {
             group: self.clone(),
@@ -156,10 +169,11 @@ impl Group {
         })
     }
 
-    /// Whether the disk is so far behind, for this journal or for the whole node, that new entries must wait. For the
-    /// whole node, the measure is memory. Each log keeps its unwritten entries in its ring buffer, even if all rings
-    /// together then exceed their budget. Undecided entries alone can cause an excess of up to `NODE_INFLIGHT_BYTES`,
-    /// so only a larger excess shows that the disk is behind.
+    /// Whether the disk is so far behind, for this journal or for the whole node, that new entries
+    /// must wait. For the whole node, the measure is memory. Each log keeps its unwritten entries
+    /// in its ring buffer, even if all rings together then exceed their budget. Undecided entries
+    /// alone can cause an excess of up to `NODE_INFLIGHT_BYTES`, so only a larger excess shows that
+    /// the disk is behind.
     fn is_log_behind(&self) -> bool {
         self.replica.log().queued_bytes() > QUEUED_BYTES_MAX
             || self.shared.options.ring_budget.excess() > NODE_INFLIGHT_BYTES
@@ -167,7 +181,8 @@ impl Group {
 }
 
 impl AppendStream {
-    /// With a position, the stream admits an entry only if every client entry at or above `at` is its own.
+    /// With a position, the stream admits an entry only if every client entry at or above `at` is
+    /// its own.
     pub fn conditional(mut self, at: Option<u64>) -> AppendStream {
         self.condition = at.map(Condition::new);
         self
@@ -199,33 +214,57 @@ impl AppendStream {
         self.outcomes.is_empty() && self.waiting.is_none()
     }
 
-    /// `None` until the stream has ended. Then returns why it ended, and whether every entry has its answer.
+    /// `None` until the stream has ended. Then returns why it ended, and whether every entry has
+    /// its answer.
     pub fn ended(&self) -> Option<(&Refusal, bool)> {
-        self.ended.as_ref().map(|why| (why, self.outcomes.is_empty()))
+        self.ended
+            .as_ref()
+            .map(|why| (why, self.outcomes.is_empty()))
     }
 
-    /// Admits entries and gives them to Raft, in order; ends the stream at the first entry that is refused. If the
-    /// entries must wait, the stream is not open until [`AppendStream::feed_granted`] has given them to Raft.
+    /// Admits entries and gives them to Raft, in order; ends the stream at the first entry that is
+    /// refused. If the entries must wait, the stream is not open until
+    /// [`AppendStream::feed_granted`] has given them to Raft.
     pub async fn offer(&mut self, entries: Vec<OfferedEntry>) {
         if self.ended.is_some() {
             return;
         }
         let since = Instant::now();
-        // The check may read the disk, so it comes before the entries take their part of the budget.
+        // The check may read the disk, so it comes before the entries take their part of the
+        // budget.
         if let Some(condition) = &mut self.condition
             && let Err(why) = condition.check(&self.group).await
         {
-            // If the leadership has ended, the check may have read another log. The next leader must decide.
+            // If the leadership has ended, the check may have read another log. The next leader
+            // must decide.
             return self.end(self.not_leading().unwrap_or(why));
         }
         // A message larger than the whole budget takes all of it.
-        let weight = entries.iter().map(OfferedEntry::weight).sum::<usize>().min(NODE_INFLIGHT_BYTES);
+        let weight = entries
+            .iter()
+            .map(OfferedEntry::weight)
+            .sum::<usize>()
+            .min(NODE_INFLIGHT_BYTES);
         let permits = u32::try_from(weight).expect("the budget fits 32 bits");
         let inflight = &self.group.shared.inflight;
-        let permit = (!self.group.is_log_behind()).then(|| inflight.clone().try_acquire_many_owned(permits));
+        let permit =
+            (!self.group.is_log_behind()).then(|| inflight.clone().try_acquire_many_owned(permits));
         match permit {
-            Some(Ok(permit)) => self.feed(GrantedEntries { entries, since, permit }).await,
-            _ => self.waiting = Some(Waiting { entries, since, permits }),
+            Some(Ok(permit)) => {
+                self.feed(GrantedEntries {
+                    entries,
+                    since,
+                    permit,
+                })
+                .await
+            }
+            _ => {
+                self.waiting = Some(Waiting {
+                    entries,
+                    since,
+                    permits,
+                })
+            }
         }
     }
 
@@ -236,7 +275,14 @@ impl AppendStream {
         }
     }
 
-    async fn feed(&mut self, GrantedEntries { entries, since, permit }: GrantedEntries) {
+    async fn feed(
+        &mut self,
+        GrantedEntries {
+            entries,
+            since,
+            permit,
+        }: GrantedEntries,
+    ) {
         if let Some(why) = self.not_leading() {
             return self.end(why);
         }
@@ -246,7 +292,10 @@ impl AppendStream {
             Err(why) => return self.end(why),
         };
         let message = UndecidedMessage::hold(permit, &self.group.undecided);
-        let stamp = match group.intake().time_ms(&group.shared.env.wall_clock, &*group.shared.admission) {
+        let stamp = match group
+            .intake()
+            .time_ms(&group.shared.env.wall_clock, &*group.shared.admission)
+        {
             Ok(time_ms) => Stamp::new(time_ms, self.writer.clone()),
             Err(why) => return self.end(why),
         };
@@ -259,14 +308,22 @@ impl AppendStream {
             }
             self.group.shared.admission.on_admitted(entry.weight());
             let slot = self.outcomes.issue(entry.weight(), message.clone());
-            let kind = if entry.urgent { Kind::Urgent } else { Kind::Entry };
+            let kind = if entry.urgent {
+                Kind::Urgent
+            } else {
+                Kind::Entry
+            };
             let stamp = entry.stamp.map_or_else(|| stamp.clone(), |copied| *copied);
             feed.push((slot, kind, entry.crc, stamp, entry.payload));
         }
         let fed = feed.len() as u64;
         self.issued += fed;
         let proposed = match &mut self.condition {
-            Some(condition) => condition.propose(&group, self.term, feed, &self.outcomes).await,
+            Some(condition) => {
+                condition
+                    .propose(&group, self.term, feed, &self.outcomes)
+                    .await
+            }
             None => {
                 let _proposing = (fed > 0).then(|| group.begin_unconditional());
                 group.replica.propose(self.term, feed, &self.outcomes).await;
@@ -287,18 +344,26 @@ impl AppendStream {
     fn admit(&self, entry: &OfferedEntry) -> Result<(), Refusal> {
         let limit = self.group.shared.limits.entry_bytes;
         if entry.payload.len() > limit {
-            let message = format!("an entry of {} bytes is over the limit of {limit}", entry.payload.len());
+            let message = format!(
+                "an entry of {} bytes is over the limit of {limit}",
+                entry.payload.len()
+            );
             return Err(Refusal::new(Reason::TooLarge, message));
         }
         if crc32fast::hash(&entry.payload) != entry.crc {
-            return Err(Refusal::new(Reason::BadChecksum, "the payload does not match its checksum"));
+            return Err(Refusal::new(
+                Reason::BadChecksum,
+                "the payload does not match its checksum",
+            ));
         }
         let written_bytes = || self.group.replica.log().written_bytes();
-        self.group.intake().admit(entry, written_bytes, &*self.group.shared.admission)
+        self.group
+            .intake()
+            .admit(entry, written_bytes, &*self.group.shared.admission)
     }
 
-    /// Ends the stream: it takes no more entries. The stream's last message refuses every entry that has not reached
-    /// Raft, including the entries that the server has not read yet.
+    /// Ends the stream: it takes no more entries. The stream's last message refuses every entry
+    /// that has not reached Raft, including the entries that the server has not read yet.
     pub fn end(&mut self, why: Refusal) {
         self.ended.get_or_insert(why);
         (self.waiting, self.granted) = (None, None);
@@ -312,23 +377,33 @@ impl AppendStream {
         }
     }
 
-    /// Waits until an outcome may be ready, waiting entries have got their budget, or the leadership has changed.
+    /// Waits until an outcome may be ready, waiting entries have got their budget, or the
+    /// leadership has changed.
     pub async fn changed(&mut self) {
-        // The `budget` future waits in the queue of the semaphore `inflight`. It is local, so that the stream leaves
-        // the queue whenever this function returns. The stream may not be polled again for a long time. If it stayed in
-        // the queue, it would be granted budget without using it, and would block all streams behind it.
+        // The `budget` future waits in the queue of the semaphore `inflight`. It is local, so that
+        // the stream leaves the queue whenever this function returns. The stream may not be polled
+        // again for a long time. If it stayed in the queue, it would be granted budget without
+        // using it, and would block all streams behind it.
         let budget = async {
-            let Some(waiting) = &self.waiting else { return std::future::pending().await };
+            let Some(waiting) = &self.waiting else {
+                return std::future::pending().await;
+            };
             while self.group.is_log_behind() {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
-            self.group.shared.inflight.clone().acquire_many_owned(waiting.permits).await
+            self.group
+                .shared
+                .inflight
+                .clone()
+                .acquire_many_owned(waiting.permits)
+                .await
         };
         tokio::select! {
             biased;
             () = self.outcomes.changed() => {}
-            // Watch the leadership even after the stream has ended, because the stream may still have undecided
-            // entries. If the leadership is lost, they must get the outcome `Unknown`.
+            // Watch the leadership even after the stream has ended, because the stream may still
+            // have undecided entries. If the leadership is lost, they must get the outcome
+            // `Unknown`.
             changed = self.leadership.changed(), if !self.deposed => self.on_leadership_change(changed.is_ok()),
             budget = budget => {
                 let Some(Waiting { entries, since, .. }) = self.waiting.take() else { return };
@@ -341,26 +416,34 @@ impl AppendStream {
     }
 
     fn on_leadership_change(&mut self, runs: bool) {
-        let why = if runs { self.not_leading() } else { Some(refusal::shutting_down()) };
+        let why = if runs {
+            self.not_leading()
+        } else {
+            Some(refusal::shutting_down())
+        };
         let Some(why) = why else { return };
         self.end(why);
-        // During a transfer, the leader waits until Raft has decided the entries. If the leadership ends in any other
-        // way, the undecided entries become `Unknown` now.
+        // During a transfer, the leader waits until Raft has decided the entries. If the leadership
+        // ends in any other way, the undecided entries become `Unknown` now.
         if !runs || !matches!(&*self.leadership.borrow(), Leadership::Transferring(_)) {
             self.deposed = true;
             self.settle_open();
         }
     }
 
-    /// Removes from `fed` the messages whose entries are all answered. If they were `committed`, records their
-    /// latencies.
+    /// Removes from `fed` the messages whose entries are all answered. If they were `committed`,
+    /// records their latencies.
     fn measure(&mut self, committed: bool) {
         let settled = self.outcomes.settled();
         while let Some((_, fed)) = self.fed.front().filter(|(upto, _)| *upto <= self.answered) {
             if let Some(settled) = settled.filter(|_| committed) {
                 let took = settled.saturating_duration_since(*fed);
                 self.group.stages.commit.record(took);
-                self.group.shared.append_latencies.lock().record(settled, took);
+                self.group
+                    .shared
+                    .append_latencies
+                    .lock()
+                    .record(settled, took);
             }
             self.fed.pop_front();
         }
@@ -382,8 +465,8 @@ impl AppendStream {
             _ => None,
         });
         if let (Some(why), None) = (rejection, &self.ended) {
-            // Raft rejected an entry, so the stream ends. Raft has already received the later entries and may still
-            // commit them, so they get the outcome `Unknown`.
+            // Raft rejected an entry, so the stream ends. Raft has already received the later
+            // entries and may still commit them, so they get the outcome `Unknown`.
             self.end(why);
             self.settle_open();
             runs.extend(self.outcomes.take());

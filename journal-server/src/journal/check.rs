@@ -1,9 +1,11 @@
-//! Answers CheckTail requests, which ask for the journal's linearizable tail. For each answer, a majority must confirm
-//! that the leader still leads (a quorum round; Raft's ReadIndex). All callers that wait when a round begins share it.
+//! Answers CheckTail requests, which ask for the journal's linearizable tail. For each answer, a
+//! majority must confirm that the leader still leads (a quorum round; Raft's ReadIndex). All
+//! callers that wait when a round begins share it.
 //!
-//! Within one zone a round is short, and the next begins when it has ended. Between zones, a caller would then wait for
-//! up to two round trips, so a few rounds may run at once. That is safe, because each round answers only the callers
-//! that arrived before it began, and uses nothing of another round.
+//! Within one zone a round is short, and the next begins when it has ended. Between zones, a caller
+//! would then wait for up to two round trips, so a few rounds may run at once. That is safe,
+//! because each round answers only the callers that arrived before it began, and uses nothing of
+//! another round.
 
 use std::time::Duration;
 
@@ -20,10 +22,11 @@ type Answer = oneshot::Sender<Result<ConfirmedTail, Refusal>>;
 
 /// Callers that can be queued for the next round. Further callers wait until the queue has space.
 const QUEUE: usize = 4096;
-/// Rounds may overlap if the last one took at least this long. Waiting for a shorter one costs a caller little, and
-/// saves messages.
+/// Rounds may overlap if the last one took at least this long. Waiting for a shorter one costs a
+/// caller little, and saves messages.
 const LONG_ROUND: Duration = Duration::from_millis(2);
-/// Maximum number of rounds at once. A client has one call in flight, so this is enough for an adapter in each zone.
+/// Maximum number of rounds at once. A client has one call in flight, so this is enough for an
+/// adapter in each zone.
 const ROUNDS_MAX: usize = 4;
 
 pub(super) struct Handle(mpsc::Sender<Answer>);
@@ -67,9 +70,12 @@ pub(super) fn new<R: Clone + Send, F: Future<Output = Result<ConfirmedTail, Refu
     (Handle(calls), task)
 }
 
-/// Runs one round, and returns how long it took. All `callers` arrived before it begins, so its answer is linearizable
-/// for them.
-async fn round(check: impl Future<Output = Result<ConfirmedTail, Refusal>>, callers: Vec<Answer>) -> Duration {
+/// Runs one round, and returns how long it took. All `callers` arrived before it begins, so its
+/// answer is linearizable for them.
+async fn round(
+    check: impl Future<Output = Result<ConfirmedTail, Refusal>>,
+    callers: Vec<Answer>,
+) -> Duration {
     let began = Instant::now();
     let tail = check.await;
     for answer in callers {
@@ -86,13 +92,18 @@ mod tests {
 
     use super::*;
 
-    /// Six callers arrive 1 ms apart. Returns when the round of each began, in milliseconds after the first arrival.
+    /// Six callers arrive 1 ms apart. Returns when the round of each began, in milliseconds after
+    /// the first arrival.
     async fn rounds_begin(round_trip: Duration) -> Vec<u64> {
         let origin = Instant::now();
         let check = move |()| async move {
             let tail = origin.elapsed().as_millis() as u64;
             sleep(round_trip).await;
-            Ok(ConfirmedTail { start: 0, tail, term: 1 })
+            Ok(ConfirmedTail {
+                start: 0,
+                tail,
+                term: 1,
+            })
         };
         let (handle, task) = new((), check, CancellationToken::new());
         tokio::spawn(task);
@@ -108,6 +119,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_few_long_rounds_overlap_and_answer_only_earlier_callers() {
-        assert_eq!(rounds_begin(Duration::from_millis(10)).await, [0, 1, 2, 3, 10, 10]);
+        assert_eq!(
+            rounds_begin(Duration::from_millis(10)).await,
+            [0, 1, 2, 3, 10, 10]
+        );
     }
 }

@@ -1,18 +1,19 @@
 //! Closes a journal for good, with a control entry in its own log (ADR 28).
 //!
-//! **No client entry follows the closing entry.** Entries are acknowledged and delivered when they are committed, which
-//! is before they are applied, so they must be kept out of the log:
+//! **No client entry follows the closing entry.** Entries are acknowledged and delivered when they
+//! are committed, which is before they are applied, so they must be kept out of the log:
 //!
-//! - The leader that proposes the closing entry holds `Group::proposals` exclusively, and append streams hold it shared
-//!   while they propose. So Raft has received all earlier entries of this leader first. The lock is released only once
-//!   the closing entry is applied, or was rejected before it reached the log, or its term is over. Raft rejects entries
-//!   of a stream whose term is over.
-//! - A later leader serves no client until it has applied an entry of its own term (`leadership.rs`). If the closing
-//!   entry is in its log, it has then applied that entry, too.
+//! - The leader that proposes the closing entry holds `Group::proposals` exclusively, and append
+//!   streams hold it shared while they propose. So Raft has received all earlier entries of this
+//!   leader first. The lock is released only once the closing entry is applied, or was rejected
+//!   before it reached the log, or its term is over. Raft rejects entries of a stream whose term is
+//!   over.
+//! - A later leader serves no client until it has applied an entry of its own term
+//!   (`leadership.rs`). If the closing entry is in its log, it has then applied that entry, too.
 //!
-//! **No tail is confirmed after [`Group::end`] has returned**, so no read misses a write to the replacement. Only a
-//! leader that has applied the closing entry returns. Earlier leaders get no confirmation from a majority, and later
-//! leaders have applied the entry.
+//! **No tail is confirmed after [`Group::end`] has returned**, so no read misses a write to the
+//! replacement. Only a leader that has applied the closing entry returns. Earlier leaders get no
+//! confirmation from a majority, and later leaders have applied the entry.
 
 use std::sync::Arc;
 
@@ -26,8 +27,8 @@ use crate::refusal::{self, Reason, Refusal};
 use crate::state::{self, Command};
 
 impl Group {
-    /// Closes the journal as its leader, and returns the final tail. Idempotent. ([`Group::close`] only stops the group
-    /// on this node.)
+    /// Closes the journal as its leader, and returns the final tail. Idempotent. ([`Group::close`]
+    /// only stops the group on this node.)
     pub async fn end(self: &Arc<Self>) -> Result<u64, CommandError> {
         let exclusive = self.proposals.clone().write_owned().await;
         let term = match self.leadership() {
@@ -44,7 +45,9 @@ impl Group {
             drop(exclusive);
             closed
         });
-        closing.await.unwrap_or_else(|error| Err(CommandError::Unknown(error.to_string())))
+        closing
+            .await
+            .unwrap_or_else(|error| Err(CommandError::Unknown(error.to_string())))
     }
 
     /// Returns only once this node can propose no entry of `term` after the closing entry.
@@ -53,13 +56,25 @@ impl Group {
         let mut status = self.replica.watch_status();
         let outcomes = Arc::new(AppendOutcomes::default());
         let body = state::encode_command(&Command::Close);
-        let entry = (outcomes.issue(0, Arc::new(())), Kind::Control, crc32fast::hash(&body), Stamp::default(), body);
+        let entry = (
+            outcomes.issue(0, Arc::new(())),
+            Kind::Control,
+            crc32fast::hash(&body),
+            Stamp::default(),
+            body,
+        );
         self.replica.propose(term, vec![entry], &outcomes).await;
-        let unknown = || CommandError::Unknown("the leadership ended before the journal was closed".into());
+        let unknown =
+            || CommandError::Unknown("the leadership ended before the journal was closed".into());
         loop {
             let closed_at = progress.borrow_and_update().closed_at;
             if let Some(tail) = closed_at {
-                tracing::info!(journal = self.name(), id = self.id, tail, "journal closed for its replacement");
+                tracing::info!(
+                    journal = self.name(),
+                    id = self.id,
+                    tail,
+                    "journal closed for its replacement"
+                );
                 return Ok(tail);
             }
             if let Some(Outcomes::Rejected { why, .. }) = outcomes.take().pop() {
@@ -78,7 +93,8 @@ impl Group {
         }
     }
 
-    /// Refuses if the journal is closed or is being closed. Otherwise it is not closed while the guard lives.
+    /// Refuses if the journal is closed or is being closed. Otherwise it is not closed while the
+    /// guard lives.
     pub(super) fn hold_open(&self) -> Result<RwLockReadGuard<'_, ()>, Refusal> {
         let guard = self.proposals.try_read();
         if self.progress().closed_at.is_some() {
@@ -99,8 +115,8 @@ mod tests {
     use super::*;
     use crate::journal::{OfferedEntry, TailEnd, test_group};
 
-    /// The stream was opened earlier, and offers its entry while the closing entry is not applied yet. The caller of
-    /// `end` has gone away by then.
+    /// The stream was opened earlier, and offers its entry while the closing entry is not applied
+    /// yet. The caller of `end` has gone away by then.
     #[tokio::test]
     async fn no_entry_is_proposed_after_the_closing_entry() {
         let (_shared, group) = test_group::open().await;
@@ -108,12 +124,23 @@ mod tests {
         let tail = group.progress().tail;
         let mut stream = group.append(Arc::default()).unwrap();
         assert!(futures::poll!(Box::pin(group.end())).is_pending());
-        let late = OfferedEntry { payload: "late".into(), crc: crc32fast::hash(b"late"), urgent: false, stamp: None };
+        let late = OfferedEntry {
+            payload: "late".into(),
+            crc: crc32fast::hash(b"late"),
+            urgent: false,
+            stamp: None,
+        };
         stream.offer(vec![late]).await;
-        assert!(matches!(stream.ended(), Some((_, true))), "the entry must not reach Raft");
+        assert!(
+            matches!(stream.ended(), Some((_, true))),
+            "the entry must not reach Raft"
+        );
 
         assert_eq!(group.end().await, Ok(tail));
-        assert_eq!(group.replica().log().last().map(|last| last.position), Some(tail));
+        assert_eq!(
+            group.replica().log().last().map(|last| last.position),
+            Some(tail)
+        );
         assert_eq!(group.check_tail().await, Err(refusal::closed()));
         assert_eq!(group.tail(tail + 5).next().await, Err(TailEnd::Closed));
     }

@@ -1,20 +1,24 @@
-//! The conditional append (compare-and-append, ADR 43): a stream's entry is admitted only if every client entry at or
-//! above the position `at` came from that stream.
+//! The conditional append (compare-and-append, ADR 43): a stream's entry is admitted only if every
+//! client entry at or above the position `at` came from that stream.
 //!
-//! The check is optimistic. No stream waits for another one, because the transport may stop polling a stream at any
-//! await, and a lock that such a stream held would stop all writers of the journal.
+//! The check is optimistic. No stream waits for another one, because the transport may stop polling
+//! a stream at any await, and a lock that such a stream held would stop all writers of the journal.
 //!
-//! 1. At its first entry, the stream notes `Activity::count`, which rises before or as any stream gives Raft an entry.
-//!    If an unconditional stream is in the middle of a message, that is a conflict already.
-//! 2. It waits until Raft has worked off its queue. Every entry that the noted count covers is then in the log, or is
-//!    rejected. (`Group::undecided` cannot tell that, because it also falls when a client goes away.)
+//! 1. At its first entry, the stream notes `Activity::count`, which rises before or as any stream
+//!    gives Raft an entry. If an unconditional stream is in the middle of a message, that is a
+//!    conflict already.
+//! 2. It waits until Raft has worked off its queue. Every entry that the noted count covers is then
+//!    in the log, or is rejected. (`Group::undecided` cannot tell that, because it also falls when
+//!    a client goes away.)
 //! 3. It reads the log from `at` to its end, committed or not. A client entry there is a conflict.
-//! 4. It puts each entry into Raft's queue in one step with a check that only this stream has raised the count since.
+//! 4. It puts each entry into Raft's queue in one step with a check that only this stream has
+//!    raised the count since.
 //!
-//! **So the log has no other client entry between `at` and an entry of the stream.** An entry that entered the queue
-//! before step 1 is found by step 3, and a later one by step 4. Raft takes the stream's entry only in the stream's
-//! term, during which this node's log only grows. And Raft commits an entry only together with the whole log that
-//! preceded it on its leader. So every reader sees what this leader has checked, even if the leader is deposed.
+//! **So the log has no other client entry between `at` and an entry of the stream.** An entry that
+//! entered the queue before step 1 is found by step 3, and a later one by step 4. Raft takes the
+//! stream's entry only in the stream's term, during which this node's log only grows. And Raft
+//! commits an entry only together with the whole log that preceded it on its leader. So every
+//! reader sees what this leader has checked, even if the leader is deposed.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -27,8 +31,9 @@ use crate::raft::outcomes::{AppendOutcomes, Settled};
 use crate::raft::{Proposal, is_planted, reading};
 use crate::refusal::{Reason, Refusal};
 
-/// Limits the positions that one check reads. The check ends at the first client entry, so only trims, elections and
-/// changes of members count. A journal that is trimmed every minute collects this many in 45 days without an append.
+/// Limits the positions that one check reads. The check ends at the first client entry, so only
+/// trims, elections and changes of members count. A journal that is trimmed every minute collects
+/// this many in 45 days without an append.
 const SCAN_POSITIONS_MAX: u64 = 1 << 16;
 /// Limits one read of the check, in bytes. It is small, because the first entry usually decides.
 const SCAN_BYTES: usize = 64 << 10;
@@ -71,14 +76,19 @@ pub(super) struct Condition {
 impl Condition {
     pub fn new(at: u64) -> Condition {
         // Position 0 never holds a client entry, and is below the start of every journal.
-        Condition { at: at.max(1), count: None }
+        Condition {
+            at: at.max(1),
+            count: None,
+        }
     }
 
-    /// Steps 1 to 3. After the stream's first entry, it only spares the admission of entries that step 4 would reject.
+    /// Steps 1 to 3. After the stream's first entry, it only spares the admission of entries that
+    /// step 4 would reject.
     pub async fn check(&mut self, group: &Group) -> Result<(), Refusal> {
         let count = {
             let activity = group.activity.lock();
-            if activity.unconditional > 0 || self.count.is_some_and(|count| count != activity.count) {
+            if activity.unconditional > 0 || self.count.is_some_and(|count| count != activity.count)
+            {
                 return Err(self.overtaken());
             }
             activity.count
@@ -98,9 +108,12 @@ impl Condition {
         let at = self.at;
         let mut end = log.last().map_or(0, |last| last.position + 1);
         if at > end {
-            // A later leader may have given the client this position. Only a majority can rule that out.
+            // A later leader may have given the client this position. Only a majority can rule that
+            // out.
             let tail = group.check_tail().await?.tail;
-            let why = format!("position {at} is beyond the journal's tail, {tail}: pass a position that you have read");
+            let why = format!(
+                "position {at} is beyond the journal's tail, {tail}: pass a position that you have read"
+            );
             return Err(Refusal::new(Reason::Invalid, why));
         }
         if is_planted!(UncommittedIgnored) {
@@ -108,24 +121,47 @@ impl Condition {
         }
         let untrimmed = || {
             let start = group.progress().start.max(log.first_position());
-            let why = || conflict(&format!("position {at} is trimmed, so the condition cannot be checked"), start);
+            let why = || {
+                conflict(
+                    &format!("position {at} is trimmed, so the condition cannot be checked"),
+                    start,
+                )
+            };
             if at < start { Err(why()) } else { Ok(()) }
         };
         untrimmed()?;
         let mut next = at;
         while next < end {
             if next - at >= SCAN_POSITIONS_MAX {
-                return Err(conflict(&format!("position {at} is too far behind the tail to be checked"), at));
+                return Err(conflict(
+                    &format!("position {at} is too far behind the tail to be checked"),
+                    at,
+                ));
             }
             let read = reading::read(log, group.shared.offload(), next, end, SCAN_BYTES).await;
             untrimmed()?;
-            let unreadable =
-                |why: String| Refusal::new(Reason::NotReady, format!("cannot read position {next}: {why}"));
+            let unreadable = |why: String| {
+                Refusal::new(
+                    Reason::NotReady,
+                    format!("cannot read position {next}: {why}"),
+                )
+            };
             let entries = read.map_err(|error| unreadable(error.to_string()))?;
-            if let Some(entry) = entries.iter().find(|entry| matches!(entry.kind, Kind::Entry | Kind::Urgent)) {
-                return Err(conflict(&format!("the journal has an entry at position {}", entry.id.position), at));
+            if let Some(entry) = entries
+                .iter()
+                .find(|entry| matches!(entry.kind, Kind::Entry | Kind::Urgent))
+            {
+                return Err(conflict(
+                    &format!("the journal has an entry at position {}", entry.id.position),
+                    at,
+                ));
             }
-            next = entries.last().ok_or_else(|| unreadable("the log has become shorter".into()))?.id.position + 1;
+            next = entries
+                .last()
+                .ok_or_else(|| unreadable("the log has become shorter".into()))?
+                .id
+                .position
+                + 1;
         }
         Ok(())
     }
@@ -142,7 +178,8 @@ impl Condition {
         while let Some(entry) = entries.next() {
             let slot = entry.0;
             let mut proposal = pin!(group.replica.propose(term, [entry], outcomes));
-            // The entry enters the queue within one poll, so a lock around each poll makes that and the check one step.
+            // The entry enters the queue within one poll, so a lock around each poll makes that and
+            // the check one step.
             let is_queued = poll_fn(|cx| {
                 let mut activity = group.activity.lock();
                 if self.count != Some(activity.count) {
@@ -155,7 +192,8 @@ impl Condition {
                 })
             });
             if !is_queued.await {
-                // Settle the entry while `proposal` lives, because its responder answers `Unknown` when it is dropped.
+                // Settle the entry while `proposal` lives, because its responder answers `Unknown`
+                // when it is dropped.
                 let why = self.overtaken();
                 for slot in [slot].into_iter().chain(entries.map(|entry| entry.0)) {
                     outcomes.settle(slot, Settled::Rejected(why.clone()));
@@ -172,7 +210,10 @@ impl Condition {
 }
 
 fn conflict(what: &str, read_from: u64) -> Refusal {
-    Refusal::new(Reason::Conflict, format!("{what}: read from position {read_from}, then try again"))
+    Refusal::new(
+        Reason::Conflict,
+        format!("{what}: read from position {read_from}, then try again"),
+    )
 }
 
 #[cfg(test)]
@@ -188,7 +229,15 @@ mod tests {
     const LONG: usize = 1000;
 
     fn entries(count: usize) -> Vec<OfferedEntry> {
-        vec![OfferedEntry { payload: "x".into(), crc: crc32fast::hash(b"x"), urgent: false, stamp: None }; count]
+        vec![
+            OfferedEntry {
+                payload: "x".into(),
+                crc: crc32fast::hash(b"x"),
+                urgent: false,
+                stamp: None
+            };
+            count
+        ]
     }
 
     fn open(group: &Arc<Group>, at: Option<u64>) -> AppendStream {
@@ -206,7 +255,11 @@ mod tests {
         let (_shared, group) = test_group::open().await;
         let at = group.progress().tail;
         open(&group, None).offer(entries(1)).await;
-        assert_eq!(group.replica.log().last().unwrap().position + 1, at, "the entry must still be in the queue");
+        assert_eq!(
+            group.replica.log().last().unwrap().position + 1,
+            at,
+            "the entry must still be in the queue"
+        );
         assert_eq!(refusal_at(&group, at).await, Some(Reason::Conflict));
     }
 
@@ -217,12 +270,22 @@ mod tests {
         condition.check(&group).await.unwrap();
         assert_eq!(refusal_at(&group, condition.at).await, None);
         let outcomes = Arc::new(AppendOutcomes::default());
-        let entry = (outcomes.issue(0, Arc::new(())), Kind::Entry, 0, Default::default(), Default::default());
-        let why = condition.propose(&group, group.status().term, vec![entry], &outcomes).await.unwrap_err();
+        let entry = (
+            outcomes.issue(0, Arc::new(())),
+            Kind::Entry,
+            0,
+            Default::default(),
+            Default::default(),
+        );
+        let why = condition
+            .propose(&group, group.status().term, vec![entry], &outcomes)
+            .await
+            .unwrap_err();
         assert_eq!(outcomes.take(), [Outcomes::Rejected { count: 1, why }]);
     }
 
-    /// The ordinary entry must not wait for the stalled stream, and no entry of that stream may follow it.
+    /// The ordinary entry must not wait for the stalled stream, and no entry of that stream may
+    /// follow it.
     #[tokio::test]
     async fn an_ordinary_entry_cuts_a_stalled_conditional_message() {
         let (_shared, group) = test_group::open().await;
@@ -234,10 +297,17 @@ mod tests {
         let ordinary = group.progress().tail - 1;
         stalled.await;
         let outcomes = stream.take();
-        let [Outcomes::Committed { first, last }, Outcomes::Rejected { count, why }] = &outcomes[..] else {
+        let [
+            Outcomes::Committed { first, last },
+            Outcomes::Rejected { count, why },
+        ] = &outcomes[..]
+        else {
             panic!("{outcomes:?}")
         };
-        assert_eq!((last + 1, last - first + count, why.reason), (ordinary, LONG as u64, Reason::Conflict));
+        assert_eq!(
+            (last + 1, last - first + count, why.reason),
+            (ordinary, LONG as u64, Reason::Conflict)
+        );
         group.replica.flush_proposals().await.unwrap();
         assert_eq!(group.replica.log().last().unwrap().position, ordinary);
     }
@@ -263,8 +333,20 @@ mod tests {
         let at = group.progress().tail;
         let blank = |position| LogEntry::new(LogId::new(term, position), Kind::Blank, "");
         let end = at + SCAN_POSITIONS_MAX + SCAN_BYTES as u64 / 8;
-        group.replica.log().append((at..end).map(blank).collect(), Box::new(drop));
-        assert_eq!(Condition::new(at).scan(&group).await.map_err(|why| why.reason), Err(Reason::Conflict));
-        assert_eq!(Condition::new(end - SCAN_POSITIONS_MAX).scan(&group).await, Ok(()));
+        group
+            .replica
+            .log()
+            .append((at..end).map(blank).collect(), Box::new(drop));
+        assert_eq!(
+            Condition::new(at)
+                .scan(&group)
+                .await
+                .map_err(|why| why.reason),
+            Err(Reason::Conflict)
+        );
+        assert_eq!(
+            Condition::new(end - SCAN_POSITIONS_MAX).scan(&group).await,
+            Ok(())
+        );
     }
 }

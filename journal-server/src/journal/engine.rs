@@ -1,8 +1,8 @@
-//! A group's log together with its two workers, which run as threads or as tasks. The writer appends and syncs entries.
-//! The keeper preallocates segments and deletes trimmed ones.
+//! A group's log together with its two workers, which run as threads or as tasks. The writer
+//! appends and syncs entries. The keeper preallocates segments and deletes trimmed ones.
 //!
-//! The code that starts an engine must also close it. Nothing may open the directory again before [`Engine::close`] has
-//! returned, because two writers would destroy the log.
+//! The code that starts an engine must also close it. Nothing may open the directory again before
+//! [`Engine::close`] has returned, because two writers would destroy the log.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -33,7 +33,12 @@ impl Engine {
     ) -> std::io::Result<Engine> {
         let threads = Mutex::default();
         let drivers = TaskTracker::new();
-        let engine = Engine { env: shared.env.clone(), log, threads, drivers };
+        let engine = Engine {
+            env: shared.env.clone(),
+            log,
+            threads,
+            drivers,
+        };
         match shared.env.drive {
             Drive::Threads => {
                 let started = journal_log::spawn_writer_thread(writer, format!("journal-{id}"))
@@ -51,15 +56,23 @@ impl Engine {
                     let pause: BoxFuture<'static, ()> = Box::pin(tokio::time::sleep(pace.next()));
                     pause
                 };
-                shared.tasks.spawn(engine.drivers.track_future(journal_log::drive_writer(writer, pause)));
-                shared.tasks.spawn(engine.drivers.track_future(journal_log::drive_keeper(keeper)));
+                shared.tasks.spawn(
+                    engine
+                        .drivers
+                        .track_future(journal_log::drive_writer(writer, pause)),
+                );
+                shared.tasks.spawn(
+                    engine
+                        .drivers
+                        .track_future(journal_log::drive_keeper(keeper)),
+                );
             }
         }
         Ok(engine)
     }
 
-    /// Ends the writer and the keeper. Once this returns, neither uses the files any more, and the writer has recorded
-    /// in the log that it stopped cleanly (unless the disk failed).
+    /// Ends the writer and the keeper. Once this returns, neither uses the files any more, and the
+    /// writer has recorded in the log that it stopped cleanly (unless the disk failed).
     pub async fn close(&self) {
         self.log.close();
         self.drivers.close();
@@ -68,7 +81,10 @@ impl Engine {
         let log = self.log.clone();
         let join = move || {
             log.wait_for_patches_blocking();
-            threads.into_iter().map(JoinHandle::join).all(|ended| ended.is_ok())
+            threads
+                .into_iter()
+                .map(JoinHandle::join)
+                .all(|ended| ended.is_ok())
         };
         if !self.env.blocking(join).await {
             tracing::error!(journal = self.log.name(), "a thread of the log panicked");

@@ -1,10 +1,11 @@
-//! Admission by the kind of journal. According to its record in the catalogue, a journal accepts entries, the pieces of
-//! a checkpoint, or nothing.
+//! Admission by the kind of journal. According to its record in the catalogue, a journal accepts
+//! entries, the pieces of a checkpoint, or nothing.
 //!
-//! A finished checkpoint frees disk space, because the journal whose state it holds can then be trimmed up to the
-//! checkpoint's position. So the pieces of a checkpoint are admitted even while ordinary entries are refused for lack
-//! of space. Urgent entries are admitted then, too, but under a rate limit. That limit does not apply to pieces,
-//! because they would exhaust it and delay the adapters' urgent entries for minutes.
+//! A finished checkpoint frees disk space, because the journal whose state it holds can then be
+//! trimmed up to the checkpoint's position. So the pieces of a checkpoint are admitted even while
+//! ordinary entries are refused for lack of space. Urgent entries are admitted then, too, but under
+//! a rate limit. That limit does not apply to pieces, because they would exhaust it and delay the
+//! adapters' urgent entries for minutes.
 
 use super::Admission;
 use super::append::OfferedEntry;
@@ -12,14 +13,18 @@ use crate::process::env::WallClock;
 use crate::refusal::{Reason, Refusal};
 use crate::state::{JournalRecord, TrimPolicy};
 
-/// Disk space that a checkpoint's log may use in addition to its pieces: frame headers, a few bytes for each piece, and
-/// the fixed overhead of a log.
+/// Disk space that a checkpoint's log may use in addition to its pieces: frame headers, a few bytes
+/// for each piece, and the fixed overhead of a log.
 const LOG_OVERHEAD_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intake {
-    /// `quota_bytes` limits the journal's disk space on each node. With 0, only the disk limits the journal.
-    Entries { quota_bytes: u64, policy: TrimPolicy },
+    /// `quota_bytes` limits the journal's disk space on each node. With 0, only the disk limits the
+    /// journal.
+    Entries {
+        quota_bytes: u64,
+        policy: TrimPolicy,
+    },
     /// The pieces of a checkpoint that is being written.
     Pieces { bytes_max: u64 },
     /// The journal accepts nothing, because it stores a checkpoint that is complete and registered.
@@ -28,27 +33,44 @@ pub enum Intake {
 
 impl Default for Intake {
     fn default() -> Intake {
-        Intake::Entries { quota_bytes: 0, policy: TrimPolicy::Free }
+        Intake::Entries {
+            quota_bytes: 0,
+            policy: TrimPolicy::Free,
+        }
     }
 }
 
 impl From<&JournalRecord> for Intake {
     fn from(record: &JournalRecord) -> Intake {
         match &record.checkpoint {
-            None => Intake::Entries { quota_bytes: record.quota_bytes, policy: record.policy },
+            None => Intake::Entries {
+                quota_bytes: record.quota_bytes,
+                policy: record.policy,
+            },
             Some(checkpoint) if checkpoint.registered.is_some() => Intake::Closed,
-            Some(checkpoint) => Intake::Pieces { bytes_max: checkpoint.bytes_max },
+            Some(checkpoint) => Intake::Pieces {
+                bytes_max: checkpoint.bytes_max,
+            },
         }
     }
 }
 
 impl Intake {
-    /// The time for the entries that are admitted now. A journal that has or may get a limit by age needs the time of a
-    /// majority (`node/clocks.rs`). The other journals do not wait for it, because their times delete nothing.
+    /// The time for the entries that are admitted now. A journal that has or may get a limit by age
+    /// needs the time of a majority (`node/clocks.rs`). The other journals do not wait for it,
+    /// because their times delete nothing.
     pub fn time_ms(self, clock: &WallClock, admission: &dyn Admission) -> Result<u64, Refusal> {
-        let unknown = || Refusal::new(Reason::NotReady, "the leader has not heard the clocks of a majority yet");
+        let unknown = || {
+            Refusal::new(
+                Reason::NotReady,
+                "the leader has not heard the clocks of a majority yet",
+            )
+        };
         match self {
-            Intake::Entries { policy: TrimPolicy::Free, .. } => admission.time_ms(clock).ok_or_else(unknown),
+            Intake::Entries {
+                policy: TrimPolicy::Free,
+                ..
+            } => admission.time_ms(clock).ok_or_else(unknown),
             _ => Ok(clock.now_ms()),
         }
     }
@@ -58,7 +80,8 @@ impl Intake {
         matches!(self, Intake::Entries { quota_bytes, .. } if quota_bytes > 0 && written_bytes() >= quota_bytes)
     }
 
-    /// Admits an entry, or returns why not. `written_bytes` is the disk space that the journal's log takes.
+    /// Admits an entry, or returns why not. `written_bytes` is the disk space that the journal's
+    /// log takes.
     pub fn admit(
         self,
         entry: &OfferedEntry,
@@ -67,7 +90,9 @@ impl Intake {
     ) -> Result<(), Refusal> {
         let bytes = entry.payload.len();
         match self {
-            Intake::Entries { .. } if !self.is_over_quota(&written_bytes) => admission.admit(entry.urgent, bytes),
+            Intake::Entries { .. } if !self.is_over_quota(&written_bytes) => {
+                admission.admit(entry.urgent, bytes)
+            }
             Intake::Entries { .. } if entry.urgent => admission.admit_urgent(bytes),
             Intake::Entries { .. } => {
                 admission.admit(false, bytes)?;
@@ -77,15 +102,22 @@ impl Intake {
                 ))
             }
             Intake::Pieces { bytes_max } => {
-                if written_bytes() >= bytes_max.saturating_add(bytes_max / 64).saturating_add(LOG_OVERHEAD_BYTES) {
-                    let why = format!("the checkpoint is larger than the {bytes_max} bytes that were announced for it");
+                if written_bytes()
+                    >= bytes_max
+                        .saturating_add(bytes_max / 64)
+                        .saturating_add(LOG_OVERHEAD_BYTES)
+                {
+                    let why = format!(
+                        "the checkpoint is larger than the {bytes_max} bytes that were announced for it"
+                    );
                     return Err(Refusal::new(Reason::Quota, why));
                 }
                 admission.admit_piece()
             }
-            Intake::Closed => {
-                Err(Refusal::new(Reason::Invalid, "the checkpoint is registered, and takes no more entries"))
-            }
+            Intake::Closed => Err(Refusal::new(
+                Reason::Invalid,
+                "the checkpoint is registered, and takes no more entries",
+            )),
         }
     }
 }
@@ -95,7 +127,8 @@ mod tests {
     use super::*;
     use crate::state::{Checkpoint, Registered};
 
-    /// A disk that is low on space: ordinary entries are refused, and urgent entries have reached their rate limit.
+    /// A disk that is low on space: ordinary entries are refused, and urgent entries have reached
+    /// their rate limit.
     struct LowOnSpace;
 
     impl Admission for LowOnSpace {
@@ -104,7 +137,11 @@ mod tests {
         }
 
         fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal> {
-            if urgent { self.admit_urgent(bytes) } else { Err(Refusal::new(Reason::OutOfSpace, "low")) }
+            if urgent {
+                self.admit_urgent(bytes)
+            } else {
+                Err(Refusal::new(Reason::OutOfSpace, "low"))
+            }
         }
 
         fn admit_urgent(&self, _: usize) -> Result<(), Refusal> {
@@ -119,11 +156,27 @@ mod tests {
     #[test]
     fn checkpoints_are_admitted_where_entries_are_refused() {
         let checkpoint = |registered| {
-            let checkpoint = Some(Checkpoint { bytes_max: 64 << 20, begun_ms: 0, registered });
-            Intake::from(&JournalRecord { checkpoint, ..JournalRecord::default() })
+            let checkpoint = Some(Checkpoint {
+                bytes_max: 64 << 20,
+                begun_ms: 0,
+                registered,
+            });
+            Intake::from(&JournalRecord {
+                checkpoint,
+                ..JournalRecord::default()
+            })
         };
-        let registered = Registered { position: 9, end: 2, bytes: 1, hash: [0; 16], time_ms: 0 };
-        let journal = Intake::from(&JournalRecord { quota_bytes: 100, ..JournalRecord::default() });
+        let registered = Registered {
+            position: 9,
+            end: 2,
+            bytes: 1,
+            hash: [0; 16],
+            time_ms: 0,
+        };
+        let journal = Intake::from(&JournalRecord {
+            quota_bytes: 100,
+            ..JournalRecord::default()
+        });
         let table = [
             (journal, false, 0, Err(Reason::OutOfSpace)),
             (journal, true, 0, Err(Reason::Rate)),
@@ -136,9 +189,19 @@ mod tests {
             (checkpoint(Some(registered)), false, 0, Err(Reason::Invalid)),
         ];
         for (intake, urgent, written_bytes, expected) in table {
-            let entry = OfferedEntry { payload: "a piece".into(), crc: 0, urgent, stamp: None };
-            let admitted = intake.admit(&entry, || written_bytes, &LowOnSpace).map_err(|why| why.reason);
-            assert_eq!(admitted, expected, "{intake:?}, urgent: {urgent}, {written_bytes} bytes");
+            let entry = OfferedEntry {
+                payload: "a piece".into(),
+                crc: 0,
+                urgent,
+                stamp: None,
+            };
+            let admitted = intake
+                .admit(&entry, || written_bytes, &LowOnSpace)
+                .map_err(|why| why.reason);
+            assert_eq!(
+                admitted, expected,
+                "{intake:?}, urgent: {urgent}, {written_bytes} bytes"
+            );
         }
     }
 }

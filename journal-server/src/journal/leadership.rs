@@ -1,9 +1,9 @@
 //! Whether this node leads the group and may serve clients as its leader.
 //!
-//! Being Raft's leader is not enough. Until an entry of its own term is committed and applied, a leader knows neither
-//! the tail nor whether the journal is closed. And a leader that has not heard from a majority for an election timeout
-//! may be deposed already. An append stream ends as soon as the state is no longer `Leading` with the term in which the
-//! stream was opened.
+//! Being Raft's leader is not enough. Until an entry of its own term is committed and applied, a
+//! leader knows neither the tail nor whether the journal is closed. And a leader that has not heard
+//! from a majority for an election timeout may be deposed already. An append stream ends as soon as
+//! the state is no longer `Leading` with the term in which the stream was opened.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,9 +49,9 @@ impl Handle {
         self.leadership.clone()
     }
 
-    /// Stops the group from taking entries until the returned guard is dropped. Returns None if a transfer is already
-    /// under way. Only one transfer may run at a time, because otherwise the first to end would let entries in again
-    /// while the second still runs.
+    /// Stops the group from taking entries until the returned guard is dropped. Returns None if a
+    /// transfer is already under way. Only one transfer may run at a time, because otherwise the
+    /// first to end would let entries in again while the second still runs.
     pub fn begin_transfer(&self, why: Refusal) -> Option<TransferGuard> {
         let begun = self.transfer.send_if_modified(|transfer| {
             let free = transfer.is_none();
@@ -74,8 +74,22 @@ pub(super) fn new(
     let (publish, leadership) = watch::channel(Leadership::Not(refusal::not_leader(None)));
     let transfer = Arc::new(watch::Sender::new(None));
     let changes = metrics::journal_leader_changes_total.series([&metrics_label]);
-    let task = follow(replica, progress, timing, stop, publish, transfer.subscribe(), changes);
-    (Handle { leadership, transfer }, task)
+    let task = follow(
+        replica,
+        progress,
+        timing,
+        stop,
+        publish,
+        transfer.subscribe(),
+        changes,
+    );
+    (
+        Handle {
+            leadership,
+            transfer,
+        },
+        task,
+    )
 }
 
 async fn follow(
@@ -92,7 +106,13 @@ async fn follow(
     let mut progress_changes = progress.watch();
     loop {
         let status = replica.status();
-        let now = decide(&status, replica.frozen(), &progress, timing, transfer.borrow_and_update().clone());
+        let now = decide(
+            &status,
+            replica.frozen(),
+            &progress,
+            timing,
+            transfer.borrow_and_update().clone(),
+        );
         let leads = status.role == Role::Leader;
         if status.leader.is_some() && status.term > last_led {
             last_led = status.term;
@@ -104,7 +124,8 @@ async fn follow(
             *leadership = now;
             changed
         });
-        // A follower waits only for events. A leader also waits for the moment at which it might have lost its quorum.
+        // A follower waits only for events. A leader also waits for the moment at which it might
+        // have lost its quorum.
         let lost = async {
             if leads {
                 tokio::time::sleep(until_lost(status.quorum_age_ms, timing)).await
@@ -114,7 +135,11 @@ async fn follow(
         };
         // A new leader also waits until its first entry is committed and applied.
         let committed = async {
-            if leads && !is_serving { drop(progress_changes.changed().await) } else { std::future::pending().await }
+            if leads && !is_serving {
+                drop(progress_changes.changed().await)
+            } else {
+                std::future::pending().await
+            }
         };
         tokio::select! {
             biased;
@@ -128,9 +153,10 @@ async fn follow(
     publish.send_replace(Leadership::Not(refusal::shutting_down()));
 }
 
-/// The time until the leader counts its quorum as lost, which happens once the last answer of a majority
-/// (`quorum_age_ms`) is older than the longest election timeout. If the quorum is lost already, returns the time until
-/// the next check. Never zero, because the caller's loop would then starve the other tasks.
+/// The time until the leader counts its quorum as lost, which happens once the last answer of a
+/// majority (`quorum_age_ms`) is older than the longest election timeout. If the quorum is lost
+/// already, returns the time until the next check. Never zero, because the caller's loop would then
+/// starve the other tasks.
 fn until_lost(quorum_age_ms: Option<u64>, timing: Timing) -> Duration {
     let left = quorum_age_ms.and_then(|age| (timing.election_ms_max + 1).checked_sub(age));
     Duration::from_millis(left.filter(|left| *left > 0).unwrap_or(timing.heartbeat_ms))
@@ -144,12 +170,16 @@ fn decide(
     transfer: Option<Refusal>,
 ) -> Leadership {
     if status.role != Role::Leader {
-        let leader = status.leader.as_ref().map(|(_, member)| member.address.clone());
+        let leader = status
+            .leader
+            .as_ref()
+            .map(|(_, member)| member.address.clone());
         return Leadership::Not(refusal::not_leader(leader));
     }
     if let Some(frozen) = frozen {
-        // An entry above this node's feature level has frozen the replicated state here. All that this leader can do is
-        // transfer its leadership, because a successor may support that level.
+        // An entry above this node's feature level has frozen the replicated state here. All that
+        // this leader can do is transfer its leadership, because a successor may support that
+        // level.
         let not_ready = || Leadership::Not(Refusal::new(refusal::Reason::NotReady, frozen));
         return transfer.map_or_else(not_ready, Leadership::Transferring);
     }
@@ -173,30 +203,55 @@ mod tests {
 
     #[test]
     fn a_frozen_leader_serves_no_client_and_can_hand_over() {
-        let timing = Timing { heartbeat_ms: 200, election_ms_min: 500, election_ms_max: 1000 };
-        let status = ReplicaStatus { role: Role::Leader, term: 3, quorum_age_ms: Some(0), ..ReplicaStatus::default() };
+        let timing = Timing {
+            heartbeat_ms: 200,
+            election_ms_min: 500,
+            election_ms_max: 1000,
+        };
+        let status = ReplicaStatus {
+            role: Role::Leader,
+            term: 3,
+            quorum_age_ms: Some(0),
+            ..ReplicaStatus::default()
+        };
         let progress = ProgressTracker::new(1);
         progress.committed(LogId::new(3, 7));
-        let decide = |frozen: Option<String>, transfer| decide(&status, frozen, &progress, timing, transfer);
+        let decide =
+            |frozen: Option<String>, transfer| decide(&status, frozen, &progress, timing, transfer);
         let frozen = Some("it needs another level".to_owned());
         let moved = refusal::moved(None);
-        assert!(matches!(decide(None, None), Leadership::Not(_)), "an unapplied entry may close the journal");
-        progress.applied(LogId::new(3, 7), &crate::state::GroupState::Journal(Default::default()));
+        assert!(
+            matches!(decide(None, None), Leadership::Not(_)),
+            "an unapplied entry may close the journal"
+        );
+        progress.applied(
+            LogId::new(3, 7),
+            &crate::state::GroupState::Journal(Default::default()),
+        );
         assert_eq!(decide(None, None), Leadership::Leading { term: 3 });
         assert!(
             matches!(decide(frozen.clone(), None), Leadership::Not(why) if why.reason == refusal::Reason::NotReady)
         );
-        assert_eq!(decide(frozen, Some(moved.clone())), Leadership::Transferring(moved));
+        assert_eq!(
+            decide(frozen, Some(moved.clone())),
+            Leadership::Transferring(moved)
+        );
     }
 
     #[test]
     fn a_second_transfer_does_not_end_the_protection_of_the_first() {
         let (_, leadership) = watch::channel(Leadership::Leading { term: 3 });
-        let handle = Handle { leadership, transfer: Arc::default() };
+        let handle = Handle {
+            leadership,
+            transfer: Arc::default(),
+        };
         let first = handle.begin_transfer(refusal::moved(None));
         assert!(first.is_some());
         assert!(handle.begin_transfer(refusal::moved(None)).is_none());
-        assert!(handle.transfer.borrow().is_some(), "the first transfer must still block entries");
+        assert!(
+            handle.transfer.borrow().is_some(),
+            "the first transfer must still block entries"
+        );
         drop(first);
         assert!(handle.transfer.borrow().is_none());
         assert!(handle.begin_transfer(refusal::moved(None)).is_some());
@@ -204,9 +259,20 @@ mod tests {
 
     #[test]
     fn the_leader_sleeps_until_its_quorum_may_be_lost() {
-        let timing = Timing { heartbeat_ms: 100, election_ms_min: 400, election_ms_max: 800 };
+        let timing = Timing {
+            heartbeat_ms: 100,
+            election_ms_min: 400,
+            election_ms_max: 800,
+        };
         let rest = |age| until_lost(age, timing).as_millis();
-        assert_eq!((rest(Some(0)), rest(Some(300)), rest(Some(800))), (801, 501, 1));
-        assert_eq!((rest(Some(801)), rest(Some(5000)), rest(None)), (100, 100, 100), "a lost quorum is rechecked");
+        assert_eq!(
+            (rest(Some(0)), rest(Some(300)), rest(Some(800))),
+            (801, 501, 1)
+        );
+        assert_eq!(
+            (rest(Some(801)), rest(Some(5000)), rest(None)),
+            (100, 100, 100),
+            "a lost quorum is rechecked"
+        );
     }
 }

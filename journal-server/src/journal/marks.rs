@@ -1,8 +1,8 @@
 //! Compares the history that a client has read with the journal's (ADR 40).
 //!
-//! The refusal `Forked` stops an adapter for good. So a node gives it only if a majority has just confirmed its
-//! leadership, or if the journal is closed. Any other node may itself be the one with the wrong history, and refers the
-//! client to the leader.
+//! The refusal `Forked` stops an adapter for good. So a node gives it only if a majority has just
+//! confirmed its leadership, or if the journal is closed. Any other node may itself be the one with
+//! the wrong history, and refers the client to the leader.
 
 use std::time::Duration;
 
@@ -13,14 +13,17 @@ use super::Group;
 use crate::raft::{ConfirmedTail, Role, terms};
 use crate::refusal::{self, Reason, Refusal};
 
-/// Longest pause before a node that is behind a reader checks again whether it has become the leader.
+/// Longest pause before a node that is behind a reader checks again whether it has become the
+/// leader.
 const RECHECK: Duration = Duration::from_millis(200);
-/// Longest wait of such a node. After a fork it may never catch up, and only the leader can tell the reader so.
+/// Longest wait of such a node. After a fork it may never catch up, and only the leader can tell
+/// the reader so.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// Returns once the committed entries of this node are known to include the history of `mark`. A node that is
-    /// behind the mark and does not lead refuses. With `may_wait`, it first waits a moment to catch up.
+    /// Returns once the committed entries of this node are known to include the history of `mark`.
+    /// A node that is behind the mark and does not lead refuses. With `may_wait`, it first waits a
+    /// moment to catch up.
     pub async fn find_mark(&self, mark: Mark, may_wait: bool) -> Result<(), Refusal> {
         let mut changes = self.progress.watch();
         let began = Instant::now();
@@ -28,7 +31,8 @@ impl Group {
             let progress = *changes.borrow_and_update();
             let mut differs = None;
             if mark.position.0 < progress.end() {
-                let entry = terms::read(self.replica.log(), self.shared.offload(), mark.position.0).await;
+                let entry =
+                    terms::read(self.replica.log(), self.shared.offload(), mark.position.0).await;
                 differs = self.progress.terms.differs_from(mark, entry.as_ref());
                 if differs.is_none() {
                     return Ok(());
@@ -41,7 +45,9 @@ impl Group {
                 (Ok(_), Some(position)) => return Err(forked(position)),
                 (Ok(confirmed), None) => self.check_mark(mark, confirmed)?,
                 (Err(refusal), _) if refusal.reason == Reason::Closed => {}
-                (Err(_), None) if may_wait && began.elapsed() < WAIT_MAX && !self.stop.is_cancelled() => {
+                (Err(_), None)
+                    if may_wait && began.elapsed() < WAIT_MAX && !self.stop.is_cancelled() =>
+                {
                     drop(tokio::time::timeout(RECHECK, changes.changed()).await)
                 }
                 (Err(refusal), _) => return Err(refusal),
@@ -49,17 +55,25 @@ impl Group {
         }
     }
 
-    /// Checks that a tail, which was confirmed after the client had sent `mark`, continues the history of that mark.
-    /// Reads no disk, because every linearizable read waits for this.
+    /// Checks that a tail, which was confirmed after the client had sent `mark`, continues the
+    /// history of that mark. Reads no disk, because every linearizable read waits for this.
     pub fn check_mark(&self, mark: Mark, confirmed: ConfirmedTail) -> Result<(), Refusal> {
         let terms = &self.progress.terms;
         let position = mark.position.0;
-        // A follower's terms are the leader's only once the follower has the first entry of the leader's term.
+        // A follower's terms are the leader's only once the follower has the first entry of the
+        // leader's term.
         if terms.newest() != confirmed.term {
             return Err(refusal::not_leader(None));
         }
-        let cached = self.replica.log().read_cached(position, position.saturating_add(1), 0).unwrap_or_default();
-        match terms.differs_from(mark, cached.first()).or((position >= confirmed.tail).then_some(confirmed.tail)) {
+        let cached = self
+            .replica
+            .log()
+            .read_cached(position, position.saturating_add(1), 0)
+            .unwrap_or_default();
+        match terms
+            .differs_from(mark, cached.first())
+            .or((position >= confirmed.tail).then_some(confirmed.tail))
+        {
             None => Ok(()),
             Some(position) if self.status().role == Role::Leader => Err(forked(position)),
             Some(_) => Err(refusal::not_leader(None)),
@@ -74,13 +88,17 @@ impl Group {
     /// The mark of the last position below a confirmed tail.
     pub fn mark_of(&self, confirmed: ConfirmedTail) -> Option<Mark> {
         let terms = &self.progress.terms;
-        terms.mark(confirmed.tail.checked_sub(1)?).filter(|_| terms.newest() == confirmed.term)
+        terms
+            .mark(confirmed.tail.checked_sub(1)?)
+            .filter(|_| terms.newest() == confirmed.term)
     }
 }
 
 fn forked(position: u64) -> Refusal {
     Refusal::new(
         Reason::Forked,
-        format!("the journal has lost or replaced the entries that were read from position {position} on"),
+        format!(
+            "the journal has lost or replaced the entries that were read from position {position} on"
+        ),
     )
 }

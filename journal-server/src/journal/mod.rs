@@ -1,7 +1,8 @@
-//! One group on this node: a journal, or the catalogue. Combines the group's log with its Raft replica, and offers the
-//! client operations: append, tail, check the tail, trim, close.
+//! One group on this node: a journal, or the catalogue. Combines the group's log with its Raft
+//! replica, and offers the client operations: append, tail, check the tail, trim, close.
 //!
-//! Owns the group's tasks; holds no state of its own beyond handles. Nothing here depends on the wire protocol.
+//! Owns the group's tasks; holds no state of its own beyond handles. Nothing here depends on the
+//! wire protocol.
 
 mod append;
 mod check;
@@ -59,7 +60,8 @@ pub struct Group {
     intake: Mutex<Intake>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
-    /// Number of client messages that have at least one entry which Raft has received but not decided yet.
+    /// Number of client messages that have at least one entry which Raft has received but not
+    /// decided yet.
     undecided: Arc<AtomicU64>,
     /// Keeps client entries from following the closing entry: see `closing.rs`.
     proposals: Arc<RwLock<()>>,
@@ -90,11 +92,12 @@ pub struct Opening<'a> {
 }
 
 impl Group {
-    /// Opens the group from its directory, which is created if it does not exist. If the group is new and this node is
-    /// among `voters`, this node initialises the group with these voters. Members that join later never initialise it.
-    /// A damaged log is repaired first, however long that takes. After an error no task of the group is left running.
-    /// `options` configures the group's log, and `genesis` is the replicated state of a new group. `lost` receives the
-    /// ids of followers that lost entries which they had acknowledged.
+    /// Opens the group from its directory, which is created if it does not exist. If the group is
+    /// new and this node is among `voters`, this node initialises the group with these voters.
+    /// Members that join later never initialise it. A damaged log is repaired first, however long
+    /// that takes. After an error no task of the group is left running. `options` configures the
+    /// group's log, and `genesis` is the replicated state of a new group. `lost` receives the ids
+    /// of followers that lost entries which they had acknowledged.
     pub async fn open(
         shared: Arc<Shared>,
         id: u64,
@@ -106,8 +109,8 @@ impl Group {
     ) -> anyhow::Result<Arc<Group>> {
         loop {
             let (log, writer, keeper) = open_log(&shared, id, &options, &opening).await?;
-            // Record the group in the node file. If the group's directory is missing at a later start, the node then
-            // knows that the log was lost, and that the group is not new.
+            // Record the group in the node file. If the group's directory is missing at a later
+            // start, the node then knows that the log was lost, and that the group is not new.
             shared.identity.note_opened(JournalId(id)).await?;
             let engine = Engine::start(&shared, id, log, writer, keeper).await?;
             let stop = shared.stop.child_token();
@@ -116,22 +119,28 @@ impl Group {
             let lost = lost.clone();
             match Group::run(&shared, id, genesis, voters, lost, &engine, stop.clone()).await {
                 Ok(running) => {
-                    let label = options.metrics_label.map_or_else(|| id.to_string(), str::to_owned);
+                    let label = options
+                        .metrics_label
+                        .map_or_else(|| id.to_string(), str::to_owned);
                     return Ok(Group::assemble(shared, id, label, running, engine, stop));
                 }
                 Err(error) => {
                     let damaged = !engine.log.holes().is_empty();
                     stop.cancel();
                     engine.close().await;
-                    // When a log is opened, recovery may trust a segment's footer and skip its frames. Raft is then the
-                    // first to find damage in that segment, and fails to start. If no peer can repair the damaged
-                    // frame, the log may have to be truncated there, and only the repair in `open_log` can do that. So
-                    // open the log again and read every frame, so that `open_log` finds the damage.
+                    // When a log is opened, recovery may trust a segment's footer and skip its
+                    // frames. Raft is then the first to find damage in that segment, and fails to
+                    // start. If no peer can repair the damaged frame, the log may have to be
+                    // truncated there, and only the repair in `open_log` can do that. So open the
+                    // log again and read every frame, so that `open_log` finds the damage.
                     if !damaged || options.read_all {
                         return Err(error);
                     }
                     let journal = &*options.name;
-                    tracing::warn!(journal, "Raft found damage at its start, reopening with a full scan: {error:#}");
+                    tracing::warn!(
+                        journal,
+                        "Raft found damage at its start, reopening with a full scan: {error:#}"
+                    );
                     options.read_all = true;
                 }
             }
@@ -149,7 +158,8 @@ impl Group {
     ) -> anyhow::Result<Running> {
         let log = engine.log.clone();
         let progress = Arc::new(ProgressTracker::new(genesis.start()));
-        let is_founder = log.last().is_none() && log.vote().is_none() && voters.contains_key(&shared.node());
+        let is_founder =
+            log.last().is_none() && log.vote().is_none() && voters.contains_key(&shared.node());
         let begins_later = genesis.start() > 1;
         if is_founder && begins_later {
             raft::begin_log(&log, &genesis, &voters).await?;
@@ -165,8 +175,8 @@ impl Group {
             timing: shared.timing,
             lost,
         };
-        // Start the hole filler before Raft, because a read that meets a hole waits until the hole is filled, and Raft
-        // reads the log while it starts.
+        // Start the hole filler before Raft, because a read that meets a hole waits until the hole
+        // is filled, and Raft reads the log while it starts.
         let hole_filler = HoleFiller::new(shared, id, log, progress.clone());
         shared.tasks.spawn(hole_filler.clone().run(stop));
         let replica = Arc::new(Replica::start(parts).await?);
@@ -179,7 +189,11 @@ impl Group {
             replica.shutdown().await;
             return Err(error);
         }
-        Ok(Running { replica, progress, hole_filler })
+        Ok(Running {
+            replica,
+            progress,
+            hole_filler,
+        })
     }
 
     fn assemble(
@@ -190,12 +204,28 @@ impl Group {
         engine: Engine,
         stop: CancellationToken,
     ) -> Arc<Group> {
-        let Running { replica, progress, hole_filler } = running;
-        let (leadership, leadership_task) =
-            leadership::new(metrics_label.clone(), replica.clone(), progress.clone(), shared.timing, stop.clone());
-        let (checks, check_task) = check::new(replica.clone(), |it| async move { it.check_tail().await }, stop.clone());
-        let (follower_checks, follower_check_task) =
-            check::new(replica.clone(), |it| async move { it.check_tail_as_follower().await }, stop.clone());
+        let Running {
+            replica,
+            progress,
+            hole_filler,
+        } = running;
+        let (leadership, leadership_task) = leadership::new(
+            metrics_label.clone(),
+            replica.clone(),
+            progress.clone(),
+            shared.timing,
+            stop.clone(),
+        );
+        let (checks, check_task) = check::new(
+            replica.clone(),
+            |it| async move { it.check_tail().await },
+            stop.clone(),
+        );
+        let (follower_checks, follower_check_task) = check::new(
+            replica.clone(),
+            |it| async move { it.check_tail_as_follower().await },
+            stop.clone(),
+        );
         shared.tasks.spawn(leadership_task);
         shared.tasks.spawn(check_task);
         shared.tasks.spawn(follower_check_task);
@@ -205,12 +235,34 @@ impl Group {
             let reluctance = || admission.reluctance();
             tokio::join!(biased; watched.elect_first_leader(reluctance), watched.watch_leader(reluctance));
         };
-        shared.tasks.spawn(stop.clone().run_until_cancelled_owned(watch_leader));
-        shared.tasks.spawn(follow_trims(replica.clone(), progress.clone(), stop.clone()));
-        shared.tasks.spawn(note_members(shared.clone(), id, replica.clone(), progress.clone(), stop.clone()));
-        shared.tasks.spawn(repair::scrub(shared.clone(), engine.log.clone(), stop.clone()));
-        shared.tasks.spawn(report_failure(engine.log.clone(), shared.failed.clone(), stop.clone()));
-        shared.tasks.spawn(report_stop(shared.clone(), replica.clone(), stop.clone()));
+        shared
+            .tasks
+            .spawn(stop.clone().run_until_cancelled_owned(watch_leader));
+        shared.tasks.spawn(follow_trims(
+            replica.clone(),
+            progress.clone(),
+            stop.clone(),
+        ));
+        shared.tasks.spawn(note_members(
+            shared.clone(),
+            id,
+            replica.clone(),
+            progress.clone(),
+            stop.clone(),
+        ));
+        shared.tasks.spawn(repair::scrub(
+            shared.clone(),
+            engine.log.clone(),
+            stop.clone(),
+        ));
+        shared.tasks.spawn(report_failure(
+            engine.log.clone(),
+            shared.failed.clone(),
+            stop.clone(),
+        ));
+        shared
+            .tasks
+            .spawn(report_stop(shared.clone(), replica.clone(), stop.clone()));
         Arc::new(Group {
             id,
             replica,
@@ -262,15 +314,15 @@ impl Group {
         self.leadership.watch()
     }
 
-    /// The current term, if this node leads and can transfer its leadership. This includes a leader whose replicated
-    /// state is frozen, because it met an entry above its feature level. Such a leader serves no clients, but can still
-    /// transfer.
+    /// The current term, if this node leads and can transfer its leadership. This includes a leader
+    /// whose replicated state is frozen, because it met an entry above its feature level. Such a
+    /// leader serves no clients, but can still transfer.
     pub fn transferable_term(&self) -> Option<u64> {
         match self.leadership() {
             Leadership::Leading { term } => Some(term),
-            Leadership::Not(_) if self.replica.frozen().is_some() => {
-                Some(self.status()).filter(|status| status.role == Role::Leader).map(|status| status.term)
-            }
+            Leadership::Not(_) if self.replica.frozen().is_some() => Some(self.status())
+                .filter(|status| status.role == Role::Leader)
+                .map(|status| status.term),
             Leadership::Transferring(_) | Leadership::Not(_) => None,
         }
     }
@@ -279,14 +331,16 @@ impl Group {
         self.shared.limits
     }
 
-    /// Whether the replica stopped by itself and may be opened again. This is true in two cases. Either damage stopped
-    /// the replica, and the damage is repaired now. Or the replica stopped because reads failed for too long, although
-    /// the log has no holes. In both cases no known damage is left, so the reopened replica is expected to keep
-    /// running. After a failed write, the process must be restarted instead.
+    /// Whether the replica stopped by itself and may be opened again. This is true in two cases.
+    /// Either damage stopped the replica, and the damage is repaired now. Or the replica stopped
+    /// because reads failed for too long, although the log has no holes. In both cases no known
+    /// damage is left, so the reopened replica is expected to keep running. After a failed write,
+    /// the process must be restarted instead.
     pub fn is_to_be_reopened(&self) -> bool {
         let log = self.replica.log();
         let stopped = self.replica.status().role == Role::Stopped && !self.stop.is_cancelled();
-        self.hole_filler.recovered() || (stopped && log.holes().is_empty() && log.failed().is_none())
+        self.hole_filler.recovered()
+            || (stopped && log.holes().is_empty() && log.failed().is_none())
     }
 
     pub fn set_intake(&self, intake: Intake) {
@@ -301,9 +355,12 @@ impl Group {
         &self.metrics_label
     }
 
-    /// Whether this node has admitted an entry in the last minute. `journal delete` takes that as a sign of use.
+    /// Whether this node has admitted an entry in the last minute. `journal delete` takes that as a
+    /// sign of use.
     pub fn appended_recently(&self) -> bool {
-        self.appended.lock().is_some_and(|at| at.elapsed() < Duration::from_secs(60))
+        self.appended
+            .lock()
+            .is_some_and(|at| at.elapsed() < Duration::from_secs(60))
     }
 
     /// The linearizable tail (ReadIndex). Concurrent callers share one quorum round.
@@ -317,21 +374,27 @@ impl Group {
         Ok(tail)
     }
 
-    /// Like [`Group::check_tail`], but a follower answers, too, if it and the leader are a majority.
+    /// Like [`Group::check_tail`], but a follower answers, too, if it and the leader are a
+    /// majority.
     pub async fn check_tail_anywhere(&self) -> Result<ConfirmedTail, Refusal> {
         match self.check_tail().await {
-            Err(refusal) if refusal.reason == Reason::NotLeader => self.follower_checks.check_tail().await,
+            Err(refusal) if refusal.reason == Reason::NotLeader => {
+                self.follower_checks.check_tail().await
+            }
             answer => answer,
         }
     }
 
     /// The leader's half of a follower's tail check.
     pub fn tail_for(&self, follower: u64) -> Result<proto::peer::LeaderTailReply, String> {
-        // While the guard lives, the closing entry is not in the log, so it is below neither tail of the reply.
+        // While the guard lives, the closing entry is not in the log, so it is below neither tail
+        // of the reply.
         let _open = self.hold_open().map_err(|refusal| refusal.to_string())?;
         match self.leadership() {
             Leadership::Leading { .. } => self.replica.tail_for(follower),
-            Leadership::Not(refusal) | Leadership::Transferring(refusal) => Err(refusal.to_string()),
+            Leadership::Not(refusal) | Leadership::Transferring(refusal) => {
+                Err(refusal.to_string())
+            }
         }
     }
 
@@ -344,25 +407,28 @@ impl Group {
         let level = self.shared.level.load(Ordering::Relaxed);
         if needed > level {
             // A member that does not know the command would stop applying entries.
-            let message =
-                format!("this needs feature level {needed}, and the cluster is at {level}: upgrade all nodes");
+            let message = format!(
+                "this needs feature level {needed}, and the cluster is at {level}: upgrade all nodes"
+            );
             return Err(Refusal::new(Reason::NotReady, message).into());
         }
         let outcome = self.replica.command(command).await?;
         if let (Outcome::Refused(_), Some(frozen)) = (&outcome, self.replica.frozen()) {
-            // This node has met an entry above its feature level, and executes no commands any more (its state is
-            // frozen). So its refusal is not the real outcome: the other members may execute the command.
+            // This node has met an entry above its feature level, and executes no commands any more
+            // (its state is frozen). So its refusal is not the real outcome: the other members may
+            // execute the command.
             return Err(CommandError::Unknown(frozen));
         }
         match outcome {
             Outcome::Refused(refused) => {
                 let reason = match &refused {
                     crate::state::Refused::NoSuchJournal => Reason::NoSuchJournal,
-                    crate::state::Refused::Exists | crate::state::Refused::OtherHolder => Reason::Exists,
-                    crate::state::Refused::Closed => Reason::Closed,
-                    crate::state::Refused::ChangeUnderWay(_) | crate::state::Refused::OtherCheckpoint(_) => {
-                        Reason::ChangeUnderWay
+                    crate::state::Refused::Exists | crate::state::Refused::OtherHolder => {
+                        Reason::Exists
                     }
+                    crate::state::Refused::Closed => Reason::Closed,
+                    crate::state::Refused::ChangeUnderWay(_)
+                    | crate::state::Refused::OtherCheckpoint(_) => Reason::ChangeUnderWay,
                     crate::state::Refused::OtherMembers => Reason::NotReady,
                     crate::state::Refused::Invalid(_) => Reason::Invalid,
                 };
@@ -381,29 +447,52 @@ impl Group {
         }
         match self.command(&Command::Trim { before }).await? {
             Outcome::Trimmed { start } => Ok(start),
-            other => Err(CommandError::Unknown(format!("unexpected result of the trim: {other:?}"))),
+            other => Err(CommandError::Unknown(format!(
+                "unexpected result of the trim: {other:?}"
+            ))),
         }
     }
 
-    /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target must pass `may_lead`
-    /// and hold enough of the log. This node stops proposing entries, waits until all proposed entries are committed,
-    /// then asks the target to take over. Meanwhile new entries are refused with `Moved`. Returns the new leader, which
-    /// may be another node if the target did not take over within a heartbeat interval.
-    pub async fn transfer(&self, to: Option<u64>, may_lead: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
+    /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target
+    /// must pass `may_lead` and hold enough of the log. This node stops proposing entries, waits
+    /// until all proposed entries are committed, then asks the target to take over. Meanwhile new
+    /// entries are refused with `Moved`. Returns the new leader, which may be another node if the
+    /// target did not take over within a heartbeat interval.
+    pub async fn transfer(
+        &self,
+        to: Option<u64>,
+        may_lead: impl Fn(u64) -> bool,
+    ) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
-            return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
+            return Err(refusal::not_leader(
+                status.leader.map(|(_, member)| member.address),
+            ));
         };
         let mut voters = status.configs.last().cloned().unwrap_or_default();
-        voters.retain(|id| *id != self.shared.node() && !self.replica.acknowledged().is_quarantined(*id));
+        voters.retain(|id| {
+            *id != self.shared.node() && !self.replica.acknowledged().is_quarantined(*id)
+        });
         let last = self.replica.log().last().map_or(0, |last| last.position);
-        let candidates = Candidates { voters, matched: status.matched.clone(), last };
+        let candidates = Candidates {
+            voters,
+            matched: status.matched.clone(),
+            last,
+        };
         let is_preferred = |node| may_lead(node) && !self.shared.admission.leads_last(node);
-        let target = candidates.successor(to, is_preferred).or_else(|_| candidates.successor(to, &may_lead))?;
-        let address = status.nodes.get(&target).map(|member| member.address.clone());
+        let target = candidates
+            .successor(to, is_preferred)
+            .or_else(|_| candidates.successor(to, &may_lead))?;
+        let address = status
+            .nodes
+            .get(&target)
+            .map(|member| member.address.clone());
 
         let Some(_transfer) = self.leadership.begin_transfer(refusal::moved(address)) else {
-            return Err(Refusal::new(Reason::NotReady, "another transfer of this leadership is under way"));
+            return Err(Refusal::new(
+                Reason::NotReady,
+                "another transfer of this leadership is under way",
+            ));
         };
         let drained = async {
             let mut progress_changes = self.progress.watch();
@@ -411,9 +500,16 @@ impl Group {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             let last = self.replica.log().last().map_or(0, |last| last.position);
-            drop(progress_changes.wait_for(|progress| progress.tail > last).await);
+            drop(
+                progress_changes
+                    .wait_for(|progress| progress.tail > last)
+                    .await,
+            );
         };
-        if tokio::time::timeout(Duration::from_secs(2), drained).await.is_err() {
+        if tokio::time::timeout(Duration::from_secs(2), drained)
+            .await
+            .is_err()
+        {
             return Err(refusal::no_quorum());
         }
         let mut changes = self.replica.watch_status();
@@ -428,11 +524,14 @@ impl Group {
                 }
             }
         };
-        // openraft cannot cancel a transfer: from here on this leader accepts no entries and sends no heartbeats. So if
-        // the target is down or refuses, ask the other voters to take over. One of them would win the next election
-        // anyway, and asking is faster.
+        // openraft cannot cancel a transfer: from here on this leader accepts no entries and sends
+        // no heartbeats. So if the target is down or refuses, ask the other voters to take over.
+        // One of them would win the next election anyway, and asking is faster.
         let ask_all = async {
-            for node in [target].into_iter().chain(candidates.fallbacks(target, &may_lead)) {
+            for node in [target]
+                .into_iter()
+                .chain(candidates.fallbacks(target, &may_lead))
+            {
                 let now = self.status();
                 if now.term > term || self.replica.transfer_to(node).await.is_err() {
                     break;
@@ -448,8 +547,9 @@ impl Group {
         }
     }
 
-    /// Stops the group on this node. Its files stay. Once this returns, no task or thread of the group uses them any
-    /// more, and the log's writer has recorded in the log that it stopped cleanly (unless the disk failed).
+    /// Stops the group on this node. Its files stay. Once this returns, no task or thread of the
+    /// group uses them any more, and the log's writer has recorded in the log that it stopped
+    /// cleanly (unless the disk failed).
     pub async fn close(&self) {
         self.stop.cancel();
         self.replica.shutdown().await;
@@ -465,31 +565,50 @@ async fn open_log(
     opening: &Opening<'_>,
 ) -> anyhow::Result<(Log, Writer, Keeper)> {
     let dir = shared.identity.group_dir(JournalId(id));
-    let ids = Ids { cluster: shared.cluster(), node: shared.node(), group: id };
-    // If a journal that was opened here before has no log, its disk was lost. Never replace the lost log with a new
-    // one, because a voter with an empty log would have forgotten its votes and acknowledgements.
+    let ids = Ids {
+        cluster: shared.cluster(),
+        node: shared.node(),
+        group: id,
+    };
+    // If a journal that was opened here before has no log, its disk was lost. Never replace the
+    // lost log with a new one, because a voter with an empty log would have forgotten its votes and
+    // acknowledgements.
     let create = !shared.identity.file().groups.contains_key(&JournalId(id));
     let fs = shared.env.fs.clone();
-    let options = Options { create, ..options.clone() };
+    let options = Options {
+        create,
+        ..options.clone()
+    };
     let open = move || journal_log::open(fs, &dir, ids, options).map_err(std::io::Error::from);
     let mut opened = shared.offload().run(open).await?;
     loop {
         match opened {
-            Opened::Ready { log, writer, keeper, .. } => return Ok((log, writer, keeper)),
+            Opened::Ready {
+                log,
+                writer,
+                keeper,
+                ..
+            } => return Ok((log, writer, keeper)),
             Opened::Damaged(damaged) => {
-                opened = repair::before_start(shared, id, damaged, opening.give_up, opening.on_wait).await?;
+                opened =
+                    repair::before_start(shared, id, damaged, opening.give_up, opening.on_wait)
+                        .await?;
             }
         }
     }
 }
 
-/// Applies trims to this node's log. Whenever a trim moves the journal's start, this task takes a Raft snapshot there
-/// and purges the entries below the start.
-async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, stop: CancellationToken) {
+/// Applies trims to this node's log. Whenever a trim moves the journal's start, this task takes a
+/// Raft snapshot there and purges the entries below the start.
+async fn follow_trims(
+    replica: Arc<Replica>,
+    progress: Arc<ProgressTracker>,
+    stop: CancellationToken,
+) {
     let mut progress_changes = progress.watch();
     let mut done = 0;
-    // Log the same error only once, because a failed purge is retried every second, and damage at the trim point can
-    // make it fail until the next trim.
+    // Log the same error only once, because a failed purge is retried every second, and damage at
+    // the trim point can make it fail until the next trim.
     let mut last_error = String::new();
     loop {
         let start = progress_changes.borrow_and_update().start;
@@ -510,7 +629,11 @@ async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, sto
             if start > done {
                 tokio::time::sleep(Duration::from_secs(1)).await
             } else {
-                drop(progress_changes.wait_for(|progress| progress.start > done).await)
+                drop(
+                    progress_changes
+                        .wait_for(|progress| progress.start > done)
+                        .await,
+                )
             }
         };
         tokio::select! {
@@ -521,8 +644,9 @@ async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, sto
     }
 }
 
-/// Writes the group's committed members into the node file whenever they change. A damaged log is repaired before the
-/// group runs, when Raft cannot name the members yet. So the repair reads from the node file whom to ask for entries.
+/// Writes the group's committed members into the node file whenever they change. A damaged log is
+/// repaired before the group runs, when Raft cannot name the members yet. So the repair reads from
+/// the node file whom to ask for entries.
 async fn note_members(
     shared: Arc<Shared>,
     id: u64,
@@ -537,9 +661,14 @@ async fn note_members(
     loop {
         let status = replica.status();
         let committed = async {
-            // Wait until this membership is committed, because `status` shows a membership as soon as it is in the log.
+            // Wait until this membership is committed, because `status` shows a membership as soon
+            // as it is in the log.
             if let Some(at) = status.members_at {
-                drop(progress_changes.wait_for(|progress| progress.tail > at).await);
+                drop(
+                    progress_changes
+                        .wait_for(|progress| progress.tail > at)
+                        .await,
+                );
             }
             tokio::time::sleep(pause).await;
         };
@@ -567,7 +696,10 @@ async fn note_members(
             && let Err(error) = shared.identity.note_members(JournalId(id), members).await
         {
             let journal = replica.log().name();
-            tracing::warn!(journal, "the members could not be noted in the node file: {error}");
+            tracing::warn!(
+                journal,
+                "the members could not be noted in the node file: {error}"
+            );
             pause = backoff.next_delay();
             continue;
         }
@@ -582,17 +714,25 @@ async fn note_members(
 }
 
 /// Reports a failed write or sync of the log, which makes the whole node exit.
-async fn report_failure(log: journal_log::Log, failed: mpsc::Sender<Failure>, stop: CancellationToken) {
+async fn report_failure(
+    log: journal_log::Log,
+    failed: mpsc::Sender<Failure>,
+    stop: CancellationToken,
+) {
     if let Some(why) = stop.run_until_cancelled(log.failure()).await {
-        drop(failed.try_send(Failure { exit: ExitReason::FailedDisk, why }));
+        drop(failed.try_send(Failure {
+            exit: ExitReason::FailedDisk,
+            why,
+        }));
     }
 }
 
-/// Waits until this replica has stopped by itself. Then makes the node recheck its groups, so that the node can open
-/// the group again.
+/// Waits until this replica has stopped by itself. Then makes the node recheck its groups, so that
+/// the node can open the group again.
 async fn report_stop(shared: Arc<Shared>, replica: Arc<Replica>, stop: CancellationToken) {
     let mut changes = replica.watch_status();
-    let stopped = async { while replica.status().role != Role::Stopped && changes.changed().await {} };
+    let stopped =
+        async { while replica.status().role != Role::Stopped && changes.changed().await {} };
     if stop.run_until_cancelled(stopped).await.is_some() {
         shared.recheck_groups.notify_one();
     }

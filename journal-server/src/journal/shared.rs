@@ -1,8 +1,8 @@
 //! The resources that all groups of a node share, and the limits on their memory.
 //!
-//! Two limits give clients backpressure: [`NODE_INFLIGHT_BYTES`] on the undecided entries of the whole node, and
-//! `Limits::stream_bytes` on the unanswered entries of each append stream. At either limit the node reads no more
-//! entries from a stream.
+//! Two limits give clients backpressure: [`NODE_INFLIGHT_BYTES`] on the undecided entries of the
+//! whole node, and `Limits::stream_bytes` on the unanswered entries of each append stream. At
+//! either limit the node reads no more entries from a stream.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -24,13 +24,13 @@ use crate::raft::{Peers, Timing};
 use crate::refusal::Refusal;
 use journal_log::Options;
 
-/// Bytes of undecided entries that one node accepts, over all its append streams. Above this limit streams wait, which
-/// gives clients backpressure and bounds the node's memory.
+/// Bytes of undecided entries that one node accepts, over all its append streams. Above this limit
+/// streams wait, which gives clients backpressure and bounds the node's memory.
 pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 
-/// Each journal keeps its recent entries in memory, in a ring of at most `ring-size` bytes. All rings of a node
-/// together may use this many times `ring-size`. So up to this many busy journals each get a full ring. If more
-/// journals are busy, they share the total.
+/// Each journal keeps its recent entries in memory, in a ring of at most `ring-size` bytes. All
+/// rings of a node together may use this many times `ring-size`. So up to this many busy journals
+/// each get a full ring. If more journals are busy, they share the total.
 pub const RINGS_MAX: usize = 16;
 
 /// The resources that all groups of a node share.
@@ -44,20 +44,21 @@ pub struct Shared {
     pub limits: Limits,
     /// The unused part of [`NODE_INFLIGHT_BYTES`].
     pub inflight: Arc<Semaphore>,
-    /// Recent append latencies of all journals that this node leads: the same times as `journal_append_commit_seconds`.
+    /// Recent append latencies of all journals that this node leads: the same times as
+    /// `journal_append_commit_seconds`.
     pub append_latencies: Mutex<RecentLatencies>,
     pub tasks: TaskTracker,
     pub stop: CancellationToken,
-    /// Groups report a failure here if only a new process can recover from it. The node then closes its sockets and
-    /// exits.
+    /// Groups report a failure here if only a new process can recover from it. The node then closes
+    /// its sockets and exits.
     pub failed: mpsc::Sender<Failure>,
     pub health: Health,
     pub repairs: Arc<Repairs>,
     pub scrub: Pace,
     /// Notified when the groups that run here should be compared with the catalogue again.
     pub recheck_groups: Notify,
-    /// The feature level in force, according to this node's copy of the catalogue. The value may be lower than the
-    /// cluster's level, but never higher.
+    /// The feature level in force, according to this node's copy of the catalogue. The value may be
+    /// lower than the cluster's level, but never higher.
     pub level: AtomicU32,
 }
 
@@ -75,7 +76,8 @@ impl Shared {
     }
 }
 
-/// Decisions that a group delegates to the node, because they depend on the disks of the node and of its peers.
+/// Decisions that a group delegates to the node, because they depend on the disks of the node and
+/// of its peers.
 pub trait Admission: Send + Sync + 'static {
     /// Whether a leadership may be transferred to this peer.
     fn may_lead(&self, node: u64) -> bool;
@@ -90,8 +92,8 @@ pub trait Admission: Send + Sync + 'static {
         0
     }
 
-    /// The time for an entry that is admitted now, by the clocks of a majority of the voters. `None` until a majority
-    /// has reported its clocks.
+    /// The time for an entry that is admitted now, by the clocks of a majority of the voters.
+    /// `None` until a majority has reported its clocks.
     fn time_ms(&self, clock: &WallClock) -> Option<u64> {
         Some(clock.now_ms())
     }
@@ -99,29 +101,34 @@ pub trait Admission: Send + Sync + 'static {
     /// Whether an entry of this size is admitted.
     fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal>;
 
-    /// Whether an urgent entry of this size is admitted. Called while ordinary entries are refused, because disk space
-    /// is low or the journal is over its quota.
+    /// Whether an urgent entry of this size is admitted. Called while ordinary entries are refused,
+    /// because disk space is low or the journal is over its quota.
     fn admit_urgent(&self, bytes: usize) -> Result<(), Refusal>;
 
-    /// Whether a piece of a checkpoint is admitted. Pieces are admitted as long as there is disk space for urgent
-    /// entries, but have no rate limit.
+    /// Whether a piece of a checkpoint is admitted. Pieces are admitted as long as there is disk
+    /// space for urgent entries, but have no rate limit.
     fn admit_piece(&self) -> Result<(), Refusal>;
 
-    /// Reports that an entry of this size was admitted, so that the next decision takes its disk space into account.
+    /// Reports that an entry of this size was admitted, so that the next decision takes its disk
+    /// space into account.
     fn on_admitted(&self, _bytes: usize) {}
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     pub entry_bytes: usize,
-    /// Limit on the unanswered bytes of one append stream. At the limit, the node stops reading entries from that
-    /// stream (flow control).
+    /// Limit on the unanswered bytes of one append stream. At the limit, the node stops reading
+    /// entries from that stream (flow control).
     pub stream_bytes: usize,
     pub tail_run_bytes: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Limits { entry_bytes: 4 << 20, stream_bytes: 8 << 20, tail_run_bytes: 1 << 20 }
+        Limits {
+            entry_bytes: 4 << 20,
+            stream_bytes: 8 << 20,
+            tail_run_bytes: 1 << 20,
+        }
     }
 }

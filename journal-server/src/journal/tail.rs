@@ -1,5 +1,5 @@
-//! Tail streams: read a journal from a position on, then follow new commits. Any node serves them. A stream consists of
-//! runs ([`Run`]), and each run begins where the previous one ended.
+//! Tail streams: read a journal from a position on, then follow new commits. Any node serves them.
+//! A stream consists of runs ([`Run`]), and each run begins where the previous one ended.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crate::raft::terms::checksum;
 use crate::refusal::Refusal;
 use journal_log::{Kind, LogEntry};
 
-/// The positions `[from, to)` of a journal, with all client entries among them. Positions that hold Raft's own entries
-/// or control entries do not appear in `entries`.
+/// The positions `[from, to)` of a journal, with all client entries among them. Positions that hold
+/// Raft's own entries or control entries do not appear in `entries`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     pub from: u64,
@@ -32,8 +32,8 @@ pub enum TailEnd {
     Gap {
         start: u64,
     },
-    /// This node lacks the requested entries, although the journal still has them. The node caught up from a Raft
-    /// snapshot, so its log begins only at `holds_from`.
+    /// This node lacks the requested entries, although the journal still has them. The node caught
+    /// up from a Raft snapshot, so its log begins only at `holds_from`.
     Behind {
         holds_from: u64,
     },
@@ -76,22 +76,40 @@ impl TailCursor {
 
     /// Returns the next run as soon as there is one.
     pub async fn next(&mut self) -> Result<Run, TailEnd> {
-        // Compare before reporting a gap, because a reader answers a gap by dropping what it has read.
+        // Compare before reporting a gap, because a reader answers a gap by dropping what it has
+        // read.
         if let Some(mark) = self.mark {
-            self.group.find_mark(mark, true).await.map_err(TailEnd::Refused)?;
+            self.group
+                .find_mark(mark, true)
+                .await
+                .map_err(TailEnd::Refused)?;
             self.mark = None;
         }
         loop {
             let progress = *self.progress.borrow_and_update();
-            let holds_from = self.group.replica.log().purged().map_or(1, |purged| purged.position + 1);
+            let holds_from = self
+                .group
+                .replica
+                .log()
+                .purged()
+                .map_or(1, |purged| purged.position + 1);
             if self.next == 0 {
                 self.next = progress.start;
                 let watermark = progress.end();
                 let term = progress.tail_term;
-                return Ok(Run { from: self.next, to: self.next, entries: Vec::new(), watermark, term, mark: None });
+                return Ok(Run {
+                    from: self.next,
+                    to: self.next,
+                    entries: Vec::new(),
+                    watermark,
+                    term,
+                    mark: None,
+                });
             }
             if self.next < progress.start {
-                return Err(TailEnd::Gap { start: progress.start });
+                return Err(TailEnd::Gap {
+                    start: progress.start,
+                });
             }
             if progress.closed_at.is_some_and(|end| self.next >= end) {
                 return Err(TailEnd::Closed);
@@ -103,13 +121,22 @@ impl TailCursor {
                 match self.read(progress).await {
                     Ok(run) if run.from == run.to => return Err(TailEnd::Closed),
                     Ok(run) => return Ok(run),
-                    // The journal was trimmed between reading the progress and reading the log. Retry with the new
-                    // progress.
+                    // The journal was trimmed between reading the progress and reading the log.
+                    // Retry with the new progress.
                     Err(_) if self.was_trimmed() => continue,
-                    // Entries that a notice has committed are uncommitted for openraft, which may truncate them just
-                    // before it installs a snapshot that covers them.
-                    Err(_) if self.group.replica.log().last().is_none_or(|last| last.position + 1 < progress.tail) => {
-                        return Err(TailEnd::Behind { holds_from: progress.tail });
+                    // Entries that a notice has committed are uncommitted for openraft, which may
+                    // truncate them just before it installs a snapshot that covers them.
+                    Err(_)
+                        if self
+                            .group
+                            .replica
+                            .log()
+                            .last()
+                            .is_none_or(|last| last.position + 1 < progress.tail) =>
+                    {
+                        return Err(TailEnd::Behind {
+                            holds_from: progress.tail,
+                        });
                     }
                     Err(error) => return Err(TailEnd::Failed(error.to_string())),
                 }
@@ -142,20 +169,40 @@ impl TailCursor {
         let offload = self.group.shared.offload();
         // A run ends with its term, so that the marks of a stream cover every position.
         let terms = &self.group.progress.terms;
-        let end = progress.end().min(terms.next_after(from).unwrap_or(u64::MAX));
+        let end = progress
+            .end()
+            .min(terms.next_after(from).unwrap_or(u64::MAX));
         let read = crate::raft::reading::read(log, offload, from, end, max_bytes).await?;
         let Some(last) = read.last() else {
-            return Err(std::io::Error::other(format!("nothing can be read at {from}")));
+            return Err(std::io::Error::other(format!(
+                "nothing can be read at {from}"
+            )));
         };
-        // The closing entry may be committed without being applied yet, so `progress` may not show it.
-        let closed_at = read.iter().find(|entry| is_closing(entry)).map(|entry| entry.id.position);
+        // The closing entry may be committed without being applied yet, so `progress` may not show
+        // it.
+        let closed_at = read
+            .iter()
+            .find(|entry| is_closing(entry))
+            .map(|entry| entry.id.position);
         let to = closed_at.unwrap_or(last.id.position + 1);
         let last = read.iter().rfind(|entry| entry.id.position < to);
-        let mark = last.and_then(|last| Some(Mark { checksum: checksum(last), ..terms.mark(last.id.position)? }));
+        let mark = last.and_then(|last| {
+            Some(Mark {
+                checksum: checksum(last),
+                ..terms.mark(last.id.position)?
+            })
+        });
         let is_entry = |entry: &LogEntry| matches!(entry.kind, Kind::Entry | Kind::Urgent);
         let entries = read.into_iter().filter(is_entry).collect();
         self.next = to;
-        Ok(Run { from, to, entries, watermark: closed_at.unwrap_or(progress.end()), term: progress.tail_term, mark })
+        Ok(Run {
+            from,
+            to,
+            entries,
+            watermark: closed_at.unwrap_or(progress.end()),
+            term: progress.tail_term,
+            mark,
+        })
     }
 }
 
@@ -164,7 +211,8 @@ mod tests {
     use super::*;
     use crate::journal::test_group;
 
-    /// The test truncates in openraft's place, because the snapshot would follow within the same instant.
+    /// The test truncates in openraft's place, because the snapshot would follow within the same
+    /// instant.
     #[tokio::test]
     async fn a_delivered_entry_that_is_truncated_before_a_snapshot_is_no_data_loss() {
         let (_shared, group) = test_group::open().await;
@@ -172,6 +220,9 @@ mod tests {
         let log = group.replica().log();
         let tail = group.progress().tail;
         log.truncate_after(log.log_id_at(tail - 2));
-        assert_eq!(group.tail(tail - 1).next().await, Err(TailEnd::Behind { holds_from: tail }));
+        assert_eq!(
+            group.tail(tail - 1).next().await,
+            Err(TailEnd::Behind { holds_from: tail })
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A journal for tests of client operations. This node is its only member, and its disk is in memory.
+//! A journal for tests of client operations. This node is its only member, and its disk is in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +14,10 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Admission, Group, Leadership, Limits, NODE_INFLIGHT_BYTES, OfferedEntry, Opening, Pace, Shared, repair};
+use super::{
+    Admission, Group, Leadership, Limits, NODE_INFLIGHT_BYTES, OfferedEntry, Opening, Pace, Shared,
+    repair,
+};
 use crate::identity::Identity;
 use crate::process::env::{Drive, Env};
 use crate::process::fatal::Failure;
@@ -43,18 +47,28 @@ impl Admission for AdmitAll {
     }
 }
 
-/// Returns the resources that a node's groups share, and a voter list that contains only this node. `failed` receives
-/// the failures that only a new process can recover from.
+/// Returns the resources that a node's groups share, and a voter list that contains only this node.
+/// `failed` receives the failures that only a new process can recover from.
 pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Member>) {
-    let env = Env { drive: Drive::Tasks, ..Env::production(FaultDisk::new(1).mount()) };
+    let env = Env {
+        drive: Drive::Tasks,
+        ..Env::production(FaultDisk::new(1).mount())
+    };
     let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();
     let member = Member::separate("n1", "n1:1");
     let voters = BTreeMap::from([(identity.node_id().0, member)]);
     let shared = Arc::new(Shared {
         env,
         identity,
-        options: Options { preallocate: false, ..Options::default() },
-        timing: Timing { heartbeat_ms: 200, election_ms_min: 500, election_ms_max: 1000 },
+        options: Options {
+            preallocate: false,
+            ..Options::default()
+        },
+        timing: Timing {
+            heartbeat_ms: 200,
+            election_ms_min: 500,
+            election_ms_max: 1000,
+        },
         peers: Arc::new(fake_peer::peers()),
         admission: Arc::new(AdmitAll),
         limits: Limits::default(),
@@ -76,19 +90,41 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
 pub async fn open() -> (Arc<Shared>, Arc<Group>) {
     let (shared, voters) = shared(mpsc::channel(1).0);
     let on_wait: repair::OnWait = Arc::new(|_| ());
-    let opening = Opening { give_up: &shared.stop, on_wait: &on_wait };
+    let opening = Opening {
+        give_up: &shared.stop,
+        on_wait: &on_wait,
+    };
     let options = shared.options.clone();
     let genesis = GroupState::Journal(Journal::default());
-    let opened = Group::open(shared.clone(), 1, options, genesis, voters, mpsc::channel(1).0, opening);
+    let opened = Group::open(
+        shared.clone(),
+        1,
+        options,
+        genesis,
+        voters,
+        mpsc::channel(1).0,
+        opening,
+    );
     let group = opened.await.unwrap();
-    group.watch_leadership().wait_for(|now| matches!(now, Leadership::Leading { .. })).await.unwrap();
+    group
+        .watch_leadership()
+        .wait_for(|now| matches!(now, Leadership::Leading { .. }))
+        .await
+        .unwrap();
     (shared, group)
 }
 
 /// Appends an entry, and waits until it is committed.
 pub async fn append(group: &Arc<Group>, payload: Bytes) {
     let mut stream = group.append(Arc::default()).unwrap();
-    stream.offer(vec![OfferedEntry { crc: crc32fast::hash(&payload), payload, urgent: false, stamp: None }]).await;
+    stream
+        .offer(vec![OfferedEntry {
+            crc: crc32fast::hash(&payload),
+            payload,
+            urgent: false,
+            stamp: None,
+        }])
+        .await;
     while stream.take().is_empty() {
         stream.changed().await;
     }

@@ -1,7 +1,7 @@
 //! Opens and closes this node's groups until they match the catalogue (a reconcile loop).
 //!
-//! A node does this from its own copy of the catalogue's state, without waiting for a leader. This module owns the open
-//! groups; all other code looks them up here by id.
+//! A node does this from its own copy of the catalogue's state, without waiting for a leader. This
+//! module owns the open groups; all other code looks them up here by id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,28 +22,33 @@ use crate::process::fatal::{ExitReason, Failure};
 use crate::process::health::Check;
 use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage};
+use crate::state::{
+    Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage,
+};
 use journal_log::Options;
 
-/// A replica that stops by itself is opened again after a pause, which doubles with each stop. Once the reopened
-/// replica has run for this long, the pause is reset.
+/// A replica that stops by itself is opened again after a pause, which doubles with each stop. Once
+/// the reopened replica has run for this long, the pause is reset.
 const STABLE: Duration = Duration::from_secs(60);
-/// Once a replica has stopped this many times in a row, `/livez` fails, because a restart of the process may help.
+/// Once a replica has stopped this many times in a row, `/livez` fails, because a restart of the
+/// process may help.
 const STOPS_UNTIL_NOT_LIVE: u32 = 5;
 
-/// Longest time that the start of the node waits for its journals to open. Slower ones continue to open in the
-/// background.
+/// Longest time that the start of the node waits for its journals to open. Slower ones continue to
+/// open in the background.
 const OPENING_MAX: Duration = Duration::from_secs(2);
 
-/// Interval at which this node tries to transfer the leaderships of frozen groups. A group is frozen here once it meets
-/// an entry above this node's feature level.
+/// Interval at which this node tries to transfer the leaderships of frozen groups. A group is
+/// frozen here once it meets an entry above this node's feature level.
 const TRANSFER_FROZEN_EVERY: Duration = Duration::from_secs(1);
 
-/// Number of leadership transfers, or of groups being closed, that run at the same time. Each may wait seconds for a
-/// node that does not answer, so running hundreds of them one after another would outlast any shutdown timeout.
+/// Number of leadership transfers, or of groups being closed, that run at the same time. Each may
+/// wait seconds for a node that does not answer, so running hundreds of them one after another
+/// would outlast any shutdown timeout.
 const TRANSFERS_MAX: usize = 32;
 
-/// Bytes of entries that the log of a checkpoint keeps in memory: a few pieces, for followers that are a little behind.
+/// Bytes of entries that the log of a checkpoint keeps in memory: a few pieces, for followers that
+/// are a little behind.
 const CHECKPOINT_RING_BYTES: usize = 1 << 20;
 /// The label `journal` of the metrics of all checkpoints.
 const CHECKPOINTS_LABEL: &str = "checkpoints";
@@ -52,12 +57,13 @@ pub struct Groups {
     shared: Arc<Shared>,
     system: Arc<Group>,
     journals: RwLock<BTreeMap<u64, Arc<Group>>>,
-    /// The journals that the catalogue lists but that do not run on this node: the reason for each, by journal id.
+    /// The journals that the catalogue lists but that do not run on this node: the reason for each,
+    /// by journal id.
     closed: Arc<RwLock<BTreeMap<u64, String>>>,
     /// Journals that are being opened, each by a task of its own.
     openings: Mutex<BTreeMap<u64, Attempt>>,
-    /// Journals that have, or may have, files on this disk. The files are removed once the catalogue no longer lists
-    /// the journal.
+    /// Journals that have, or may have, files on this disk. The files are removed once the
+    /// catalogue no longer lists the journal.
     with_files: Mutex<BTreeSet<u64>>,
     /// Restart backoff of the replicas that stopped by themselves.
     stops: Mutex<BTreeMap<u64, Stops>>,
@@ -68,13 +74,13 @@ pub struct Groups {
 
 struct Attempt {
     give_up: CancellationToken,
-    /// True once this attempt to open a journal has reported why it must wait, for example for a repair. The channel
-    /// closes when the attempt is over.
+    /// True once this attempt to open a journal has reported why it must wait, for example for a
+    /// repair. The channel closes when the attempt is over.
     reported: watch::Receiver<bool>,
 }
 
-/// The consecutive stops of one replica that stopped by itself. A stop is consecutive if it comes less than [`STABLE`]
-/// after the replica was reopened.
+/// The consecutive stops of one replica that stopped by itself. A stop is consecutive if it comes
+/// less than [`STABLE`] after the replica was reopened.
 struct Stops {
     count: u32,
     backoff: Backoff,
@@ -86,11 +92,17 @@ struct Stops {
 
 impl Stops {
     fn new(check: Check) -> Stops {
-        Stops { count: 0, backoff: Backoff::RESTART, due: None, opened: Instant::now(), check }
+        Stops {
+            count: 0,
+            backoff: Backoff::RESTART,
+            due: None,
+            opened: Instant::now(),
+            check,
+        }
     }
 
-    /// Whether the replica, which has stopped, may be opened again now. The pause before that doubles with each stop
-    /// (exponential backoff).
+    /// Whether the replica, which has stopped, may be opened again now. The pause before that
+    /// doubles with each stop (exponential backoff).
     fn may_reopen(&mut self, journal: &str, why: impl FnOnce() -> String) -> bool {
         let now = Instant::now();
         let Some(due) = self.due else {
@@ -118,18 +130,37 @@ impl Stops {
 }
 
 impl Groups {
-    /// Opens `system` (the catalogue's group) and every journal that the catalogue lists, and follows the catalogue
-    /// from then on. `voters` are the members that the cluster was formed with, empty on a node that joins.
-    pub async fn start(shared: Arc<Shared>, voters: BTreeMap<u64, Member>) -> anyhow::Result<Arc<Groups>> {
+    /// Opens `system` (the catalogue's group) and every journal that the catalogue lists, and
+    /// follows the catalogue from then on. `voters` are the members that the cluster was formed
+    /// with, empty on a node that joins.
+    pub async fn start(
+        shared: Arc<Shared>,
+        voters: BTreeMap<u64, Member>,
+    ) -> anyhow::Result<Arc<Groups>> {
         let (lost, lost_nodes) = mpsc::channel(16);
         let id = JournalId::SYSTEM.0;
         let genesis = GroupState::Catalogue(Catalogue::default());
         let waiting = shared.health.check("system");
         let on_wait: crate::journal::repair::OnWait =
             Arc::new(move |why| waiting.not_ready(Trouble::DAMAGED, format!("system: {why}")));
-        let opening = Opening { give_up: &shared.stop, on_wait: &on_wait };
-        let options = Options { name: JournalName::SYSTEM.into(), ..shared.options.clone() };
-        let system = Group::open(shared.clone(), id, options, genesis, voters, lost.clone(), opening).await?;
+        let opening = Opening {
+            give_up: &shared.stop,
+            on_wait: &on_wait,
+        };
+        let options = Options {
+            name: JournalName::SYSTEM.into(),
+            ..shared.options.clone()
+        };
+        let system = Group::open(
+            shared.clone(),
+            id,
+            options,
+            genesis,
+            voters,
+            lost.clone(),
+            opening,
+        )
+        .await?;
         drop(on_wait);
         let groups = Arc::new(Groups {
             shared: shared.clone(),
@@ -144,11 +175,19 @@ impl Groups {
         });
         *groups.with_files.lock() = groups.on_disk().await?;
         groups.follow_once().await;
-        let first = groups.openings.lock().values().map(|attempt| attempt.reported.clone()).collect();
+        let first = groups
+            .openings
+            .lock()
+            .values()
+            .map(|attempt| attempt.reported.clone())
+            .collect();
         wait_for_openings(first).await;
         shared.tasks.spawn(follow(groups.clone()));
         shared.tasks.spawn(transfer_frozen(groups.clone()));
-        shared.tasks.spawn(crate::node::membership::reconcile(groups.clone(), lost_nodes));
+        shared.tasks.spawn(crate::node::membership::reconcile(
+            groups.clone(),
+            lost_nodes,
+        ));
         Ok(groups)
     }
 
@@ -176,11 +215,17 @@ impl Groups {
     pub fn name_of(&self, id: u64) -> Option<String> {
         match id {
             0 => Some(JournalName::SYSTEM.to_owned()),
-            _ => self.with_catalogue(|catalogue| catalogue.journals.get(&id).map(|it| it.listed_name(id).into_owned())),
+            _ => self.with_catalogue(|catalogue| {
+                catalogue
+                    .journals
+                    .get(&id)
+                    .map(|it| it.listed_name(id).into_owned())
+            }),
         }
     }
 
-    /// The name that is compared with the access rules when a client uses this group, as far as this node knows.
+    /// The name that is compared with the access rules when a client uses this group, as far as
+    /// this node knows.
     pub fn name_for_rules(&self, id: u64) -> Option<String> {
         match id {
             0 => Some(JournalName::SYSTEM.to_owned()),
@@ -199,38 +244,48 @@ impl Groups {
         open.ok_or_else(|| match self.closed.read().get(&id) {
             Some(why) => Refusal::new(Reason::NotReady, why.clone()),
             None if self.with_catalogue(|catalogue| catalogue.journals.contains_key(&id)) => {
-                Refusal::new(Reason::NotReady, format!("journal {id} is being opened on this node"))
+                Refusal::new(
+                    Reason::NotReady,
+                    format!("journal {id} is being opened on this node"),
+                )
             }
             None => self.absent(id),
         })
     }
 
-    /// The refusal for a journal that is not in this node's catalogue. A journal's id is the position of the catalogue
-    /// entry that created it. Until this node has applied that position, the journal may exist without this node
-    /// knowing, and the client must ask another node.
+    /// The refusal for a journal that is not in this node's catalogue. A journal's id is the
+    /// position of the catalogue entry that created it. Until this node has applied that position,
+    /// the journal may exist without this node knowing, and the client must ask another node.
     pub fn absent(&self, id: u64) -> Refusal {
-        // Read `applied` before the catalogue, so that the catalogue reflects every entry below that position.
+        // Read `applied` before the catalogue, so that the catalogue reflects every entry below
+        // that position.
         let applied = self.system.progress().applied;
         if id < applied && self.name_of(id).is_none() {
             refusal::no_such_journal(id)
         } else {
-            Refusal::new(Reason::NotReady, format!("this node does not know of a journal {id} yet"))
+            Refusal::new(
+                Reason::NotReady,
+                format!("this node does not know of a journal {id} yet"),
+            )
         }
     }
 
     /// All groups that run here, `system` first.
     pub fn all(&self) -> Vec<Arc<Group>> {
         let journals = self.journals.read();
-        std::iter::once(self.system.clone()).chain(journals.values().cloned()).collect()
+        std::iter::once(self.system.clone())
+            .chain(journals.values().cloned())
+            .collect()
     }
 
     pub fn closed(&self) -> BTreeMap<u64, String> {
         self.closed.read().clone()
     }
 
-    /// Creates a journal, or finds the existing journal of that name. Returns once the journal has a leader. A new
-    /// journal gets `Catalogue::founders` as its first voters, and a random lineage unless `new` specifies one.
-    /// `command` makes the command that creates the journal or its filling.
+    /// Creates a journal, or finds the existing journal of that name. Returns once the journal has
+    /// a leader. A new journal gets `Catalogue::founders` as its first voters, and a random lineage
+    /// unless `new` specifies one. `command` makes the command that creates the journal or its
+    /// filling.
     pub async fn create(
         &self,
         new: JournalRecord,
@@ -243,10 +298,18 @@ impl Groups {
         };
         let name = new.name.clone();
         let voters = self.with_catalogue(Catalogue::founders);
-        let create = command(JournalRecord { voters, lineage, ..new });
+        let create = command(JournalRecord {
+            voters,
+            lineage,
+            ..new
+        });
         let (id, created) = match self.system.command(&create).await? {
             Outcome::Journal { id, created } => (id, created),
-            other => return Err(CommandError::Unknown(format!("unexpected result of creating a journal: {other:?}"))),
+            other => {
+                return Err(CommandError::Unknown(format!(
+                    "unexpected result of creating a journal: {other:?}"
+                )));
+            }
         };
         let record = self.with_catalogue(|catalogue| catalogue.journals.get(&id).cloned());
         let record = record.ok_or_else(|| refusal::no_such_journal(name))?;
@@ -254,7 +317,8 @@ impl Groups {
         Ok((id, record, created))
     }
 
-    /// Deletes the journal that was found in this stage. A filling is not deleted if it is published meanwhile.
+    /// Deletes the journal that was found in this stage. A filling is not deleted if it is
+    /// published meanwhile.
     pub async fn delete(&self, id: u64, stage: Stage) -> Result<(), CommandError> {
         let command = match stage {
             Stage::Filling => Command::AbandonFilling { id },
@@ -263,15 +327,21 @@ impl Groups {
         self.system.command(&command).await.map(drop)
     }
 
-    pub async fn set_quota(&self, id: u64, quota_bytes: u64) -> Result<JournalRecord, CommandError> {
-        self.system.command(&Command::SetQuota { id, quota_bytes }).await?;
+    pub async fn set_quota(
+        &self,
+        id: u64,
+        quota_bytes: u64,
+    ) -> Result<JournalRecord, CommandError> {
+        self.system
+            .command(&Command::SetQuota { id, quota_bytes })
+            .await?;
         let record = self.with_catalogue(|catalogue| catalogue.journals.get(&id).cloned());
         record.ok_or_else(|| refusal::no_such_journal(id).into())
     }
 
-    /// Waits until this node's catalogue has everything that was decided before the call. Works only on the catalogue's
-    /// leader, which learns the current tail by a quorum round (ReadIndex). Other nodes refuse, because they may lag
-    /// behind without knowing it.
+    /// Waits until this node's catalogue has everything that was decided before the call. Works
+    /// only on the catalogue's leader, which learns the current tail by a quorum round (ReadIndex).
+    /// Other nodes refuse, because they may lag behind without knowing it.
     pub async fn caught_up(&self) -> Result<(), Refusal> {
         let tail = self.system.check_tail().await?.tail;
         self.applied(tail).await;
@@ -290,32 +360,49 @@ impl Groups {
         let led = async {
             loop {
                 if let Ok(group) = self.get(id)
-                    && (group.progress().tail_term > 0 || matches!(group.leadership(), Leadership::Leading { .. }))
+                    && (group.progress().tail_term > 0
+                        || matches!(group.leadership(), Leadership::Leading { .. }))
                 {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let late = |_| Refusal::new(Reason::NotReady, "the journal is created, but has no leader yet").into();
-        tokio::time::timeout(Duration::from_secs(10), led).await.map_err(late)
+        let late = |_| {
+            Refusal::new(
+                Reason::NotReady,
+                "the journal is created, but has no leader yet",
+            )
+            .into()
+        };
+        tokio::time::timeout(Duration::from_secs(10), led)
+            .await
+            .map_err(late)
     }
 
-    /// Opens the journals that should run here, closes those that should not, and removes the files of deleted ones.
-    /// Returns false if something is left to do and must be tried again.
+    /// Opens the journals that should run here, closes those that should not, and removes the files
+    /// of deleted ones. Returns false if something is left to do and must be tried again.
     async fn follow_once(self: &Arc<Self>) -> bool {
         if self.closing.load(Ordering::Acquire) {
             return true;
         }
-        // Read `applied` before the catalogue, so that the catalogue reflects every entry below that position.
+        // Read `applied` before the catalogue, so that the catalogue reflects every entry below
+        // that position.
         let applied = self.system.progress().applied;
-        let (records, level) = self.with_catalogue(|catalogue| (catalogue.journals.clone(), catalogue.level));
+        let (records, level) =
+            self.with_catalogue(|catalogue| (catalogue.journals.clone(), catalogue.level));
         self.shared.level.store(level, Ordering::Relaxed);
         let mut all_done = true;
         if self.system.is_to_be_reopened() {
-            // Everything on this node depends on the replica of `system`, so a new process must open it again.
-            let why = "the replica of `system` stopped, and only a restart of this node can reopen it".to_owned();
-            drop(self.shared.failed.try_send(Failure { exit: ExitReason::Start, why }));
+            // Everything on this node depends on the replica of `system`, so a new process must
+            // open it again.
+            let why =
+                "the replica of `system` stopped, and only a restart of this node can reopen it"
+                    .to_owned();
+            drop(self.shared.failed.try_send(Failure {
+                exit: ExitReason::Start,
+                why,
+            }));
         }
         for (id, record) in &records {
             let open = self.journals.read().get(id).cloned();
@@ -335,23 +422,46 @@ impl Groups {
         }
         {
             let mut stops = self.stops.lock();
-            stops.retain(|id, it| records.contains_key(id) && (it.due.is_some() || it.opened.elapsed() < STABLE));
+            stops.retain(|id, it| {
+                records.contains_key(id) && (it.due.is_some() || it.opened.elapsed() < STABLE)
+            });
             all_done &= stops.is_empty();
         }
-        for (_, attempt) in self.openings.lock().iter().filter(|(id, _)| !records.contains_key(id)) {
+        for (_, attempt) in self
+            .openings
+            .lock()
+            .iter()
+            .filter(|(id, _)| !records.contains_key(id))
+        {
             attempt.give_up.cancel();
         }
         let unwanted = |id: &&u64| !records.contains_key(id);
-        let closed: Vec<u64> = self.journals.read().keys().filter(unwanted).copied().collect();
+        let closed: Vec<u64> = self
+            .journals
+            .read()
+            .keys()
+            .filter(unwanted)
+            .copied()
+            .collect();
         for id in closed {
-            let Some(group) = self.journals.write().remove(&id) else { continue };
+            let Some(group) = self.journals.write().remove(&id) else {
+                continue;
+            };
             group.close().await;
             self.with_files.lock().insert(id);
         }
-        // A journal's id is the position of the catalogue entry that created it. Until this node has applied that
-        // position, a journal that is missing from the catalogue may be new instead of deleted, so its files must stay.
-        let unwanted = |id: &&u64| !records.contains_key(id) && !self.openings.lock().contains_key(id);
-        let with_files: Vec<u64> = self.with_files.lock().iter().filter(unwanted).copied().collect();
+        // A journal's id is the position of the catalogue entry that created it. Until this node
+        // has applied that position, a journal that is missing from the catalogue may be new
+        // instead of deleted, so its files must stay.
+        let unwanted =
+            |id: &&u64| !records.contains_key(id) && !self.openings.lock().contains_key(id);
+        let with_files: Vec<u64> = self
+            .with_files
+            .lock()
+            .iter()
+            .filter(unwanted)
+            .copied()
+            .collect();
         for id in with_files {
             if id >= applied {
                 all_done = false;
@@ -364,7 +474,10 @@ impl Groups {
                 }
                 Err(error) => {
                     all_done = false;
-                    tracing::warn!(journal = id, "a deleted journal's files could not be removed yet: {error}");
+                    tracing::warn!(
+                        journal = id,
+                        "a deleted journal's files could not be removed yet: {error}"
+                    );
                 }
             }
         }
@@ -373,7 +486,13 @@ impl Groups {
 
     /// Whether a replica that stopped by itself may be opened again now.
     fn may_reopen(&self, group: &Group, name: &str) -> bool {
-        let new = || Stops::new(self.shared.health.check(format!("replica of journal {name}")));
+        let new = || {
+            Stops::new(
+                self.shared
+                    .health
+                    .check(format!("replica of journal {name}")),
+            )
+        };
         let mut stops = self.stops.lock();
         let stops = stops.entry(group.id()).or_insert_with(new);
         stops.may_reopen(name, || group.status().fatal.unwrap_or_default())
@@ -382,14 +501,22 @@ impl Groups {
     fn begin_opening(self: &Arc<Self>, id: u64, record: &JournalRecord) {
         let give_up = self.shared.stop.child_token();
         let (report, reported) = watch::channel(false);
-        self.openings.lock().insert(id, Attempt { give_up: give_up.clone(), reported });
-        self.closed.write().insert(id, "it is being opened".to_owned());
+        self.openings.lock().insert(
+            id,
+            Attempt {
+                give_up: give_up.clone(),
+                reported,
+            },
+        );
+        self.closed
+            .write()
+            .insert(id, "it is being opened".to_owned());
         let groups = self.clone();
         let record = record.clone();
         self.shared.tasks.spawn(async move {
             let group = groups.open(id, &record, &give_up, report).await;
-            // Insert the group into `journals` before removing it from `openings`, because a concurrent reader must
-            // always find the journal in one of the two.
+            // Insert the group into `journals` before removing it from `openings`, because a
+            // concurrent reader must always find the journal in one of the two.
             if let Some(group) = group {
                 if give_up.is_cancelled() {
                     group.close().await
@@ -404,8 +531,8 @@ impl Groups {
         });
     }
 
-    /// Opens a journal, in as many attempts as it takes. Returns None if `give_up` is cancelled, because the journal
-    /// was deleted or the node stops.
+    /// Opens a journal, in as many attempts as it takes. Returns None if `give_up` is cancelled,
+    /// because the journal was deleted or the node stops.
     async fn open(
         &self,
         id: u64,
@@ -424,12 +551,28 @@ impl Groups {
         };
         let mut backoff = Backoff::RESTART;
         loop {
-            let genesis = GroupState::Journal(Journal { start: record.first, closed_at: None });
-            let opening = Opening { give_up, on_wait: &on_wait };
+            let genesis = GroupState::Journal(Journal {
+                start: record.first,
+                closed_at: None,
+            });
+            let opening = Opening {
+                give_up,
+                on_wait: &on_wait,
+            };
             let voters = record.voters.clone();
             let lost = self.lost.clone();
             let options = log_options(&self.shared.options, record);
-            match Group::open(self.shared.clone(), id, options, genesis, voters, lost, opening).await {
+            match Group::open(
+                self.shared.clone(),
+                id,
+                options,
+                genesis,
+                voters,
+                lost,
+                opening,
+            )
+            .await
+            {
                 Ok(group) => {
                     tracing::info!(journal = record.name, id, "journal opened");
                     group.set_intake(Intake::from(record));
@@ -445,16 +588,21 @@ impl Groups {
                         "the journal cannot be opened, trying again: {error:#}"
                     );
                     on_wait(format!("{error:#}"));
-                    // After damage or a full disk, keep trying, because a repair or freed space can help. Any other
-                    // disk failure ends the process, as everywhere in this server. Recovery after the restart then
-                    // determines what is on the disk.
+                    // After damage or a full disk, keep trying, because a repair or freed space can
+                    // help. Any other disk failure ends the process, as everywhere in this server.
+                    // Recovery after the restart then determines what is on the disk.
                     if ExitReason::of(&error) == ExitReason::FailedDisk {
                         let why = format!("journal {id} cannot be opened: {error:#}");
-                        drop(self.shared.failed.try_send(Failure { exit: ExitReason::FailedDisk, why }));
+                        drop(self.shared.failed.try_send(Failure {
+                            exit: ExitReason::FailedDisk,
+                            why,
+                        }));
                     }
                 }
             }
-            give_up.run_until_cancelled(tokio::time::sleep(backoff.next_delay())).await?;
+            give_up
+                .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))
+                .await?;
         }
     }
 
@@ -465,17 +613,21 @@ impl Groups {
         let fs = self.shared.env.fs.clone();
         let dir = identity.groups_dir();
         for path in self.shared.offload().run(move || fs.list(&dir)).await? {
-            let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+            let name = path
+                .file_name()
+                .map(|name| name.to_string_lossy().into_owned())
+                .unwrap_or_default();
             ids.extend(name.parse::<u64>());
         }
         ids.remove(&JournalId::SYSTEM.0);
         Ok(ids)
     }
 
-    /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, even after a crash at any
-    /// moment. The node file lists the groups that this node stores, and a listed group without a directory looks like
-    /// a lost disk. So the journal is removed from that list first. If a crash leaves the directory behind, the next
-    /// start finds the directory and removes it.
+    /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, even
+    /// after a crash at any moment. The node file lists the groups that this node stores, and a
+    /// listed group without a directory looks like a lost disk. So the journal is removed from that
+    /// list first. If a crash leaves the directory behind, the next start finds the directory and
+    /// removes it.
     async fn remove(&self, id: u64) -> io::Result<()> {
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
@@ -494,9 +646,9 @@ impl Groups {
         self.shared.offload().run(remove).await
     }
 
-    /// Transfers all leaderships of this node to nodes for which `may_lead` is true, several at a time. Clients then
-    /// need not wait for an election timeout when this node stops or its disk is slow. Returns false if any transfer
-    /// failed.
+    /// Transfers all leaderships of this node to nodes for which `may_lead` is true, several at a
+    /// time. Clients then need not wait for an election timeout when this node stops or its disk is
+    /// slow. Returns false if any transfer failed.
     pub async fn hand_over(&self, may_lead: impl Fn(u64) -> bool + Sync) -> bool {
         let may_lead = &may_lead;
         let failed = &AtomicBool::new(false);
@@ -505,58 +657,91 @@ impl Groups {
                 && let Err(refusal) = group.transfer(None, may_lead).await
             {
                 failed.store(true, Ordering::Relaxed);
-                tracing::warn!(journal = group.name(), "the leadership could not be handed over: {refusal}");
+                tracing::warn!(
+                    journal = group.name(),
+                    "the leadership could not be handed over: {refusal}"
+                );
             }
         };
-        stream::iter(self.all()).for_each_concurrent(TRANSFERS_MAX, hand_over).await;
+        stream::iter(self.all())
+            .for_each_concurrent(TRANSFERS_MAX, hand_over)
+            .await;
         !failed.load(Ordering::Relaxed)
     }
 
-    /// Transfers the leaderships of frozen groups. This node cannot serve such a group, because an entry above this
-    /// node's feature level has frozen the replicated state. This node does not know which other nodes support that
-    /// level, so it chooses the successor at random. With a fixed choice, two nodes without that level could pass the
-    /// leadership to each other for ever.
+    /// Transfers the leaderships of frozen groups. This node cannot serve such a group, because an
+    /// entry above this node's feature level has frozen the replicated state. This node does not
+    /// know which other nodes support that level, so it chooses the successor at random. With a
+    /// fixed choice, two nodes without that level could pass the leadership to each other for ever.
     async fn transfer_frozen(&self) {
         let transfer = async |group: Arc<Group>| {
             let own = self.shared.node();
-            let others: Vec<u64> = group.status().nodes.into_keys().filter(|node| *node != own).collect();
-            let chosen = self.shared.env.rng.next_u64().checked_rem(others.len() as u64);
-            let Some(chosen) = chosen.map(|chosen| others[chosen as usize]) else { return };
+            let others: Vec<u64> = group
+                .status()
+                .nodes
+                .into_keys()
+                .filter(|node| *node != own)
+                .collect();
+            let chosen = self
+                .shared
+                .env
+                .rng
+                .next_u64()
+                .checked_rem(others.len() as u64);
+            let Some(chosen) = chosen.map(|chosen| others[chosen as usize]) else {
+                return;
+            };
             match group.transfer(None, |node| node == chosen).await {
                 Ok(_) => tracing::warn!(
                     journal = group.name(),
                     "the replicated state is frozen here: another node leads now"
                 ),
                 Err(refusal) => {
-                    tracing::debug!(journal = group.name(), "no node has taken over the leadership: {refusal}")
+                    tracing::debug!(
+                        journal = group.name(),
+                        "no node has taken over the leadership: {refusal}"
+                    )
                 }
             }
         };
-        let leads_frozen =
-            |group: &Arc<Group>| group.replica().frozen().is_some() && group.transferable_term().is_some();
+        let leads_frozen = |group: &Arc<Group>| {
+            group.replica().frozen().is_some() && group.transferable_term().is_some()
+        };
         let groups = self.all().into_iter().filter(leads_frozen);
-        stream::iter(groups).for_each_concurrent(TRANSFERS_MAX, transfer).await;
+        stream::iter(groups)
+            .for_each_concurrent(TRANSFERS_MAX, transfer)
+            .await;
     }
 
-    /// Stops all groups. From now on [`Groups::get`] refuses every group, so that clients go to another node.
+    /// Stops all groups. From now on [`Groups::get`] refuses every group, so that clients go to
+    /// another node.
     pub async fn close(&self) {
         self.closing.store(true, Ordering::Release);
-        let attempts: Vec<_> =
-            self.openings.lock().values().map(|it| (it.give_up.clone(), it.reported.clone())).collect();
+        let attempts: Vec<_> = self
+            .openings
+            .lock()
+            .values()
+            .map(|it| (it.give_up.clone(), it.reported.clone()))
+            .collect();
         for (give_up, mut reported) in attempts {
             give_up.cancel();
             // The sender is dropped when the attempt is over.
             while reported.changed().await.is_ok() {}
         }
-        stream::iter(self.all()).for_each_concurrent(TRANSFERS_MAX, async |group| group.close().await).await;
+        stream::iter(self.all())
+            .for_each_concurrent(TRANSFERS_MAX, async |group| group.close().await)
+            .await;
     }
 }
 
-/// The options of a journal's log. The log of a checkpoint is written once and read rarely, so it needs no preallocated
-/// segment and little memory. All checkpoints share one label in the metrics, because otherwise each new checkpoint
-/// would add a label, every few minutes.
+/// The options of a journal's log. The log of a checkpoint is written once and read rarely, so it
+/// needs no preallocated segment and little memory. All checkpoints share one label in the metrics,
+/// because otherwise each new checkpoint would add a label, every few minutes.
 fn log_options(options: &Options, record: &JournalRecord) -> Options {
-    let options = Options { name: record.name.as_str().into(), ..options.clone() };
+    let options = Options {
+        name: record.name.as_str().into(),
+        ..options.clone()
+    };
     match record.checkpoint {
         None => options,
         Some(_) => Options {
@@ -568,9 +753,9 @@ fn log_options(options: &Options, record: &JournalRecord) -> Options {
     }
 }
 
-/// Waits until every journal is open or has reported what it waits for, but at most [`OPENING_MAX`]. The wait lets
-/// clients find the healthy journals open right after the node's start. The limit keeps one slow journal from delaying
-/// access to `system` and the other journals.
+/// Waits until every journal is open or has reported what it waits for, but at most
+/// [`OPENING_MAX`]. The wait lets clients find the healthy journals open right after the node's
+/// start. The limit keeps one slow journal from delaying access to `system` and the other journals.
 async fn wait_for_openings(attempts: Vec<watch::Receiver<bool>>) {
     let all = async {
         for mut reported in attempts {
@@ -581,17 +766,23 @@ async fn wait_for_openings(attempts: Vec<watch::Receiver<bool>>) {
     let _ = tokio::time::timeout(OPENING_MAX, all).await;
 }
 
-/// Periodically transfers the leaderships of groups whose state is frozen here, until the node stops.
+/// Periodically transfers the leaderships of groups whose state is frozen here, until the node
+/// stops.
 async fn transfer_frozen(groups: Arc<Groups>) {
     let stop = groups.shared.stop.clone();
-    while stop.run_until_cancelled(tokio::time::sleep(TRANSFER_FROZEN_EVERY)).await.is_some() {
+    while stop
+        .run_until_cancelled(tokio::time::sleep(TRANSFER_FROZEN_EVERY))
+        .await
+        .is_some()
+    {
         groups.transfer_frozen().await;
     }
 }
 
-/// Waits for the next change of a value that the replica of `system` publishes. If that replica has stopped and dropped
-/// the sender, this function waits for ever instead of failing. The calling loop must keep running on its other events,
-/// because the node still has to react to the replica's stop.
+/// Waits for the next change of a value that the replica of `system` publishes. If that replica has
+/// stopped and dropped the sender, this function waits for ever instead of failing. The calling
+/// loop must keep running on its other events, because the node still has to react to the replica's
+/// stop.
 pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
         std::future::pending::<()>().await;
@@ -636,7 +827,9 @@ mod tests {
         let groups = Groups::start(shared.clone(), voters).await.unwrap();
         groups.system().replica().shutdown().await;
         let failure = tokio::time::timeout(PATIENCE, failures.recv()).await;
-        let failure = failure.expect("the node must exit when its catalogue stops").unwrap();
+        let failure = failure
+            .expect("the node must exit when its catalogue stops")
+            .unwrap();
         assert_eq!(failure.exit, ExitReason::Start);
         shared.stop.cancel();
     }
@@ -647,7 +840,10 @@ mod tests {
         let mut stops = Stops::new(health.check("replica of journal a"));
         for stop in 1..=5 {
             assert!(health.live(), "before stop {stop}");
-            assert!(!stops.may_reopen("a", String::new), "a stopped replica must not reopen without a pause");
+            assert!(
+                !stops.may_reopen("a", String::new),
+                "a stopped replica must not reopen without a pause"
+            );
             tokio::time::sleep(Backoff::RESTART.longest()).await;
             assert!(stops.may_reopen("a", String::new));
         }

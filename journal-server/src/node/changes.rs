@@ -1,7 +1,9 @@
-//! Logs what an operator must know about the cluster: which members answer, whether they are enough for a majority, and
-//! which node leads each journal. Each change is logged once, with the names of nodes and journals.
+//! Logs what an operator must know about the cluster: which members answer, whether they are enough
+//! for a majority, and which node leads each journal. Each change is logged once, with the names of
+//! nodes and journals.
 //!
-//! openraft logs the same facts many times a second, and names nodes by id, so openraft's log lines are off by default.
+//! openraft logs the same facts many times a second, and names nodes by id, so openraft's log lines
+//! are off by default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +17,21 @@ use crate::raft::ReplicaStatus;
 /// A change since the last check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
-    Lost { node: String },
-    Back { node: String },
-    MajorityLost { missing: String },
+    Lost {
+        node: String,
+    },
+    Back {
+        node: String,
+    },
+    MajorityLost {
+        missing: String,
+    },
     MajorityBack,
-    Leads { journal: String, leader: String, term: u64 },
+    Leads {
+        journal: String,
+        leader: String,
+        term: u64,
+    },
 }
 
 impl Change {
@@ -38,7 +50,11 @@ impl Change {
                 );
             }
             Change::MajorityBack => tracing::info!("a majority of the nodes answers again"),
-            Change::Leads { journal, leader, term } => tracing::info!(journal, leader, term, "new leader"),
+            Change::Leads {
+                journal,
+                leader,
+                term,
+            } => tracing::info!(journal, leader, term, "new leader"),
         }
     }
 }
@@ -54,27 +70,43 @@ pub(super) struct Changes {
 
 #[derive(Debug)]
 struct Contact {
-    /// When the member was first seen in the membership. A new member has a grace period before it counts as lost.
+    /// When the member was first seen in the membership. A new member has a grace period before it
+    /// counts as lost.
     since: Instant,
     lost: bool,
 }
 
 impl Changes {
-    /// Compares the cluster with its state at the last call, and logs the differences. `system` is the status of the
-    /// catalogue's Raft group.
-    pub fn log_changes(&mut self, system: &ReplicaStatus, groups: &Groups, answers: impl Fn(u64) -> bool) {
+    /// Compares the cluster with its state at the last call, and logs the differences. `system` is
+    /// the status of the catalogue's Raft group.
+    pub fn log_changes(
+        &mut self,
+        system: &ReplicaStatus,
+        groups: &Groups,
+        answers: impl Fn(u64) -> bool,
+    ) {
         let mut changes = self.of_members(groups.shared().node(), system, &answers, Instant::now());
         let is_journal = |id: &u64| {
-            groups
-                .with_catalogue(|catalogue| catalogue.journals.get(id).is_none_or(|record| record.checkpoint.is_none()))
+            groups.with_catalogue(|catalogue| {
+                catalogue
+                    .journals
+                    .get(id)
+                    .is_none_or(|record| record.checkpoint.is_none())
+            })
         };
-        // Skip the groups of checkpoints, because they live only for minutes and their leaders do not matter.
-        let journals = groups.all().into_iter().filter(|group| is_journal(&group.id()));
+        // Skip the groups of checkpoints, because they live only for minutes and their leaders do
+        // not matter.
+        let journals = groups
+            .all()
+            .into_iter()
+            .filter(|group| is_journal(&group.id()));
         let leaders = journals.filter_map(|group| {
             let mut status = group.status();
-            // Ignore a leader that does not answer. After a restart, this node reads the last leader from its own disk,
-            // and that leader may have failed since.
-            status.leader.take_if(|(id, _)| *id != groups.shared().node() && !answers(*id));
+            // Ignore a leader that does not answer. After a restart, this node reads the last
+            // leader from its own disk, and that leader may have failed since.
+            status
+                .leader
+                .take_if(|(id, _)| *id != groups.shared().node() && !answers(*id));
             Some((group.id(), groups.name_of(group.id())?, status))
         });
         changes.extend(self.of_leaders(leaders));
@@ -91,11 +123,18 @@ impl Changes {
         let mut changes = Vec::new();
         self.members.retain(|id, _| system.nodes.contains_key(id));
         for (id, member) in system.nodes.iter().filter(|(id, _)| **id != own) {
-            let contact = self.members.entry(*id).or_insert(Contact { since: now, lost: false });
+            let contact = self.members.entry(*id).or_insert(Contact {
+                since: now,
+                lost: false,
+            });
             let lost = !answers(*id) && now.duration_since(contact.since) >= SILENCE;
             if std::mem::replace(&mut contact.lost, lost) != lost {
                 let node = member.name.clone();
-                changes.push(if lost { Change::Lost { node } } else { Change::Back { node } });
+                changes.push(if lost {
+                    Change::Lost { node }
+                } else {
+                    Change::Back { node }
+                });
             }
         }
         let is_lost = |id: &u64| self.members.get(id).is_some_and(|contact| contact.lost);
@@ -104,23 +143,46 @@ impl Changes {
         };
         let lacks_majority = system.configs.iter().any(lacks);
         if std::mem::replace(&mut self.lacks_majority, lacks_majority) != lacks_majority {
-            let missing = system.nodes.iter().filter(|(id, _)| is_lost(id)).map(|(_, member)| member.name.as_str());
+            let missing = system
+                .nodes
+                .iter()
+                .filter(|(id, _)| is_lost(id))
+                .map(|(_, member)| member.name.as_str());
             let missing = missing.collect::<Vec<_>>().join(", ");
-            changes.push(if lacks_majority { Change::MajorityLost { missing } } else { Change::MajorityBack });
+            changes.push(if lacks_majority {
+                Change::MajorityLost { missing }
+            } else {
+                Change::MajorityBack
+            });
         }
         changes
     }
 
-    fn of_leaders(&mut self, journals: impl Iterator<Item = (u64, String, ReplicaStatus)>) -> Vec<Change> {
+    fn of_leaders(
+        &mut self,
+        journals: impl Iterator<Item = (u64, String, ReplicaStatus)>,
+    ) -> Vec<Change> {
         let mut changes = Vec::new();
         let mut seen = BTreeMap::new();
         for (id, journal, status) in journals {
             let before = self.leaders.get(&id).copied().unwrap_or_default();
-            // A term has at most one leader, so report a leader only if its term is above the last reported term.
+            // A term has at most one leader, so report a leader only if its term is above the last
+            // reported term.
             let leader = status.leader.filter(|_| status.term > before);
-            seen.insert(id, if leader.is_some() { status.term } else { before });
+            seen.insert(
+                id,
+                if leader.is_some() {
+                    status.term
+                } else {
+                    before
+                },
+            );
             if let Some((_, member)) = leader {
-                changes.push(Change::Leads { journal, leader: member.name, term: status.term });
+                changes.push(Change::Leads {
+                    journal,
+                    leader: member.name,
+                    term: status.term,
+                });
             }
         }
         self.leaders = seen;
@@ -156,24 +218,49 @@ mod tests {
         let mut changes = Changes::default();
         let start = Instant::now();
         let mut observe = |after: Duration, answering: &[u64]| {
-            changes.of_members(1, &status(1, None), |id| answering.contains(&id), start + after)
+            changes.of_members(
+                1,
+                &status(1, None),
+                |id| answering.contains(&id),
+                start + after,
+            )
         };
-        assert_eq!(observe(Duration::ZERO, &[]), [], "the others have had no time to answer");
+        assert_eq!(
+            observe(Duration::ZERO, &[]),
+            [],
+            "the others have had no time to answer"
+        );
         assert_eq!(observe(MOMENT, &[2, 3]), []);
         let node = || "n3".to_owned();
         assert_eq!(observe(SILENCE, &[2]), [Change::Lost { node: node() }]);
         assert_eq!(observe(SILENCE + MOMENT, &[2]), []);
         let missing = "n2, n3".to_owned();
-        assert_eq!(observe(2 * SILENCE, &[]), [Change::Lost { node: "n2".into() }, Change::MajorityLost { missing }]);
-        assert_eq!(observe(3 * SILENCE, &[3]), [Change::Back { node: node() }, Change::MajorityBack]);
+        assert_eq!(
+            observe(2 * SILENCE, &[]),
+            [
+                Change::Lost { node: "n2".into() },
+                Change::MajorityLost { missing }
+            ]
+        );
+        assert_eq!(
+            observe(3 * SILENCE, &[3]),
+            [Change::Back { node: node() }, Change::MajorityBack]
+        );
     }
 
     #[test]
     fn each_new_leader_of_a_journal_is_reported_once() {
         let mut changes = Changes::default();
-        let mut observe =
-            |term, leader| changes.of_leaders([(7, "audit".to_owned(), status(term, leader))].into_iter());
-        let leads = |leader: &str, term| [Change::Leads { journal: "audit".into(), leader: leader.into(), term }];
+        let mut observe = |term, leader| {
+            changes.of_leaders([(7, "audit".to_owned(), status(term, leader))].into_iter())
+        };
+        let leads = |leader: &str, term| {
+            [Change::Leads {
+                journal: "audit".into(),
+                leader: leader.into(),
+                term,
+            }]
+        };
         assert_eq!(observe(1, None), []);
         assert_eq!(observe(1, Some(2)), leads("n2", 1));
         assert_eq!(observe(1, Some(2)), []);

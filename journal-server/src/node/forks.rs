@@ -1,12 +1,14 @@
-//! What a node does after its disk has gone back in time (ADR 40). `raft/forks.rs` already keeps contradicting
-//! histories apart. While a node has met such a history, or is quarantined, it compares all its histories with its
-//! peers, and comes to one of two decisions:
+//! What a node does after its disk has gone back in time (ADR 40). `raft/forks.rs` already keeps
+//! contradicting histories apart. While a node has met such a history, or is quarantined, it
+//! compares all its histories with its peers, and comes to one of two decisions:
 //!
-//! - **It is forked** if a leader with a majority contradicts it. It records that, restarts, and opens no log again.
-//!   Its data may be the only copy of acknowledged entries, so it retires only once an operator has published the next
-//!   generation. If neither side has a majority, both nodes report the trouble and keep running.
-//! - **It heals** if it is quarantined, no peer contradicts it, and every group has a leader with a majority that does
-//!   not count this node. It retires, and the automatic exchange admits it under its new id.
+//! - **It is forked** if a leader with a majority contradicts it. It records that, restarts, and
+//!   opens no log again. Its data may be the only copy of acknowledged entries, so it retires only
+//!   once an operator has published the next generation. If neither side has a majority, both nodes
+//!   report the trouble and keep running.
+//! - **It heals** if it is quarantined, no peer contradicts it, and every group has a leader with a
+//!   majority that does not count this node. It retires, and the automatic exchange admits it under
+//!   its new id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ use crate::raft::forks::Contradiction;
 
 /// Pause between two comparisons, and half of the longest wait for an answer.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A finding must hold for this many election timeouts, because a deposed leader claims its majority for one more.
+/// A finding must hold for this many election timeouts, because a deposed leader claims its
+/// majority for one more.
 const ELECTIONS: u32 = 2;
 /// Interval at which a forked node looks for the next generation.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,10 +59,18 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
     let mut is_spared = Since::default();
     loop {
         sleep(INTERVAL).await;
-        peers.forks().forget(|node| peers.quarantined().has_left(node));
+        peers
+            .forks()
+            .forget(|node| peers.quarantined().has_left(node));
         let is_quarantined = peers.quarantined().contains(groups.shared().node());
-        let answers = if is_quarantined || !peers.forks().met().is_empty() { ask(&groups).await } else { Vec::new() };
-        let found = answers.iter().flat_map(|(node, answer)| peers.forks().compare(*node, &answer.histories));
+        let answers = if is_quarantined || !peers.forks().met().is_empty() {
+            ask(&groups).await
+        } else {
+            Vec::new()
+        };
+        let found = answers
+            .iter()
+            .flat_map(|(node, answer)| peers.forks().compare(*node, &answer.histories));
         let by_majority: Vec<Contradiction> = found.filter(|it| it.has_majority).collect();
         let met = peers.forks().met();
         match met.first_key_value() {
@@ -67,14 +78,27 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
             Some((node, found)) => check.degraded(Trouble::FORKED, describe(&groups, *node, found)),
         }
         if outvoted.holds(!by_majority.is_empty(), hold) {
-            match retirement.identity.record_fork(fork_of(&groups, &by_majority)).await {
-                Ok(()) => return retirement.fatal_error.fail(ExitReason::Retired, "this node is forked"),
+            match retirement
+                .identity
+                .record_fork(fork_of(&groups, &by_majority))
+                .await
+            {
+                Ok(()) => {
+                    return retirement
+                        .fatal_error
+                        .fail(ExitReason::Retired, "this node is forked");
+                }
                 Err(error) => tracing::warn!("the fork cannot be recorded yet: {error}"),
             }
         }
         let is_due = quarantined.holds(is_quarantined, config.replace_after);
-        if is_spared.holds(met.is_empty() && works_without_this_node(&answers), hold) && is_due && may_heal {
-            return retirement.retire("this node lost entries, and a majority works without it").await;
+        if is_spared.holds(met.is_empty() && works_without_this_node(&answers), hold)
+            && is_due
+            && may_heal
+        {
+            return retirement
+                .retire("this node lost entries, and a majority works without it")
+                .await;
         }
     }
 }
@@ -95,14 +119,24 @@ pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
     check.not_ready(Trouble::FORKED, why);
     if kind == NodeKind::Separate {
         let ends_fork = |it: &JournalInfo| {
-            let is_related = [0, it.lineage].contains(&fork.lineage) || it.replaces.contains(&fork.lineage);
+            let is_related =
+                [0, it.lineage].contains(&fork.lineage) || it.replaces.contains(&fork.lineage);
             it.stage() == Stage::Published && it.generation > fork.generation && is_related
         };
         loop {
             let survey = retirement.admin.survey().await;
-            let groups = survey.nodes.values().flatten().flat_map(|node| &node.groups);
-            if groups.filter_map(|group| group.journal.as_ref()).any(ends_fork) {
-                retirement.retire("a later generation has ended its fork").await;
+            let groups = survey
+                .nodes
+                .values()
+                .flatten()
+                .flat_map(|node| &node.groups);
+            if groups
+                .filter_map(|group| group.journal.as_ref())
+                .any(ends_fork)
+            {
+                retirement
+                    .retire("a later generation has ended its fork")
+                    .await;
                 break;
             }
             sleep(SURVEY_INTERVAL).await;
@@ -128,7 +162,10 @@ async fn ask(groups: &Groups) -> Vec<(u64, Comparison)> {
     let peers = &groups.shared().peers;
     let mut members = groups.system().status().nodes;
     members.remove(&groups.shared().node());
-    let own = Comparison { histories: peers.forks().all(), you_are_quarantined: false };
+    let own = Comparison {
+        histories: peers.forks().all(),
+        you_are_quarantined: false,
+    };
     let answers = members.into_iter().map(|(node, member)| {
         let peer = peers.get(node, &member.address);
         let request = control_request::Kind::Compare(own.clone());
@@ -142,19 +179,41 @@ async fn ask(groups: &Groups) -> Vec<(u64, Comparison)> {
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-/// Whether every group of the catalogue's leader has a leader with a majority. Only leaders that know of the quarantine
-/// count, because they send this node nothing, so it is no part of their majority.
+/// Whether every group of the catalogue's leader has a leader with a majority. Only leaders that
+/// know of the quarantine count, because they send this node nothing, so it is no part of their
+/// majority.
 fn works_without_this_node(answers: &[(u64, Comparison)]) -> bool {
-    let answers = || answers.iter().map(|(_, answer)| answer).filter(|answer| answer.you_are_quarantined);
-    let led =
-        |answer: &Comparison| answer.histories.iter().filter(|it| it.has_majority).map(|it| it.group_id).collect();
+    let answers = || {
+        answers
+            .iter()
+            .map(|(_, answer)| answer)
+            .filter(|answer| answer.you_are_quarantined)
+    };
+    let led = |answer: &Comparison| {
+        answer
+            .histories
+            .iter()
+            .filter(|it| it.has_majority)
+            .map(|it| it.group_id)
+            .collect()
+    };
     let all_led: BTreeSet<u64> = answers().flat_map::<Vec<u64>, _>(led).collect();
     let catalogue = answers().find(|answer| led(answer).contains(&JournalId::SYSTEM.0));
-    catalogue.is_some_and(|answer| answer.histories.iter().all(|it| all_led.contains(&it.group_id)))
+    catalogue.is_some_and(|answer| {
+        answer
+            .histories
+            .iter()
+            .all(|it| all_led.contains(&it.group_id))
+    })
 }
 
 fn describe(groups: &Groups, node: u64, found: &Contradiction) -> String {
-    let name = groups.system().status().nodes.remove(&node).map_or_else(|| NodeId(node).to_string(), |it| it.name);
+    let name = groups
+        .system()
+        .status()
+        .nodes
+        .remove(&node)
+        .map_or_else(|| NodeId(node).to_string(), |it| it.name);
     format!(
         "{name} has another history of `{}` from position {} on: wipe no node, and run `etcd-adapter recover` \
          (lost-majority.md)",
@@ -163,18 +222,38 @@ fn describe(groups: &Groups, node: u64, found: &Contradiction) -> String {
     )
 }
 
-/// Names a journal of clients if one has forked, because its next generation ends the fork. Otherwise any later
-/// generation does.
+/// Names a journal of clients if one has forked, because its next generation ends the fork.
+/// Otherwise any later generation does.
 fn fork_of(groups: &Groups, found: &[Contradiction]) -> Fork {
     groups.with_catalogue(|catalogue| {
-        let record = |it: &Contradiction| catalogue.journals.get(&it.group).filter(|it| it.checkpoint.is_none());
-        let Some(first) = found.iter().find(|it| record(it).is_some()).or(found.first()) else {
+        let record = |it: &Contradiction| {
+            catalogue
+                .journals
+                .get(&it.group)
+                .filter(|it| it.checkpoint.is_none())
+        };
+        let Some(first) = found
+            .iter()
+            .find(|it| record(it).is_some())
+            .or(found.first())
+        else {
             return Fork::default();
         };
-        let newest = catalogue.journals.values().map(|it| it.generation).max().unwrap_or(0);
-        let (lineage, generation) = record(first).map_or((0, newest), |it| (it.lineage, it.generation));
+        let newest = catalogue
+            .journals
+            .values()
+            .map(|it| it.generation)
+            .max()
+            .unwrap_or(0);
+        let (lineage, generation) =
+            record(first).map_or((0, newest), |it| (it.lineage, it.generation));
         let journal = groups.name_of(first.group).unwrap_or_default();
-        Fork { journal, position: first.position, lineage, generation }
+        Fork {
+            journal,
+            position: first.position,
+            lineage,
+            generation,
+        }
     })
 }
 
@@ -190,10 +269,22 @@ mod tests {
                 has_majority: led[group_id as usize],
                 ..Default::default()
             };
-            (1, Comparison { histories: vec![history(0), history(1)], you_are_quarantined })
+            (
+                1,
+                Comparison {
+                    histories: vec![history(0), history(1)],
+                    you_are_quarantined,
+                },
+            )
         };
-        assert!(works_without_this_node(&[answer(true, [true, false]), answer(true, [false, true])]));
-        assert!(!works_without_this_node(&[answer(true, [true, false]), answer(false, [false, true])]));
+        assert!(works_without_this_node(&[
+            answer(true, [true, false]),
+            answer(true, [false, true])
+        ]));
+        assert!(!works_without_this_node(&[
+            answer(true, [true, false]),
+            answer(false, [false, true])
+        ]));
         assert!(!works_without_this_node(&[answer(true, [true, false])]));
         assert!(!works_without_this_node(&[answer(true, [false, true])]));
         assert!(!works_without_this_node(&[]));

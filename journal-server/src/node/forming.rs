@@ -1,6 +1,7 @@
-//! Sends and receives the messages that form a cluster; [`crate::identity::forming`] decides which ones to send. One
-//! initial member asks the others for their identity (a probe), and then sends each an offer: the new cluster's id and
-//! members. This module also answers the probes and offers of other nodes.
+//! Sends and receives the messages that form a cluster; [`crate::identity::forming`] decides which
+//! ones to send. One initial member asks the others for their identity (a probe), and then sends
+//! each an offer: the new cluster's id and members. This module also answers the probes and offers
+//! of other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,15 @@ impl Forming {
         };
         let name = name.to_owned();
         let address = address.to_owned();
-        Forming(Arc::new(Inner { identity, name, kind, address, list, dial, rng }))
+        Forming(Arc::new(Inner {
+            identity,
+            name,
+            kind,
+            address,
+            list,
+            dial,
+            rng,
+        }))
     }
 
     fn list_hash(&self) -> u64 {
@@ -80,7 +89,8 @@ impl Forming {
     ) -> Result<wire::OfferReply, Refusal> {
         let from = handshake::read_from(metadata)?;
         let cluster = request.cluster_id.parse::<ClusterId>();
-        let cluster = cluster.map_err(|_| Refusal::new(Reason::Invalid, "the offer's cluster id cannot be read"))?;
+        let cluster = cluster
+            .map_err(|_| Refusal::new(Reason::Invalid, "the offer's cluster id cannot be read"))?;
         let member = |m: wire::Member| Member {
             node_id: NodeId(m.node_id),
             kind: m.kind(),
@@ -97,47 +107,82 @@ impl Forming {
         };
         let own = self.0.identity.level();
         if request.level > own {
-            let why =
-                format!("it knows feature level {own}, and the cluster is at {}: upgrade it first", request.level);
-            return Ok(wire::OfferReply { node_id: self.0.identity.node_id().0, accepted: false, why });
+            let why = format!(
+                "it knows feature level {own}, and the cluster is at {}: upgrade it first",
+                request.level
+            );
+            return Ok(wire::OfferReply {
+                node_id: self.0.identity.node_id().0,
+                accepted: false,
+                why,
+            });
         }
         let name = &self.0.name;
         let list = self.0.list.as_ref();
-        let result = self.0.identity.change(|file| plan::take(file, name, list, &offer)).await;
+        let result = self
+            .0
+            .identity
+            .change(|file| plan::take(file, name, list, &offer))
+            .await;
         let node_id = self.0.identity.node_id().0;
         Ok(match result {
-            Ok(Ok(())) => wire::OfferReply { node_id, accepted: true, why: String::new() },
-            Ok(Err(why)) => wire::OfferReply { node_id, accepted: false, why },
-            Err(error) => {
-                wire::OfferReply { node_id, accepted: false, why: format!("the node file cannot be written: {error}") }
-            }
+            Ok(Ok(())) => wire::OfferReply {
+                node_id,
+                accepted: true,
+                why: String::new(),
+            },
+            Ok(Err(why)) => wire::OfferReply {
+                node_id,
+                accepted: false,
+                why,
+            },
+            Err(error) => wire::OfferReply {
+                node_id,
+                accepted: false,
+                why: format!("the node file cannot be written: {error}"),
+            },
         })
     }
 
     // ---- asking ----------------------------------------------------------------------------
 
-    /// Admits the joining node at `address` to this cluster, whose feature level is `level`. Returns what the node
-    /// has answered to the probe.
-    pub async fn admit(&self, address: &str, members: Vec<Member>, level: u32) -> Result<ProbeAnswer, Refusal> {
+    /// Admits the joining node at `address` to this cluster, whose feature level is `level`.
+    /// Returns what the node has answered to the probe.
+    pub async fn admit(
+        &self,
+        address: &str,
+        members: Vec<Member>,
+        level: u32,
+    ) -> Result<ProbeAnswer, Refusal> {
         let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("{address}: {why}"));
         let probed = self.ask(address).await.map_err(not_ready)?;
         let ours = self.0.identity.cluster_id();
         if probed.cluster.is_some() && probed.cluster != ours {
-            let message = format!("{address} belongs to another cluster; a joining node needs an empty data directory");
+            let message = format!(
+                "{address} belongs to another cluster; a joining node needs an empty data directory"
+            );
             return Err(Refusal::new(Reason::Invalid, message));
         }
-        let cluster = ours.ok_or_else(|| not_ready("the node that was asked to add it has no cluster".into()))?;
-        let request = wire::OfferRequest { join: true, level, ..self.offer_out(cluster, &members) };
+        let cluster = ours
+            .ok_or_else(|| not_ready("the node that was asked to add it has no cluster".into()))?;
+        let request = wire::OfferRequest {
+            join: true,
+            level,
+            ..self.offer_out(cluster, &members)
+        };
         let reply = self.send_offer(address, request).await.map_err(not_ready)?;
         if reply.accepted {
             Ok(probed)
         } else {
-            Err(Refusal::new(Reason::Invalid, format!("{address}: {}", reply.why)))
+            Err(Refusal::new(
+                Reason::Invalid,
+                format!("{address}: {}", reply.why),
+            ))
         }
     }
 
-    /// Forms the cluster that `--initial-cluster` lists, or waits until a cluster admits this node. Returns once there
-    /// is no message left to send.
+    /// Forms the cluster that `--initial-cluster` lists, or waits until a cluster admits this node.
+    /// Returns once there is no message left to send.
     pub async fn run(self, check: Check) {
         let Some(list) = self.0.list.clone() else {
             if self.0.identity.cluster().is_none() {
@@ -159,7 +204,10 @@ impl Forming {
                         tracing::info!("forming the cluster: {why}");
                         last_reason = why;
                     }
-                    let others: Vec<_> = forming.others().map(|(n, a)| (n.clone(), a.clone())).collect();
+                    let others: Vec<_> = forming
+                        .others()
+                        .map(|(n, a)| (n.clone(), a.clone()))
+                        .collect();
                     for (name, address) in others {
                         forming.on_answer(&name, self.ask(&address).await);
                     }
@@ -167,39 +215,59 @@ impl Forming {
                 }
                 Step::Record(members) => {
                     let id = ClusterId(self.0.rng.next_u128() | 1);
-                    let cluster = Cluster { id, origin: Origin::Forming, list_hash: self.list_hash(), members };
+                    let cluster = Cluster {
+                        id,
+                        origin: Origin::Forming,
+                        list_hash: self.list_hash(),
+                        members,
+                    };
                     let record = self.0.identity.change(|file| {
                         file.cluster.get_or_insert(cluster);
                     });
                     let record = record.await;
                     if let Err(error) = record {
-                        check.not_ready(Trouble::NO_CLUSTER, format!("the node file cannot be written: {error}"));
+                        check.not_ready(
+                            Trouble::NO_CLUSTER,
+                            format!("the node file cannot be written: {error}"),
+                        );
                         tokio::time::sleep(ASK_AGAIN).await;
                     }
                 }
                 Step::Offer(members) => {
-                    let Some(cluster) = self.0.identity.cluster() else { continue };
-                    // Report this node as healthy without waiting until every member has accepted the offer, because
-                    // the cluster exists now and needs only a majority of its members.
+                    let Some(cluster) = self.0.identity.cluster() else {
+                        continue;
+                    };
+                    // Report this node as healthy without waiting until every member has accepted
+                    // the offer, because the cluster exists now and needs only a majority of its
+                    // members.
                     check.ok();
                     for member in members {
                         let request = self.offer_out(cluster.id, &cluster.members);
                         match self.send_offer(&member.address, request).await {
                             Ok(reply) if reply.accepted => forming.settled(member.node_id),
-                            // A different node answers at this address now. That node is outside this cluster and will
-                            // never accept the offer, so stop offering.
-                            Ok(reply) if reply.node_id != member.node_id.0 => forming.settled(member.node_id),
+                            // A different node answers at this address now. That node is outside
+                            // this cluster and will never accept the offer, so stop offering.
+                            Ok(reply) if reply.node_id != member.node_id.0 => {
+                                forming.settled(member.node_id)
+                            }
                             Ok(reply) => {
                                 tracing::warn!(member = %member.name, "a member refuses the cluster: {}", reply.why)
                             }
-                            Err(why) => tracing::debug!("{} cannot be offered the cluster yet: {why}", member.name),
+                            Err(why) => tracing::debug!(
+                                "{} cannot be offered the cluster yet: {why}",
+                                member.name
+                            ),
                         }
                     }
                     tokio::time::sleep(ASK_AGAIN).await;
                 }
                 Step::Settle => {
                     let settle = |file: &mut crate::identity::NodeFile| {
-                        if let Some(cluster) = file.cluster.as_mut().filter(|c| c.origin == Origin::Forming) {
+                        if let Some(cluster) = file
+                            .cluster
+                            .as_mut()
+                            .filter(|c| c.origin == Origin::Forming)
+                        {
                             cluster.origin = Origin::Formed;
                         }
                     };
@@ -229,13 +297,22 @@ impl Forming {
     }
 
     pub(super) async fn ask(&self, address: &str) -> Result<ProbeAnswer, String> {
-        let request = self.stamped(wire::ProbeRequest { list_hash: self.list_hash(), supersession: None });
+        let request = self.stamped(wire::ProbeRequest {
+            list_hash: self.list_hash(),
+            supersession: None,
+        });
         let mut client = PeerClient::new(self.0.dial.channel(address));
         let reply = tokio::time::timeout(ASK_TIMEOUT, client.probe(request)).await;
-        let reply = reply.map_err(|_| "no answer in time".to_owned())?.map_err(text)?.into_inner();
+        let reply = reply
+            .map_err(|_| "no answer in time".to_owned())?
+            .map_err(text)?
+            .into_inner();
         let cluster = match reply.cluster_id.as_str() {
             "" => None,
-            id => Some(id.parse::<ClusterId>().map_err(|_| "its cluster id cannot be read".to_owned())?),
+            id => Some(
+                id.parse::<ClusterId>()
+                    .map_err(|_| "its cluster id cannot be read".to_owned())?,
+            ),
         };
         Ok(ProbeAnswer {
             node_id: NodeId(reply.node_id),
@@ -246,10 +323,17 @@ impl Forming {
         })
     }
 
-    async fn send_offer(&self, address: &str, request: wire::OfferRequest) -> Result<wire::OfferReply, String> {
+    async fn send_offer(
+        &self,
+        address: &str,
+        request: wire::OfferRequest,
+    ) -> Result<wire::OfferReply, String> {
         let mut client = PeerClient::new(self.0.dial.channel(address));
         let reply = tokio::time::timeout(ASK_TIMEOUT, client.offer(self.stamped(request))).await;
-        Ok(reply.map_err(|_| "no answer in time".to_owned())?.map_err(text)?.into_inner())
+        Ok(reply
+            .map_err(|_| "no answer in time".to_owned())?
+            .map_err(text)?
+            .into_inner())
     }
 
     fn stamped<T>(&self, message: T) -> tonic::Request<T> {
@@ -275,12 +359,15 @@ mod tests {
     use crate::process::health::Health;
     use crate::raft::fake_peer::Plain;
 
-    /// The node that offers the cluster must not wait for all members, because one of them may never accept the offer,
-    /// for example if its disk is lost.
+    /// The node that offers the cluster must not wait for all members, because one of them may
+    /// never accept the offer, for example if its disk is lost.
     #[tokio::test]
     async fn the_first_node_is_ready_before_all_took_its_offer() {
         const NOWHERE: &str = "127.0.0.1:1";
-        let env = Env { drive: Drive::Tasks, ..Env::production(FaultDisk::new(1).mount()) };
+        let env = Env {
+            drive: Drive::Tasks,
+            ..Env::production(FaultDisk::new(1).mount())
+        };
         let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();
         let nodes = [(identity.node_id(), "a"), (NodeId(2), "b")];
         let member = |(node_id, name): (NodeId, &str)| Member {
@@ -291,15 +378,39 @@ mod tests {
             kind: NodeKind::Separate,
         };
         let members = nodes.map(member).to_vec();
-        let cluster = Cluster { id: ClusterId(1), origin: Origin::Forming, list_hash: 0, members };
-        identity.change(|file| file.cluster = Some(cluster)).await.unwrap();
-        let members = nodes.map(|(_, name)| (name.to_owned(), NOWHERE.to_owned())).into();
-        let start = Start::Form(InitialCluster { members, token: String::new() });
-        let forming = Forming::new(identity, "a", NodeKind::Separate, NOWHERE, &start, Arc::new(Plain), env.rng);
+        let cluster = Cluster {
+            id: ClusterId(1),
+            origin: Origin::Forming,
+            list_hash: 0,
+            members,
+        };
+        identity
+            .change(|file| file.cluster = Some(cluster))
+            .await
+            .unwrap();
+        let members = nodes
+            .map(|(_, name)| (name.to_owned(), NOWHERE.to_owned()))
+            .into();
+        let start = Start::Form(InitialCluster {
+            members,
+            token: String::new(),
+        });
+        let forming = Forming::new(
+            identity,
+            "a",
+            NodeKind::Separate,
+            NOWHERE,
+            &start,
+            Arc::new(Plain),
+            env.rng,
+        );
 
         let health = Health::default();
         let check = health.check("cluster");
-        check.not_ready(Trouble::NO_CLUSTER, "forming the cluster: b has not answered yet");
+        check.not_ready(
+            Trouble::NO_CLUSTER,
+            "forming the cluster: b has not answered yet",
+        );
         tokio::select! {
             () = forming.run(check) => panic!("`run` must not return, because no node accepted the offer"),
             ready = eventually("the node is ready without b", async || health.ready()) => ready.unwrap(),

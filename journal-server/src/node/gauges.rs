@@ -1,5 +1,5 @@
-//! Metrics of this node's groups: positions, leadership, and how far followers lag behind. The gauges are set
-//! periodically, so that the append path does not have to set them.
+//! Metrics of this node's groups: positions, leadership, and how far followers lag behind. The
+//! gauges are set periodically, so that the append path does not have to set them.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use crate::node::checkpoints::{Trim, trim_of};
 use crate::process::metrics::{self, Gauge};
 use crate::state::TrimPolicy;
 
-/// The gauges of every group that ever ran in this process. A metrics recorder never removes a gauge, so obsolete
-/// gauges are set to 0. The groups that hold checkpoints have no gauges, because a new such group is created every few
-/// minutes, and their gauges would pile up.
+/// The gauges of every group that ever ran in this process. A metrics recorder never removes a
+/// gauge, so obsolete gauges are set to 0. The groups that hold checkpoints have no gauges, because
+/// a new such group is created every few minutes, and their gauges would pile up.
 #[derive(Default)]
 pub struct Gauges {
     groups: BTreeMap<u64, OfGroup>,
@@ -42,16 +42,29 @@ struct OfCheckpoints {
 
 impl Gauges {
     pub fn update(&mut self, node: &Node, groups: &Groups) {
-        let step_ms = groups.with_catalogue(|catalogue| catalogue.steps.last().map_or(0, |step| step.time_ms));
-        metrics::journal_exchange_step_seconds.series([]).set(step_ms as f64 / 1000.0);
+        let step_ms = groups
+            .with_catalogue(|catalogue| catalogue.steps.last().map_or(0, |step| step.time_ms));
+        metrics::journal_exchange_step_seconds
+            .series([])
+            .set(step_ms as f64 / 1000.0);
         let running = groups.all();
-        for group in running.iter().filter(|group| matches!(group.intake(), Intake::Entries { .. })) {
-            let of_group = self.groups.entry(group.id()).or_insert_with(|| OfGroup::new(&group.id().to_string()));
+        for group in running
+            .iter()
+            .filter(|group| matches!(group.intake(), Intake::Entries { .. }))
+        {
+            let of_group = self
+                .groups
+                .entry(group.id())
+                .or_insert_with(|| OfGroup::new(&group.id().to_string()));
             of_group.update_name(group.id(), groups.name_of(group.id()).unwrap_or_default());
             of_group.update(group);
             of_group.update_checkpoints(node, groups, group);
         }
-        for (_, closed) in self.groups.iter().filter(|(id, _)| !running.iter().any(|group| group.id() == **id)) {
+        for (_, closed) in self
+            .groups
+            .iter()
+            .filter(|(id, _)| !running.iter().any(|group| group.id() == **id))
+        {
             closed.reset();
         }
     }
@@ -72,9 +85,13 @@ impl OfGroup {
         }
     }
 
-    /// A journal's name changes when its filling is published, and when another journal replaces it.
+    /// A journal's name changes when its filling is published, and when another journal replaces
+    /// it.
     fn update_name(&mut self, id: u64, name: String) {
-        self.names.iter().filter(|(other, _)| **other != name).for_each(|(_, info)| info.set(0.0));
+        self.names
+            .iter()
+            .filter(|(other, _)| **other != name)
+            .for_each(|(_, info)| info.set(0.0));
         let info = || metrics::journal_info.series([id.to_string().as_str(), name.as_str()]);
         self.names.entry(name.clone()).or_insert_with(info).set(1.0);
     }
@@ -82,9 +99,13 @@ impl OfGroup {
     fn update(&mut self, group: &Group) {
         let progress = group.progress();
         let status = group.status();
-        let leads = matches!(group.leadership(), Leadership::Leading { .. } | Leadership::Transferring(_));
+        let leads = matches!(
+            group.leadership(),
+            Leadership::Leading { .. } | Leadership::Transferring(_)
+        );
         self.leads.set(f64::from(u8::from(leads)));
-        self.disk_bytes.set(group.replica().log().disk_bytes() as f64);
+        self.disk_bytes
+            .set(group.replica().log().disk_bytes() as f64);
         self.start.set(progress.start as f64);
         self.committed.set(progress.tail as f64);
         self.applied.set(progress.applied as f64);
@@ -93,11 +114,14 @@ impl OfGroup {
         }
         self.lags.values().for_each(|lag| lag.set(0.0));
         let own = group.replica().node();
-        for (node, member) in status.nodes.iter().filter(|(node, _)| leads && **node != own) {
-            let lag = self
-                .lags
-                .entry(member.name.clone())
-                .or_insert_with(|| metrics::journal_peer_lag_positions.series([&group.id().to_string(), &member.name]));
+        for (node, member) in status
+            .nodes
+            .iter()
+            .filter(|(node, _)| leads && **node != own)
+        {
+            let lag = self.lags.entry(member.name.clone()).or_insert_with(|| {
+                metrics::journal_peer_lag_positions.series([&group.id().to_string(), &member.name])
+            });
             let next = status.matched.get(node).map_or(0, |matched| matched + 1);
             lag.set(progress.tail.saturating_sub(next) as f64);
         }
@@ -107,28 +131,58 @@ impl OfGroup {
         let id = group.id();
         let (is_checkpointed, newest) = groups.with_catalogue(|catalogue| {
             let policy = catalogue.journals.get(&id).map(|record| record.policy);
-            let newest = catalogue.checkpoints(id).filter_map(|(_, it)| it.registered).last();
-            (policy == Some(TrimPolicy::Checkpointed) || newest.is_some(), newest)
+            let newest = catalogue
+                .checkpoints(id)
+                .filter_map(|(_, it)| it.registered)
+                .last();
+            (
+                policy == Some(TrimPolicy::Checkpointed) || newest.is_some(),
+                newest,
+            )
         });
         if !is_checkpointed {
             return;
         }
-        let gauges = self.checkpoints.get_or_insert_with(|| OfCheckpoints::new(&id.to_string()));
-        gauges.registered.set(newest.map_or(0.0, |it| it.time_ms as f64 / 1000.0));
+        let gauges = self
+            .checkpoints
+            .get_or_insert_with(|| OfCheckpoints::new(&id.to_string()));
+        gauges
+            .registered
+            .set(newest.map_or(0.0, |it| it.time_ms as f64 / 1000.0));
         gauges.bytes.set(newest.map_or(0.0, |it| it.bytes as f64));
         // A closed journal gets no further checkpoint, so its tail must not raise an alert.
-        let tail_bytes = group.replica().log().bytes_above(newest.map_or(0, |it| it.position));
-        gauges.tail_bytes.set(if group.progress().closed_at.is_some() { 0.0 } else { tail_bytes as f64 });
+        let tail_bytes = group
+            .replica()
+            .log()
+            .bytes_above(newest.map_or(0, |it| it.position));
+        gauges
+            .tail_bytes
+            .set(if group.progress().closed_at.is_some() {
+                0.0
+            } else {
+                tail_bytes as f64
+            });
         let waits = matches!(group.leadership(), Leadership::Leading { .. })
             && matches!(trim_of(node, groups, group), Trim::WaitsFor { .. });
         gauges.trim_waits.set(f64::from(u8::from(waits)));
     }
 
     fn reset(&self) {
-        let gauges = [&self.leads, &self.start, &self.committed, &self.applied, &self.quota, &self.disk_bytes];
+        let gauges = [
+            &self.leads,
+            &self.start,
+            &self.committed,
+            &self.applied,
+            &self.quota,
+            &self.disk_bytes,
+        ];
         let of_checkpoints = self.checkpoints.iter().flat_map(OfCheckpoints::all);
         let labelled = self.names.values().chain(self.lags.values());
-        gauges.into_iter().chain(labelled).chain(of_checkpoints).for_each(|gauge| gauge.set(0.0));
+        gauges
+            .into_iter()
+            .chain(labelled)
+            .chain(of_checkpoints)
+            .for_each(|gauge| gauge.set(0.0));
     }
 }
 
@@ -143,6 +197,11 @@ impl OfCheckpoints {
     }
 
     fn all(&self) -> [&Gauge; 4] {
-        [&self.registered, &self.bytes, &self.tail_bytes, &self.trim_waits]
+        [
+            &self.registered,
+            &self.bytes,
+            &self.tail_bytes,
+            &self.trim_waits,
+        ]
     }
 }

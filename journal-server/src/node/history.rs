@@ -1,4 +1,5 @@
-//! Recent samples for the charts of a node's live view, so that the page can draw them as soon as it is opened.
+//! Recent samples for the charts of a node's live view, so that the page can draw them as soon as
+//! it is opened.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::node::catalogue::Groups;
 
 /// Shortest time between two samples.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Number of samples that are kept: a quarter of an hour. With a hundred journals they take half a megabyte.
+/// Number of samples that are kept: a quarter of an hour. With a hundred journals they take half a
+/// megabyte.
 const SAMPLES: usize = 180;
 
 pub(super) struct Sample {
@@ -25,8 +27,18 @@ impl Sample {
     pub fn take(node: &Node, groups: &Groups, now: Instant) -> Sample {
         Sample {
             sync_p99_us: node.disk.sync_times().p99.as_micros() as u64,
-            append_p99_us: groups.shared().append_latencies.lock().get(now).p99.as_micros() as u64,
-            written_bytes: groups.all().iter().map(|it| (it.id(), it.replica().log().written_bytes())).collect(),
+            append_p99_us: groups
+                .shared()
+                .append_latencies
+                .lock()
+                .get(now)
+                .p99
+                .as_micros() as u64,
+            written_bytes: groups
+                .all()
+                .iter()
+                .map(|it| (it.id(), it.replica().log().written_bytes()))
+                .collect(),
         }
     }
 }
@@ -37,7 +49,11 @@ pub struct History(VecDeque<(Instant, Sample)>);
 impl History {
     /// Takes a sample if one is due.
     pub(super) fn sample_if_due(&mut self, now: Instant, take: impl FnOnce() -> Sample) {
-        if self.0.back().is_some_and(|(last, _)| now.duration_since(*last) < INTERVAL) {
+        if self
+            .0
+            .back()
+            .is_some_and(|(last, _)| now.duration_since(*last) < INTERVAL)
+        {
             return;
         }
         if self.0.len() == SAMPLES {
@@ -48,16 +64,32 @@ impl History {
 
     pub fn latencies(&self) -> LatencyHistory {
         LatencyHistory {
-            sync_p99_us: self.0.iter().map(|(_, sample)| sample.sync_p99_us).collect(),
-            append_p99_us: self.0.iter().map(|(_, sample)| sample.append_p99_us).collect(),
+            sync_p99_us: self
+                .0
+                .iter()
+                .map(|(_, sample)| sample.sync_p99_us)
+                .collect(),
+            append_p99_us: self
+                .0
+                .iter()
+                .map(|(_, sample)| sample.append_p99_us)
+                .collect(),
         }
     }
 
-    /// The journal's growth over the kept samples, in bytes per hour. 0 if trims removed more than was written.
+    /// The journal's growth over the kept samples, in bytes per hour. 0 if trims removed more than
+    /// was written.
     pub fn growth(&self, journal: u64) -> u64 {
-        let mut samples = self.0.iter().filter_map(|(at, sample)| Some((at, sample.written_bytes.get(&journal)?)));
-        let (Some((first, before)), Some((last, now))) = (samples.next(), samples.next_back()) else { return 0 };
-        (now.saturating_sub(*before) as f64 * 3600.0 / last.duration_since(*first).as_secs_f64()) as u64
+        let mut samples = self
+            .0
+            .iter()
+            .filter_map(|(at, sample)| Some((at, sample.written_bytes.get(&journal)?)));
+        let (Some((first, before)), Some((last, now))) = (samples.next(), samples.next_back())
+        else {
+            return 0;
+        };
+        (now.saturating_sub(*before) as f64 * 3600.0 / last.duration_since(*first).as_secs_f64())
+            as u64
     }
 }
 
@@ -77,8 +109,17 @@ mod tests {
             });
         }
         let latencies = history.latencies();
-        assert_eq!((latencies.sync_p99_us.len(), latencies.append_p99_us.len()), (SAMPLES, SAMPLES));
-        assert_eq!((latencies.sync_p99_us[0], latencies.append_p99_us[179]), (2700, 7190));
-        assert_eq!([1, 2, 3].map(|journal| history.growth(journal)), [3_600_000, 0, 0]);
+        assert_eq!(
+            (latencies.sync_p99_us.len(), latencies.append_p99_us.len()),
+            (SAMPLES, SAMPLES)
+        );
+        assert_eq!(
+            (latencies.sync_p99_us[0], latencies.append_p99_us[179]),
+            (2700, 7190)
+        );
+        assert_eq!(
+            [1, 2, 3].map(|journal| history.growth(journal)),
+            [3_600_000, 0, 0]
+        );
     }
 }

@@ -26,9 +26,16 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while this node is starting, so that it notices soon when it is ready.
 const EXCHANGE_INTERVAL_STARTING: Duration = Duration::from_millis(20);
 
-/// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
-/// leaderships away when the disk is slow or short of space, or a link is broken. Runs until the node stops.
-pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Check, stop: CancellationToken) {
+/// Exchanges health reports with the peers, adds up the disk space of the journals, decides
+/// readiness, and transfers leaderships away when the disk is slow or short of space, or a link is
+/// broken. Runs until the node stops.
+pub async fn run(
+    node: Arc<Node>,
+    groups: Arc<Groups>,
+    disk: Disk,
+    starting: Check,
+    stop: CancellationToken,
+) {
     let mut transfers = disk.transfers();
     let mut space_levels = disk.space_levels();
     let mut changes = Changes::default();
@@ -50,18 +57,24 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
             groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 let asked = Now::of(&own_groups.shared().env.wall_clock);
-                if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE_INTERVAL * 2).await {
+                if let Ok(control_reply::Kind::Health(health)) =
+                    peer.control(health, EXCHANGE_INTERVAL * 2).await
+                {
                     node.removal.on_report(&health);
                     node.clocks.lock().on_answer(id, asked, health.time_ms);
-                    // If a peer reports that this node is quarantined, believe it, provided that the peer has applied
-                    // at least as much of the catalogue as this node. Believe it even if other peers have applied more
-                    // and report no quarantine, because this peer may be the only one to know that this node lost
-                    // acknowledged entries.
-                    if health.you_are_quarantined && health.catalogue_applied >= own_groups.system().progress().applied
+                    // If a peer reports that this node is quarantined, believe it, provided that
+                    // the peer has applied at least as much of the catalogue as this node. Believe
+                    // it even if other peers have applied more and report no quarantine, because
+                    // this peer may be the only one to know that this node lost acknowledged
+                    // entries.
+                    if health.you_are_quarantined
+                        && health.catalogue_applied >= own_groups.system().progress().applied
                     {
                         own_groups.shared().peers.quarantined().on_report();
                     }
-                    node.links.lock().on_answer(id, &health.reaches, Instant::now());
+                    node.links
+                        .lock()
+                        .on_answer(id, &health.reaches, Instant::now());
                     node.on_report(NodeId(id), health);
                 }
             });
@@ -71,27 +84,40 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         node.clocks.lock().set_voters(voters.clone());
         node.peer_disks.lock().set_voters(voters);
         let quarantined = |id: &u64| groups.shared().peers.quarantined().contains(*id);
-        node.peer_disks.lock().set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
+        node.peer_disks
+            .lock()
+            .set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
         node.transfer_when_short_of_space(&groups).await;
         node.transfer_around_broken_link(&groups).await;
         node.transfer_as_last_resort(&groups).await;
-        // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that moment there may be no
-        // other node that is fit to lead, and the monitor repeats its request only rarely. So keep the request pending
-        // for as long as the disk stays slow.
+        // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that
+        // moment there may be no other node that is fit to lead, and the monitor repeats its
+        // request only rarely. So keep the request pending for as long as the disk stays slow.
         let health = disk.health();
         transfer_requested &= health >= DiskHealth::Slow;
         if transfer_requested && node.peer_disks.lock().should_transfer(health) {
             tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
-            groups.hand_over(|id| node.peer_disks.lock().is_better(id, health)).await;
+            groups
+                .hand_over(|id| node.peer_disks.lock().is_better(id, health))
+                .await;
             transfer_requested = false;
         }
         disk.set_peers_healthy(node.peer_disks.lock().may_exit());
-        disk.set_journal_bytes(groups.all().iter().map(|group| group.replica().log().disk_bytes()).sum());
+        disk.set_journal_bytes(
+            groups
+                .all()
+                .iter()
+                .map(|group| group.replica().log().disk_bytes())
+                .sum(),
+        );
         disk.keep_free_for(groups.checkpoint_sizes().into_values());
-        node.removal.on_report(&node.answer(NodeId(groups.shared().node()), &groups));
+        node.removal
+            .on_report(&node.answer(NodeId(groups.shared().node()), &groups));
         gauges.update(&node, &groups);
         let now = Instant::now();
-        node.history.lock().sample_if_due(now, || Sample::take(&node, &groups, now));
+        node.history
+            .lock()
+            .sample_if_due(now, || Sample::take(&node, &groups, now));
         if let Some(raise) = node.level_raise(&groups, &mut support)
             && raising.as_ref().is_none_or(JoinHandle::is_finished)
         {
@@ -104,14 +130,23 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
             }));
         }
         let missing_vote = readiness::missing_vote(&groups);
-        readiness.update(&node.health, readiness::troubles(node.is_removed(), &groups), missing_vote);
-        let pause = if readiness.is_starting() { EXCHANGE_INTERVAL_STARTING } else { EXCHANGE_INTERVAL };
+        readiness.update(
+            &node.health,
+            readiness::troubles(node.is_removed(), &groups),
+            missing_vote,
+        );
+        let pause = if readiness.is_starting() {
+            EXCHANGE_INTERVAL_STARTING
+        } else {
+            EXCHANGE_INTERVAL
+        };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             request = transfers.changed() => transfer_requested |= request.is_ok(),
-            // React at once if the space level changes, or if an entry arrives that only another leader would admit. In
-            // both cases clients may have to wait until this node has transferred its leaderships.
+            // React at once if the space level changes, or if an entry arrives that only another
+            // leader would admit. In both cases clients may have to wait until this node has
+            // transferred its leaderships.
             _ = space_levels.changed() => {}
             () = node.handover.wanted.notified() => {}
             () = tokio::time::sleep(pause) => {}

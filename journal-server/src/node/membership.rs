@@ -1,10 +1,11 @@
-//! The membership reconciler: changes the members of each Raft group that this node leads, step by step, until they
-//! match the catalogue. It also records the initial members in the catalogue.
+//! The membership reconciler: changes the members of each Raft group that this node leads, step by
+//! step, until they match the catalogue. It also records the initial members in the catalogue.
 //!
-//! The catalogue records which change of members is wanted. This module only executes that change, and computes each
-//! small step from the group's current membership. Every node runs the reconciler whenever the catalogue changes, and
-//! also on a timer: five times a second while a change of members is under way, and every ten seconds otherwise. So the
-//! next leader finishes what a dead leader left half-way.
+//! The catalogue records which change of members is wanted. This module only executes that change,
+//! and computes each small step from the group's current membership. Every node runs the reconciler
+//! whenever the catalogue changes, and also on a timer: five times a second while a change of
+//! members is under way, and every ten seconds otherwise. So the next leader finishes what a dead
+//! leader left half-way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,15 +25,16 @@ use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while a change is under way, or after a run that failed.
 const INTERVAL_BUSY: Duration = Duration::from_millis(200);
-/// `system`, the journal that stores the catalogue, keeps a copy of the catalogue (a version) for each change. `system`
-/// is trimmed once it holds more versions than this.
+/// `system`, the journal that stores the catalogue, keeps a copy of the catalogue (a version) for
+/// each change. `system` is trimmed once it holds more versions than this.
 const VERSIONS_MAX: usize = 256;
 /// With this many versions or fewer, `system` is never trimmed, however large they are.
 const VERSIONS_MIN: usize = 16;
-/// With more than `VERSIONS_MIN` versions, `system` is also trimmed once they use more memory than this.
+/// With more than `VERSIONS_MIN` versions, `system` is also trimmed once they use more memory than
+/// this.
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
-/// Longest time to wait for the catalogue's leader, or for one membership step; the next run tries again. The wait is
-/// bounded because it holds up the membership changes of all groups.
+/// Longest time to wait for the catalogue's leader, or for one membership step; the next run tries
+/// again. The wait is bounded because it holds up the membership changes of all groups.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
@@ -60,17 +62,20 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
     }
 }
 
-/// Runs the reconciler once, over every group that this node leads. Returns true if there is more to do soon.
+/// Runs the reconciler once, over every group that this node leads. Returns true if there is more
+/// to do soon.
 async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     // `get` fails only if the node is stopping, and then there is nothing to do.
-    let Ok(system) = groups.get(JournalId::SYSTEM.0) else { return Ok(false) };
+    let Ok(system) = groups.get(JournalId::SYSTEM.0) else {
+        return Ok(false);
+    };
     report_lost_entries(groups).await;
     redial_moved_members(groups);
     let leads = |group: &Arc<Group>| matches!(group.leadership(), Leadership::Leading { .. });
     let led: Vec<_> = groups.all().into_iter().filter(leads).collect();
     let Some(one) = led.first() else {
-        // This node leads no group, but may become a leader at any time. So run the reconciler often while a change is
-        // under way.
+        // This node leads no group, but may become a leader at any time. So run the reconciler
+        // often while a change is under way.
         return Ok(groups.with_catalogue(|catalogue| catalogue.change.is_some()));
     };
     if system.status().role == Role::Stopped {
@@ -82,9 +87,19 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
         record_initial_members(groups).await?;
         trim_old_versions(groups).await?;
     }
-    let Some(tail) = tokio::time::timeout(ANSWER_TIMEOUT, catalogue_tail(groups)).await?? else { return Ok(true) };
-    let has_applied = tokio::time::timeout(ANSWER_TIMEOUT, groups.applied(tail)).await.is_ok();
-    if !has_applied || groups.shared().peers.quarantined().contains(groups.shared().node()) {
+    let Some(tail) = tokio::time::timeout(ANSWER_TIMEOUT, catalogue_tail(groups)).await?? else {
+        return Ok(true);
+    };
+    let has_applied = tokio::time::timeout(ANSWER_TIMEOUT, groups.applied(tail))
+        .await
+        .is_ok();
+    if !has_applied
+        || groups
+            .shared()
+            .peers
+            .quarantined()
+            .contains(groups.shared().node())
+    {
         transfer_leaderships(groups, one).await;
         return Ok(false);
     }
@@ -103,14 +118,22 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     Ok(busy)
 }
 
-/// A leader that has lost its majority through a wrong address can take no step that corrects the address. So it
-/// connects to the addresses that the catalogue has now.
+/// A leader that has lost its majority through a wrong address can take no step that corrects the
+/// address. So it connects to the addresses that the catalogue has now.
 fn redial_moved_members(groups: &Groups) {
     groups.with_catalogue(|catalogue| {
         for group in groups.all().iter().filter(|_| catalogue.change.is_some()) {
             let status = group.status();
-            for (node, record) in catalogue.members.iter().filter(|_| status.role == Role::Leader) {
-                if status.nodes.get(node).is_some_and(|member| member.address != record.member.address) {
+            for (node, record) in catalogue
+                .members
+                .iter()
+                .filter(|_| status.role == Role::Leader)
+            {
+                if status
+                    .nodes
+                    .get(node)
+                    .is_some_and(|member| member.address != record.member.address)
+                {
                     group.replica().dial(*node, &record.member.address);
                 }
             }
@@ -127,17 +150,19 @@ async fn record_initial_members(groups: &Groups) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Trims `system` once it holds many versions of the catalogue. Each version is a copy of the whole catalogue, so older
-/// versions are never read. But until they are trimmed, they stay in memory, and the log writes them again into every
-/// new segment.
+/// Trims `system` once it holds many versions of the catalogue. Each version is a copy of the whole
+/// catalogue, so older versions are never read. But until they are trimmed, they stay in memory,
+/// and the log writes them again into every new segment.
 async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
     let system = groups.system();
     let log = system.replica().log();
     let versions = log.versions();
     let bytes: usize = versions.iter().map(|version| version.bytes.len()).sum();
-    let many = versions.len() > VERSIONS_MAX || (versions.len() > VERSIONS_MIN && bytes > VERSIONS_BYTES_MAX);
+    let many = versions.len() > VERSIONS_MAX
+        || (versions.len() > VERSIONS_MIN && bytes > VERSIONS_BYTES_MAX);
     let progress = system.progress();
-    // Wait until the entries of the previous trim are purged, because their versions are still counted until then.
+    // Wait until the entries of the previous trim are purged, because their versions are still
+    // counted until then.
     if many && (progress.start <= 1 || log.first_position() >= progress.start) {
         system.trim(progress.applied).await?;
         tracing::info!(
@@ -150,58 +175,77 @@ async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// If this node has detected that another node lost acknowledged entries, reports that node to the catalogue. Every run
-/// of the reconciler does so until the catalogue lists that node as quarantined. The report is repeated because the
-/// catalogue may have had no leader to record it.
+/// If this node has detected that another node lost acknowledged entries, reports that node to the
+/// catalogue. Every run of the reconciler does so until the catalogue lists that node as
+/// quarantined. The report is repeated because the catalogue may have had no leader to record it.
 async fn report_lost_entries(groups: &Groups) {
-    let found: BTreeSet<u64> =
-        groups.all().iter().flat_map(|group| group.replica().acknowledged().detected_losses()).collect();
-    let is_unreported =
-        |node: &u64| groups.with_catalogue(|it| it.members.contains_key(node) && !it.quarantined.contains(node));
+    let found: BTreeSet<u64> = groups
+        .all()
+        .iter()
+        .flat_map(|group| group.replica().acknowledged().detected_losses())
+        .collect();
+    let is_unreported = |node: &u64| {
+        groups.with_catalogue(|it| it.members.contains_key(node) && !it.quarantined.contains(node))
+    };
     for node in found.into_iter().filter(is_unreported) {
         report(groups, Command::Quarantine { node }).await;
     }
 }
 
-/// The current tail of the catalogue, confirmed by a quorum round of its group (ReadIndex). None while no leader is
-/// known.
+/// The current tail of the catalogue, confirmed by a quorum round of its group (ReadIndex). None
+/// while no leader is known.
 pub(super) async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
     let system = groups.system();
     if let Ok(tail) = system.check_tail().await.map(|confirmed| confirmed.tail) {
         return Ok(Some(tail));
     }
-    let Some((leader, member)) = system.status().leader else { return Ok(None) };
+    let Some((leader, member)) = system.status().leader else {
+        return Ok(None);
+    };
     let peer = groups.shared().peers.get(leader, &member.address);
     let mut client = JournalClient::new(peer.channel());
-    let request = peer.stamped(CheckTailRequest { journal_id: JournalId::SYSTEM.0, ..Default::default() });
+    let request = peer.stamped(CheckTailRequest {
+        journal_id: JournalId::SYSTEM.0,
+        ..Default::default()
+    });
     Ok(Some(client.check_tail(request).await?.into_inner().tail))
 }
 
-/// Transfers all leaderships of this node. Called when this node cannot execute changes of members, which only a
-/// group's leader can do. There are two causes: this node's copy of the catalogue is no longer updated, or this node is
-/// quarantined and must itself be replaced. The successor is chosen at random, because with a fixed choice, two nodes
-/// with the same problem could pass the leaderships to each other for ever. `led` is any group that this node leads,
-/// and its voters are the candidates.
+/// Transfers all leaderships of this node. Called when this node cannot execute changes of members,
+/// which only a group's leader can do. There are two causes: this node's copy of the catalogue is
+/// no longer updated, or this node is quarantined and must itself be replaced. The successor is
+/// chosen at random, because with a fixed choice, two nodes with the same problem could pass the
+/// leaderships to each other for ever. `led` is any group that this node leads, and its voters are
+/// the candidates.
 async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
     others.remove(&groups.shared().node());
-    // Transfer only if the other nodes that answer form a majority, because a successor must be elected without this
-    // node's vote.
+    // Transfer only if the other nodes that answer form a majority, because a successor must be
+    // elected without this node's vote.
     let suffice = |voters: &BTreeSet<u64>| 2 * voters.intersection(&others).count() > voters.len();
     if !view.configs.iter().all(suffice) {
         return;
     }
     let successors = successors(&view, &others);
     let chance = groups.shared().env.rng.next_u64() as usize;
-    if let Some(chosen) = successors.iter().copied().nth(chance % successors.len().max(1)) {
+    if let Some(chosen) = successors
+        .iter()
+        .copied()
+        .nth(chance % successors.len().max(1))
+    {
         tracing::warn!("this node cannot execute changes of members: transferring its leaderships");
         groups.hand_over(|node| node == chosen).await;
     }
 }
 
-/// Takes steps until the group has the members of the catalogue or must wait. Returns true if there is more to do soon.
-async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) -> anyhow::Result<bool> {
+/// Takes steps until the group has the members of the catalogue or must wait. Returns true if there
+/// is more to do soon.
+async fn steps(
+    groups: &Arc<Groups>,
+    group: &Arc<Group>,
+    catalogue: &Catalogue,
+) -> anyhow::Result<bool> {
     if catalogue.members.is_empty() {
         return Ok(true);
     }
@@ -211,36 +255,56 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
     for _ in 0..16 {
         let view = replica.view();
         let step = state::next_step(catalogue, &view);
-        // A node is removed from `system` (the catalogue's group) after all other groups, because a node that has left
-        // `system` can no longer change the members of the groups that it leads. But `system` does not wait for the
-        // other groups if it is already half-way through a change of voters (a joint configuration, with two voter
-        // sets). It finishes that change, whatever was requested since. Finishing is safe because the other groups
-        // removed the leaving nodes before `system` began the change.
+        // A node is removed from `system` (the catalogue's group) after all other groups, because a
+        // node that has left `system` can no longer change the members of the groups that it leads.
+        // But `system` does not wait for the other groups if it is already half-way through a
+        // change of voters (a joint configuration, with two voter sets). It finishes that change,
+        // whatever was requested since. Finishing is safe because the other groups removed the
+        // leaving nodes before `system` began the change.
         let begins = view.configs.len() < 2;
-        if group.id() == JournalId::SYSTEM.0 && begins && removes_node(&step, &view) && other_groups_pending(catalogue)
+        if group.id() == JournalId::SYSTEM.0
+            && begins
+            && removes_node(&step, &view)
+            && other_groups_pending(catalogue)
         {
             return Ok(true);
         }
         match &step {
             MemberStep::Done => {
-                let pending = catalogue.change.as_ref().filter(|change| change.groups.contains(&group.id()));
+                let pending = catalogue
+                    .change
+                    .as_ref()
+                    .filter(|change| change.groups.contains(&group.id()));
                 if let Some(change) = pending {
-                    tracing::info!(journal = group.name(), change = change.id, "change of members completed");
-                    let reconciled = Command::ChangeReconciled { change_id: change.id, group_id: group.id() };
+                    tracing::info!(
+                        journal = group.name(),
+                        change = change.id,
+                        "change of members completed"
+                    );
+                    let reconciled = Command::ChangeReconciled {
+                        change_id: change.id,
+                        group_id: group.id(),
+                    };
                     report(groups, reconciled).await;
                 }
                 return Ok(false);
             }
             MemberStep::WaitFor(nodes) => {
-                tracing::debug!(journal = group.name(), ?nodes, "waiting for learners to catch up");
+                tracing::debug!(
+                    journal = group.name(),
+                    ?nodes,
+                    "waiting for learners to catch up"
+                );
                 return Ok(true);
             }
-            // If the step removes the leader, the leader transfers its leadership first, and its successor takes the
-            // step. If every possible successor has a slow disk or is silent, the leader takes the step itself, and the
-            // others then elect a new leader. The leader must not wait for a healthy successor, because this change may
-            // be the one that replaces the slow disks.
+            // If the step removes the leader, the leader transfers its leadership first, and its
+            // successor takes the step. If every possible successor has a slow disk or is silent,
+            // the leader takes the step itself, and the others then elect a new leader. The leader
+            // must not wait for a healthy successor, because this change may be the one that
+            // replaces the slow disks.
             MemberStep::SetVoters(voters)
-                if !voters.contains(&own) && successors(&view, voters).into_iter().any(may_lead) =>
+                if !voters.contains(&own)
+                    && successors(&view, voters).into_iter().any(may_lead) =>
             {
                 let successors = successors(&view, voters);
                 let may = |node| successors.contains(&node) && may_lead(node);
@@ -256,8 +320,8 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
     Ok(true)
 }
 
-/// Takes one step. If a step is abandoned half-way for lack of a majority, the next run continues from the membership
-/// that the step left behind.
+/// Takes one step. If a step is abandoned half-way for lack of a majority, the next run continues
+/// from the membership that the step left behind.
 async fn take(replica: &Replica, step: &MemberStep) -> Result<(), CommandError> {
     match step {
         MemberStep::AddLearner { node, member } => replica.add_learner(*node, member.clone()).await,
@@ -268,15 +332,22 @@ async fn take(replica: &Replica, step: &MemberStep) -> Result<(), CommandError> 
     }
 }
 
-/// The possible successors: nodes that are voters before and after the change. A learner that is being promoted cannot
-/// lead yet, however much of the log it holds.
+/// The possible successors: nodes that are voters before and after the change. A learner that is
+/// being promoted cannot lead yet, however much of the log it holds.
 fn successors(view: &GroupView, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
-    view.configs.last().map(|now| now & voters).unwrap_or_default()
+    view.configs
+        .last()
+        .map(|now| now & voters)
+        .unwrap_or_default()
 }
 
 fn removes_node(step: &MemberStep, view: &GroupView) -> bool {
     match step {
-        MemberStep::SetVoters(voters) => !view.configs.iter().flatten().all(|node| voters.contains(node)),
+        MemberStep::SetVoters(voters) => !view
+            .configs
+            .iter()
+            .flatten()
+            .all(|node| voters.contains(node)),
         MemberStep::RemoveLearner { .. } => true,
         _ => false,
     }
@@ -284,10 +355,16 @@ fn removes_node(step: &MemberStep, view: &GroupView) -> bool {
 
 fn other_groups_pending(catalogue: &Catalogue) -> bool {
     let change = catalogue.change.as_ref();
-    change.is_some_and(|change| change.groups.iter().any(|group| *group != JournalId::SYSTEM.0))
+    change.is_some_and(|change| {
+        change
+            .groups
+            .iter()
+            .any(|group| *group != JournalId::SYSTEM.0)
+    })
 }
 
-/// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next run proposes it again.
+/// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next
+/// run proposes it again.
 async fn report(groups: &Groups, command: Command) {
     let answer = async {
         match groups.system().command(&command).await {
@@ -296,10 +373,14 @@ async fn report(groups: &Groups, command: Command) {
             Err(CommandError::Unknown(why)) => anyhow::bail!("{why}"),
             Err(CommandError::Refused(_)) => {}
         }
-        let Some((leader, member)) = groups.system().status().leader else { anyhow::bail!("no leader is known") };
+        let Some((leader, member)) = groups.system().status().leader else {
+            anyhow::bail!("no leader is known")
+        };
         let peer = groups.shared().peers.get(leader, &member.address);
         let mut client = PeerClient::new(peer.channel());
-        let request = peer.stamped(ProposeRequest { command: state::encode_command(&command) });
+        let request = peer.stamped(ProposeRequest {
+            command: state::encode_command(&command),
+        });
         let reply = client.propose(request).await?.into_inner();
         anyhow::ensure!(reply.accepted, "{}", reply.why);
         Ok(())
@@ -321,7 +402,10 @@ mod tests {
             caught_up: BTreeSet::from([1, 5, 7, 9]),
             ..GroupView::default()
         };
-        assert_eq!(successors(&view, &BTreeSet::from([1, 5, 7])), BTreeSet::from([5, 7]));
+        assert_eq!(
+            successors(&view, &BTreeSet::from([1, 5, 7])),
+            BTreeSet::from([5, 7])
+        );
         assert!(successors(&view, &BTreeSet::from([1])).is_empty());
     }
 }

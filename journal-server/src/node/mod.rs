@@ -1,5 +1,6 @@
-//! The state of this node that belongs to no single Raft group: identity, health, disk, and the health that its peers
-//! report. The loop that exchanges health reports and acts on them is in [`maintenance`].
+//! The state of this node that belongs to no single Raft group: identity, health, disk, and the
+//! health that its peers report. The loop that exchanges health reports and acts on them is in
+//! [`maintenance`].
 
 pub mod catalogue;
 mod changes;
@@ -71,20 +72,21 @@ pub struct Node {
     handover: Handover,
 }
 
-/// State of the leadership transfer for lack of space. If only the leader is short of disk space, it transfers its
-/// leaderships instead of refusing entries.
+/// State of the leadership transfer for lack of space. If only the leader is short of disk space,
+/// it transfers its leaderships instead of refusing entries.
 #[derive(Debug, Default)]
 struct Handover {
     /// Notified when an entry arrives that another leader would admit.
     wanted: Notify,
-    /// Set if the last transfer failed. While it is set, entries are refused for lack of space instead of being
-    /// redirected to the next leader, because clients must not retry for ever.
+    /// Set if the last transfer failed. While it is set, entries are refused for lack of space
+    /// instead of being redirected to the next leader, because clients must not retry for ever.
     failed: AtomicBool,
 }
 
-/// Whether this node was removed from its cluster. Its own copy of the catalogue cannot tell, because a removed node
-/// may never receive the entries that remove it. So each peer, when it answers a health report, says whether this node
-/// was removed. This node trusts the peer that has applied the catalogue furthest.
+/// Whether this node was removed from its cluster. Its own copy of the catalogue cannot tell,
+/// because a removed node may never receive the entries that remove it. So each peer, when it
+/// answers a health report, says whether this node was removed. This node trusts the peer that has
+/// applied the catalogue furthest.
 #[derive(Debug, Default)]
 struct RemovalStatus {
     /// How far the trusted peer had applied the catalogue when it answered.
@@ -95,11 +97,12 @@ struct RemovalStatus {
 impl RemovalStatus {
     fn on_report(&self, health: &NodeHealth) {
         let mut as_of = self.as_of.lock();
-        // Accept only a report that is based on more of the catalogue than the last accepted one. `as_of` begins at 0,
-        // so this also ignores a node that has applied nothing.
+        // Accept only a report that is based on more of the catalogue than the last accepted one.
+        // `as_of` begins at 0, so this also ignores a node that has applied nothing.
         if health.catalogue_applied > *as_of {
             *as_of = health.catalogue_applied;
-            let changed = |before: &mut bool| std::mem::replace(before, health.you_left) != health.you_left;
+            let changed =
+                |before: &mut bool| std::mem::replace(before, health.you_left) != health.you_left;
             if self.removed.send_if_modified(changed) && health.you_left {
                 tracing::warn!(
                     trouble = %Trouble::NODE_REMOVED,
@@ -119,7 +122,8 @@ struct Urgent {
 
 impl Urgent {
     fn new() -> Urgent {
-        let counter = |outcome: &'static str| metrics::journal_urgent_entries_total.series([outcome]);
+        let counter =
+            |outcome: &'static str| metrics::journal_urgent_entries_total.series([outcome]);
         Urgent {
             urgent_rate_limit: Mutex::new(UrgentRateLimit::new(Instant::now())),
             admitted: counter("admitted"),
@@ -161,8 +165,8 @@ impl Node {
         })
     }
 
-    /// Marks this node as not ready, so that clients go to another node. The mark stays until the returned check is
-    /// dropped.
+    /// Marks this node as not ready, so that clients go to another node. The mark stays until the
+    /// returned check is dropped.
     pub fn stopping(&self) -> Check {
         let check = self.health.check("stop");
         check.not_ready(Trouble::STOPPING, "this node is stopping");
@@ -185,17 +189,35 @@ impl Node {
         }
     }
 
-    /// The health report as an answer to `node`. It also tells `node` whether it still belongs to the cluster.
+    /// The health report as an answer to `node`. It also tells `node` whether it still belongs to
+    /// the cluster.
     pub fn answer(&self, node: NodeId, groups: &Groups) -> NodeHealth {
-        // Read `applied` before the catalogue, so that `you_left` reflects every entry below that position.
+        // Read `applied` before the catalogue, so that `you_left` reflects every entry below that
+        // position.
         let catalogue_applied = groups.system().progress().applied;
         let you_left = groups.with_catalogue(|catalogue| catalogue.removed.contains(&node.0));
-        // `node` also counts as quarantined if this node, as a leader, has detected that `node` lost entries. The
-        // catalogue may not say so yet, because it may have no leader to record the loss.
-        let you_are_quarantined = groups.all().iter().any(|it| it.replica().acknowledged().is_quarantined(node.0));
-        let reaches = self.links.lock().reached(Instant::now()).into_iter().collect();
+        // `node` also counts as quarantined if this node, as a leader, has detected that `node`
+        // lost entries. The catalogue may not say so yet, because it may have no leader to record
+        // the loss.
+        let you_are_quarantined = groups
+            .all()
+            .iter()
+            .any(|it| it.replica().acknowledged().is_quarantined(node.0));
+        let reaches = self
+            .links
+            .lock()
+            .reached(Instant::now())
+            .into_iter()
+            .collect();
         let time_ms = groups.shared().env.wall_clock.now_ms();
-        NodeHealth { catalogue_applied, you_left, you_are_quarantined, reaches, time_ms, ..self.health_report(groups) }
+        NodeHealth {
+            catalogue_applied,
+            you_left,
+            you_are_quarantined,
+            reaches,
+            time_ms,
+            ..self.health_report(groups)
+        }
     }
 
     /// Whether this node was removed from its cluster, as far as other nodes have reported.
@@ -208,22 +230,44 @@ impl Node {
     }
 
     pub fn on_report(&self, from: NodeId, health: NodeHealth) {
-        self.checks.lock().on_report(from.0, &health, Instant::now());
+        self.checks
+            .lock()
+            .on_report(from.0, &health, Instant::now());
         let space_level = SpaceLevel::from_wire(health.space_level);
         let disk = DiskHealth::from_wire(health.disk);
-        let NodeHealth { level, checkpoints_held, leads_last, .. } = health;
-        let report = DiskReport { at: Instant::now(), space_level, disk, level, checkpoints_held, leads_last };
+        let NodeHealth {
+            level,
+            checkpoints_held,
+            leads_last,
+            ..
+        } = health;
+        let report = DiskReport {
+            at: Instant::now(),
+            space_level,
+            disk,
+            level,
+            checkpoints_held,
+            leads_last,
+        };
         self.peer_disks.lock().on_report(from.0, report);
     }
 
-    /// Whether entries (`urgent` or ordinary) are refused, because too few of the nodes that answer have space.
+    /// Whether entries (`urgent` or ordinary) are refused, because too few of the nodes that answer
+    /// have space.
     fn is_short_of_space(&self, urgent: bool) -> bool {
-        !self.peer_disks.lock().admit(self.disk.space_level(), urgent)
+        !self
+            .peer_disks
+            .lock()
+            .admit(self.disk.space_level(), urgent)
     }
 
-    /// The voters that must still receive this checkpoint before the entries that it covers are trimmed.
+    /// The voters that must still receive this checkpoint before the entries that it covers are
+    /// trimmed.
     fn lack_checkpoint(&self, checkpoint: u64, groups: &Groups) -> BTreeSet<u64> {
-        let mut nodes = self.peer_disks.lock().lack_checkpoint(checkpoint, self.disk.space_level());
+        let mut nodes = self
+            .peer_disks
+            .lock()
+            .lack_checkpoint(checkpoint, self.disk.space_level());
         if !groups.checkpoints_held().contains(&checkpoint) {
             nodes.insert(self.identity.node_id().0);
         }
@@ -239,14 +283,16 @@ impl Node {
         let own = self.disk.space_level();
         let peer_disks = self.peer_disks.lock();
         if peer_disks.can_take_over(own, urgent) && !self.handover.failed.load(Ordering::Relaxed) {
-            // Wake the maintenance loop, which transfers the leadership. The refusal `moved` makes the client send the
-            // entry again, and find the next leader.
+            // Wake the maintenance loop, which transfers the leadership. The refusal `moved` makes
+            // the client send the entry again, and find the next leader.
             self.handover.wanted.notify_one();
             return Some(refusal::moved(None));
         }
         let out_of_space = |why| Some(Refusal::new(Reason::OutOfSpace, why));
         if !own.admits(urgent) {
-            return out_of_space(format!("the leader's disk is short of space (level: {own})"));
+            return out_of_space(format!(
+                "the leader's disk is short of space (level: {own})"
+            ));
         }
         if peer_disks.admit(own, urgent) {
             None
@@ -255,40 +301,73 @@ impl Node {
         }
     }
 
-    /// If only this node is short of disk space, transfers its leaderships to nodes that have enough.
+    /// If only this node is short of disk space, transfers its leaderships to nodes that have
+    /// enough.
     async fn transfer_when_short_of_space(&self, groups: &Groups) {
-        let failed = self.peer_disks.lock().can_take_over(self.disk.space_level(), false)
-            && !groups.hand_over(|id| self.peer_disks.lock().has_space_to_lead(id)).await;
+        let failed = self
+            .peer_disks
+            .lock()
+            .can_take_over(self.disk.space_level(), false)
+            && !groups
+                .hand_over(|id| self.peer_disks.lock().has_space_to_lead(id))
+                .await;
         self.handover.failed.store(failed, Ordering::Relaxed);
     }
 
-    /// If another voter reaches members that this node does not, transfers this node's leaderships there.
+    /// If another voter reaches members that this node does not, transfers this node's leaderships
+    /// there.
     async fn transfer_around_broken_link(&self, groups: &Groups) {
-        let mut better = self.links.lock().better_leaders(groups.shared().node(), Instant::now());
+        let mut better = self
+            .links
+            .lock()
+            .better_leaders(groups.shared().node(), Instant::now());
         better.retain(|id| self.peer_disks.lock().has_space_to_lead(*id));
         let has_successor = |group: &Arc<Group>| {
-            group.transferable_term().is_some() && group.status().configs.iter().flatten().any(|id| better.contains(id))
+            group.transferable_term().is_some()
+                && group
+                    .status()
+                    .configs
+                    .iter()
+                    .flatten()
+                    .any(|id| better.contains(id))
         };
         if !better.is_empty() && groups.all().iter().any(has_successor) {
-            tracing::warn!("another voter reaches more members than this node: giving leadership away");
+            tracing::warn!(
+                "another voter reaches more members than this node: giving leadership away"
+            );
             groups.hand_over(|id| better.contains(&id)).await;
         }
     }
 
-    /// If this node leads only as a last resort, transfers its leaderships to a voter that is fit to lead.
+    /// If this node leads only as a last resort, transfers its leaderships to a voter that is fit
+    /// to lead.
     async fn transfer_as_last_resort(&self, groups: &Groups) {
-        let Some(last_resort) = &self.last_resort else { return };
+        let Some(last_resort) = &self.last_resort else {
+            return;
+        };
         let successors = {
             let now = Instant::now();
             let mut last_resort = last_resort.lock();
             let as_good = self.links.lock().as_good(groups.shared().node(), now);
             let disks = self.peer_disks.lock();
             let mut fit = disks.willing();
-            if fit.is_empty() && disks.has_other_voters() && !std::mem::replace(&mut last_resort.has_warned, true) {
-                tracing::warn!("every voter leads only as a last resort, so that setting has no effect");
+            if fit.is_empty()
+                && disks.has_other_voters()
+                && !std::mem::replace(&mut last_resort.has_warned, true)
+            {
+                tracing::warn!(
+                    "every voter leads only as a last resort, so that setting has no effect"
+                );
             }
             fit.retain(|id| disks.has_space_to_lead(*id) && as_good.contains(id));
-            last_resort.successors(&fit, groups.all().iter().any(|group| group.transferable_term().is_some()), now)
+            last_resort.successors(
+                &fit,
+                groups
+                    .all()
+                    .iter()
+                    .any(|group| group.transferable_term().is_some()),
+                now,
+            )
         };
         if !successors.is_empty() {
             tracing::info!("this node leads only as a last resort: giving leadership away");
@@ -304,12 +383,20 @@ impl Node {
             Err(_) => self.forming.ask(address).await,
             answer => answer,
         };
-        let silent = |why| Refusal::new(Reason::Invalid, format!("no node answers at {address} ({why}): {advice}"));
+        let silent = |why| {
+            Refusal::new(
+                Reason::Invalid,
+                format!("no node answers at {address} ({why}): {advice}"),
+            )
+        };
         let there = answer.map_err(silent)?;
         if there.node_id.0 == id {
             return Ok(());
         }
-        let why = format!("another node, {} ({}), answers at {address}: {advice}", there.name, there.node_id);
+        let why = format!(
+            "another node, {} ({}), answers at {address}: {advice}",
+            there.name, there.node_id
+        );
         Err(Refusal::new(Reason::Invalid, why))
     }
 
@@ -318,7 +405,11 @@ impl Node {
         let space = self.disk.space();
         let syncs = self.disk.sync_times();
         wire::StatusReply {
-            cluster_id: self.identity.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
+            cluster_id: self
+                .identity
+                .cluster_id()
+                .map(|id| id.to_string())
+                .unwrap_or_default(),
             node_id: self.identity.node_id().0,
             name: self.name.clone(),
             kind: self.kind.into(),
@@ -348,7 +439,11 @@ impl Node {
     }
 
     /// Makes the node at `address` join this cluster. It becomes a member only by a later command.
-    pub async fn admit_joining(&self, address: &str, groups: &Groups) -> Result<(u64, crate::state::Member), Refusal> {
+    pub async fn admit_joining(
+        &self,
+        address: &str,
+        groups: &Groups,
+    ) -> Result<(u64, crate::state::Member), Refusal> {
         let (members, level) = groups.with_catalogue(|catalogue| {
             let members = catalogue.members.iter().map(|(node, record)| Member {
                 node_id: NodeId(*node),
@@ -360,7 +455,11 @@ impl Node {
             (members.collect(), catalogue.level)
         });
         let joining = self.forming.admit(address, members, level).await?;
-        let member = crate::state::Member { name: joining.name, address: address.to_owned(), kind: joining.kind };
+        let member = crate::state::Member {
+            name: joining.name,
+            address: address.to_owned(),
+            kind: joining.kind,
+        };
         Ok((joining.node_id.0, member))
     }
 }
@@ -375,8 +474,13 @@ impl Admission for Node {
     }
 
     fn reluctance(&self) -> u32 {
-        let is_unfit = self.disk.health() >= DiskHealth::Slow || self.disk.space_level() > SpaceLevel::Ok;
-        if is_unfit { 2 } else { self.last_resort.is_some().into() }
+        let is_unfit =
+            self.disk.health() >= DiskHealth::Slow || self.disk.space_level() > SpaceLevel::Ok;
+        if is_unfit {
+            2
+        } else {
+            self.last_resort.is_some().into()
+        }
     }
 
     fn time_ms(&self, clock: &WallClock) -> Option<u64> {
@@ -399,9 +503,15 @@ impl Admission for Node {
         if let Some(refusal) = self.lacks_space(true) {
             return refuse(refusal);
         }
-        if let Err(wait) = self.urgent.urgent_rate_limit.lock().pay(bytes, Instant::now()) {
-            let message =
-                format!("disk space is low, and urgent entries reached their rate limit: try again in {wait:.1?}");
+        if let Err(wait) = self
+            .urgent
+            .urgent_rate_limit
+            .lock()
+            .pay(bytes, Instant::now())
+        {
+            let message = format!(
+                "disk space is low, and urgent entries reached their rate limit: try again in {wait:.1?}"
+            );
             return refuse(Refusal::new(Reason::Rate, message));
         }
         self.urgent.admitted.increment(1);

@@ -1,8 +1,9 @@
-//! Keeps what the other members report of their disks, checkpoints and feature levels, and decides from these reports
-//! whether this node may admit entries, trim, transfer leaderships, or exit when its disk hangs. It does no I/O.
+//! Keeps what the other members report of their disks, checkpoints and feature levels, and decides
+//! from these reports whether this node may admit entries, trim, transfer leaderships, or exit when
+//! its disk hangs. It does no I/O.
 //!
-//! Decisions about disks and checkpoints ignore the reports of learners and of quarantined nodes, because these nodes
-//! do not count towards a majority.
+//! Decisions about disks and checkpoints ignore the reports of learners and of quarantined nodes,
+//! because these nodes do not count towards a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::process::disk::{DiskHealth, SpaceLevel};
 
-/// Age at which a member's last report no longer counts. The member is then called silent. Members report every 500 ms,
-/// so a silent member has missed several reports.
+/// Age at which a member's last report no longer counts. The member is then called silent. Members
+/// report every 500 ms, so a silent member has missed several reports.
 pub const SILENCE: Duration = Duration::from_secs(2);
 
 /// The last report of a member.
@@ -52,13 +53,16 @@ impl PeerDisks {
     }
 
     fn recent_report(&self, node: u64) -> Option<&DiskReport> {
-        self.reports.get(&node).filter(|report| report.at.elapsed() < SILENCE)
+        self.reports
+            .get(&node)
+            .filter(|report| report.at.elapsed() < SILENCE)
     }
 
-    /// The last report of a member that is not quarantined. A quarantined member counts as silent, however healthy its
-    /// disk is, because no entry can be committed with its help.
+    /// The last report of a member that is not quarantined. A quarantined member counts as silent,
+    /// however healthy its disk is, because no entry can be committed with its help.
     fn counted(&self, node: u64) -> Option<&DiskReport> {
-        self.recent_report(node).filter(|_| !self.quarantined.contains(&node))
+        self.recent_report(node)
+            .filter(|_| !self.quarantined.contains(&node))
     }
 
     pub fn is_reachable(&self, node: u64) -> bool {
@@ -74,24 +78,37 @@ impl PeerDisks {
         self.counted(node).map(|report| report.disk)
     }
 
-    /// The newest feature level that a member supports. `None` if it has not reported recently, because it may now run
-    /// a release with a lower level.
+    /// The newest feature level that a member supports. `None` if it has not reported recently,
+    /// because it may now run a release with a lower level.
     pub fn level(&self, node: u64) -> Option<u32> {
         Some(self.recent_report(node)?.level)
     }
 
-    /// The other voters that must receive this checkpoint before the entries that it covers are trimmed. These are the
-    /// voters whose recent report lacks the checkpoint. Silent voters are included, too, until a majority (counting
-    /// this node) holds the checkpoint. A voter that was down gets the checkpoint from the others when it returns.
+    /// The other voters that must receive this checkpoint before the entries that it covers are
+    /// trimmed. These are the voters whose recent report lacks the checkpoint. Silent voters are
+    /// included, too, until a majority (counting this node) holds the checkpoint. A voter that was
+    /// down gets the checkpoint from the others when it returns.
     ///
-    /// While this node (whose space level is `own`) or another voter is short of disk space, the result is empty as
-    /// soon as a majority holds the checkpoint. A voter with a full disk cannot store the checkpoint until the trim
-    /// frees space. If the trim waited for that voter, the other disks would fill up, too.
+    /// While this node (whose space level is `own`) or another voter is short of disk space, the
+    /// result is empty as soon as a majority holds the checkpoint. A voter with a full disk cannot
+    /// store the checkpoint until the trim frees space. If the trim waited for that voter, the
+    /// other disks would fill up, too.
     pub fn lack_checkpoint(&self, checkpoint: u64, own: SpaceLevel) -> BTreeSet<u64> {
-        let holds = |node: &u64| self.counted(*node).map(|report| report.checkpoints_held.contains(&checkpoint));
-        let holders = self.voters.iter().filter(|node| holds(node) == Some(true)).count();
+        let holds = |node: &u64| {
+            self.counted(*node)
+                .map(|report| report.checkpoints_held.contains(&checkpoint))
+        };
+        let holders = self
+            .voters
+            .iter()
+            .filter(|node| holds(node) == Some(true))
+            .count();
         let is_held_by_majority = 2 * (holders + 1) > self.voters.len() + 1;
-        let mut space_levels = self.voters.iter().filter_map(|node| self.space_level(*node)).chain([own]);
+        let mut space_levels = self
+            .voters
+            .iter()
+            .filter_map(|node| self.space_level(*node))
+            .chain([own]);
         if is_held_by_majority && space_levels.any(|space_level| space_level > SpaceLevel::Ok) {
             return BTreeSet::new();
         }
@@ -99,36 +116,46 @@ impl PeerDisks {
         self.voters.iter().filter(lacks).copied().collect()
     }
 
-    /// Whether a majority of the voters has disk space for an entry, which is `urgent` or ordinary. `own` is this
-    /// node's space level.
+    /// Whether a majority of the voters has disk space for an entry, which is `urgent` or ordinary.
+    /// `own` is this node's space level.
     ///
-    /// While all reporting members have enough space, silent members count as having enough, too, because detecting
-    /// dead members is Raft's job. Once a member is short of space, silent members count as full. If they are dead, a
-    /// commit may need the member that is short of space. An admitted entry that this member cannot store would then
-    /// wait for ever.
+    /// While all reporting members have enough space, silent members count as having enough, too,
+    /// because detecting dead members is Raft's job. Once a member is short of space, silent
+    /// members count as full. If they are dead, a commit may need the member that is short of
+    /// space. An admitted entry that this member cannot store would then wait for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
         let others = self.voters.iter().map(|node| self.space_level(*node));
         let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();
-        let one_is_short = space_levels.iter().flatten().any(|space_level| !space_level.admits(urgent));
+        let one_is_short = space_levels
+            .iter()
+            .flatten()
+            .any(|space_level| !space_level.admits(urgent));
         let has_space = |space_level: &&Option<SpaceLevel>| {
             space_level.map_or(!one_is_short, |space_level| space_level.admits(urgent))
         };
         space_levels.iter().filter(has_space).count() * 2 > space_levels.len()
     }
 
-    /// Whether a leadership may be transferred to `node`. It must have reported recently, and its disk must be better
-    /// than `Slow`, because with a slow disk it would transfer the leadership away again.
+    /// Whether a leadership may be transferred to `node`. It must have reported recently, and its
+    /// disk must be better than `Slow`, because with a slow disk it would transfer the leadership
+    /// away again.
     pub fn may_lead(&self, node: u64) -> bool {
         self.disk(node).is_some_and(|disk| disk < DiskHealth::Slow)
     }
 
     pub fn leads_last(&self, node: u64) -> bool {
-        self.reports.get(&node).is_some_and(|report| report.leads_last)
+        self.reports
+            .get(&node)
+            .is_some_and(|report| report.leads_last)
     }
 
     /// The other voters that do not lead only as a last resort.
     pub fn willing(&self) -> BTreeSet<u64> {
-        self.voters.iter().copied().filter(|node| !self.leads_last(*node)).collect()
+        self.voters
+            .iter()
+            .copied()
+            .filter(|node| !self.leads_last(*node))
+            .collect()
     }
 
     pub fn has_other_voters(&self) -> bool {
@@ -140,15 +167,18 @@ impl PeerDisks {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
     }
 
-    /// Whether another leader would admit an entry (`urgent` or ordinary) that this node must refuse. This is true if
-    /// this node's space level (`own`) refuses the entry, a majority has space for it, and another voter is fit to
-    /// lead.
+    /// Whether another leader would admit an entry (`urgent` or ordinary) that this node must
+    /// refuse. This is true if this node's space level (`own`) refuses the entry, a majority has
+    /// space for it, and another voter is fit to lead.
     pub fn can_take_over(&self, own: SpaceLevel, urgent: bool) -> bool {
-        !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_space_to_lead(*node))
+        !own.admits(urgent)
+            && self.admit(own, urgent)
+            && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
 
-    /// Whether `node` should take over from this node, whose disk (`own`) is slow or hangs. If this node's disk hangs,
-    /// the disk of `node` may be `Ok` or `Degraded`. If this node's disk is only slow, the disk of `node` must be `Ok`.
+    /// Whether `node` should take over from this node, whose disk (`own`) is slow or hangs. If this
+    /// node's disk hangs, the disk of `node` may be `Ok` or `Degraded`. If this node's disk is only
+    /// slow, the disk of `node` must be `Ok`.
     pub fn is_better(&self, node: u64, own: DiskHealth) -> bool {
         match own {
             DiskHealth::Failed => self.may_lead(node),
@@ -161,16 +191,17 @@ impl PeerDisks {
         self.voters.iter().filter(|node| counts(**node)).count() * 2 > self.voters.len() + 1
     }
 
-    /// Whether this node may exit when its disk hangs. It may if the other voters with usable disks form a majority. If
-    /// all nodes share storage that hangs, no such majority exists, and they all keep running: the cluster is then
-    /// merely slow, whereas their exit would take it down.
+    /// Whether this node may exit when its disk hangs. It may if the other voters with usable disks
+    /// form a majority. If all nodes share storage that hangs, no such majority exists, and they
+    /// all keep running: the cluster is then merely slow, whereas their exit would take it down.
     pub fn may_exit(&self) -> bool {
         self.others_form_majority(|node| self.may_lead(node))
     }
 
-    /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node with a better disk.
-    /// The other voters must form a majority without this node. Otherwise a transfer is useless, because every entry,
-    /// and the vote for the next leader, would still have to be written to this node's disk.
+    /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node
+    /// with a better disk. The other voters must form a majority without this node. Otherwise a
+    /// transfer is useless, because every entry, and the vote for the next leader, would still have
+    /// to be written to this node's disk.
     pub fn should_transfer(&self, own: DiskHealth) -> bool {
         self.others_form_majority(|node| self.counted(node).is_some())
             && self.voters.iter().any(|node| self.is_better(*node, own))
@@ -187,7 +218,11 @@ mod tests {
         others.set_voters([2, 3].into());
         for (node, report) in (2..).zip(report) {
             let (space_level, disk) = report.unwrap_or((SpaceLevel::Ok, DiskHealth::Ok));
-            let ago = if report.is_some() { Duration::ZERO } else { SILENCE };
+            let ago = if report.is_some() {
+                Duration::ZERO
+            } else {
+                SILENCE
+            };
             let at = Instant::now() - ago;
             others.on_report(
                 node,
@@ -207,23 +242,66 @@ mod tests {
     #[test]
     fn an_entry_is_admitted_only_if_a_majority_has_space() {
         let space_level = |space_level| Some((space_level, DiskHealth::Ok));
-        // This node's space level, those of the others, and whether ordinary and urgent entries are admitted.
+        // This node's space level, those of the others, and whether ordinary and urgent entries are
+        // admitted.
         let table = [
             // A new leader has no reports yet.
             (SpaceLevel::Ok, [None, None], true, true),
-            (SpaceLevel::Ok, [space_level(SpaceLevel::Floor), space_level(SpaceLevel::Ok)], true, true),
-            (SpaceLevel::Ok, [space_level(SpaceLevel::Low), None], false, true),
-            (SpaceLevel::Ok, [space_level(SpaceLevel::Low), space_level(SpaceLevel::Low)], false, true),
-            (SpaceLevel::Ok, [space_level(SpaceLevel::Urgent), None], false, false),
-            (SpaceLevel::Ok, [space_level(SpaceLevel::Urgent), space_level(SpaceLevel::Reserve)], false, false),
-            // Only this node is short of space. `admit` asks only whether a majority has space, because another node
-            // can then take over.
-            (SpaceLevel::Low, [space_level(SpaceLevel::Ok), space_level(SpaceLevel::Ok)], true, true),
-            (SpaceLevel::Low, [space_level(SpaceLevel::Ok), None], false, true),
+            (
+                SpaceLevel::Ok,
+                [space_level(SpaceLevel::Floor), space_level(SpaceLevel::Ok)],
+                true,
+                true,
+            ),
+            (
+                SpaceLevel::Ok,
+                [space_level(SpaceLevel::Low), None],
+                false,
+                true,
+            ),
+            (
+                SpaceLevel::Ok,
+                [space_level(SpaceLevel::Low), space_level(SpaceLevel::Low)],
+                false,
+                true,
+            ),
+            (
+                SpaceLevel::Ok,
+                [space_level(SpaceLevel::Urgent), None],
+                false,
+                false,
+            ),
+            (
+                SpaceLevel::Ok,
+                [
+                    space_level(SpaceLevel::Urgent),
+                    space_level(SpaceLevel::Reserve),
+                ],
+                false,
+                false,
+            ),
+            // Only this node is short of space. `admit` asks only whether a majority has space,
+            // because another node can then take over.
+            (
+                SpaceLevel::Low,
+                [space_level(SpaceLevel::Ok), space_level(SpaceLevel::Ok)],
+                true,
+                true,
+            ),
+            (
+                SpaceLevel::Low,
+                [space_level(SpaceLevel::Ok), None],
+                false,
+                true,
+            ),
         ];
         for (own, report, ordinary, urgent) in table {
             let others = others(report);
-            assert_eq!((others.admit(own, false), others.admit(own, true)), (ordinary, urgent), "{own}, {report:?}");
+            assert_eq!(
+                (others.admit(own, false), others.admit(own, true)),
+                (ordinary, urgent),
+                "{own}, {report:?}"
+            );
         }
     }
 
@@ -237,10 +315,18 @@ mod tests {
             (SpaceLevel::Floor, [fit, fit], true),
             (SpaceLevel::Low, [slow, slow], false),
             (SpaceLevel::Low, [fit, None], false),
-            (SpaceLevel::Low, [fit, Some((SpaceLevel::Low, DiskHealth::Ok))], false),
+            (
+                SpaceLevel::Low,
+                [fit, Some((SpaceLevel::Low, DiskHealth::Ok))],
+                false,
+            ),
         ];
         for (own, report, takes_over) in table {
-            assert_eq!(others(report).can_take_over(own, false), takes_over, "{own}, {report:?}");
+            assert_eq!(
+                others(report).can_take_over(own, false),
+                takes_over,
+                "{own}, {report:?}"
+            );
         }
     }
 
@@ -251,10 +337,17 @@ mod tests {
         let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
         let low = Some((SpaceLevel::Low, DiskHealth::Ok));
         let mut healthy = others([fit, fit]);
-        healthy.reports.get_mut(&2).unwrap().checkpoints_held.push(CHECKPOINT);
+        healthy
+            .reports
+            .get_mut(&2)
+            .unwrap()
+            .checkpoints_held
+            .push(CHECKPOINT);
         let mut one_low = others([low, fit]);
         let decide = |healthy: &PeerDisks, one_low: &PeerDisks| {
-            let trims = healthy.lack_checkpoint(CHECKPOINT, SpaceLevel::Ok).is_empty();
+            let trims = healthy
+                .lack_checkpoint(CHECKPOINT, SpaceLevel::Ok)
+                .is_empty();
             (
                 healthy.may_exit(),
                 healthy.should_transfer(DiskHealth::Failed),
@@ -274,7 +367,11 @@ mod tests {
         let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
         assert_eq!(others([fit, fit]).level(2), Some(2));
         assert_eq!(others([None, fit]).level(2), None);
-        assert_eq!(others([fit, fit]).level(4), None, "node 4 has never reported");
+        assert_eq!(
+            others([fit, fit]).level(4),
+            None,
+            "node 4 has never reported"
+        );
     }
 
     #[test]
@@ -283,8 +380,8 @@ mod tests {
         let holds = Some(true);
         let lacks = Some(false);
         let silent = None;
-        // Each row: what the other voters (nodes 2, 3, ...) report of the checkpoint, and the voters for which the trim
-        // waits.
+        // Each row: what the other voters (nodes 2, 3, ...) report of the checkpoint, and the
+        // voters for which the trim waits.
         let table = [
             (vec![], vec![]),
             (vec![holds, holds], vec![]),
@@ -299,8 +396,17 @@ mod tests {
             let mut others = PeerDisks::default();
             others.set_voters((2..).take(reports.len()).collect());
             for (node, holds) in (2..).zip(&reports) {
-                let checkpoints_held = if *holds == Some(true) { vec![3, CHECKPOINT] } else { vec![3] };
-                let at = Instant::now() - if holds.is_some() { Duration::ZERO } else { SILENCE };
+                let checkpoints_held = if *holds == Some(true) {
+                    vec![3, CHECKPOINT]
+                } else {
+                    vec![3]
+                };
+                let at = Instant::now()
+                    - if holds.is_some() {
+                        Duration::ZERO
+                    } else {
+                        SILENCE
+                    };
                 let report = DiskReport {
                     at,
                     space_level: SpaceLevel::Ok,
@@ -319,8 +425,8 @@ mod tests {
     #[test]
     fn no_trim_waits_for_a_full_disk_to_hold_the_checkpoint() {
         const CHECKPOINT: u64 = 7;
-        // Node 3 never holds the checkpoint. Each row: this node's space level, node 3's space level, whether node 2
-        // holds the checkpoint, and the voters for which the trim waits.
+        // Node 3 never holds the checkpoint. Each row: this node's space level, node 3's space
+        // level, whether node 2 holds the checkpoint, and the voters for which the trim waits.
         let table = [
             (SpaceLevel::Ok, SpaceLevel::Ok, true, vec![3]),
             (SpaceLevel::Ok, SpaceLevel::Floor, true, vec![]),
@@ -331,18 +437,30 @@ mod tests {
             let mut others = PeerDisks::default();
             others.set_voters([2, 3].into());
             let checkpoints_held = if is_held { vec![CHECKPOINT] } else { vec![] };
-            for (node, space_level, checkpoints_held) in
-                [(2, SpaceLevel::Ok, checkpoints_held), (3, space_level, vec![])]
-            {
+            for (node, space_level, checkpoints_held) in [
+                (2, SpaceLevel::Ok, checkpoints_held),
+                (3, space_level, vec![]),
+            ] {
                 let at = Instant::now();
                 let disk = DiskHealth::Ok;
                 others.on_report(
                     node,
-                    DiskReport { at, space_level, disk, level: 1, checkpoints_held, leads_last: false },
+                    DiskReport {
+                        at,
+                        space_level,
+                        disk,
+                        level: 1,
+                        checkpoints_held,
+                        leads_last: false,
+                    },
                 );
             }
             let waits_for = others.lack_checkpoint(CHECKPOINT, own);
-            assert_eq!(waits_for, missing.into_iter().collect(), "{own}, {space_level}, {is_held}");
+            assert_eq!(
+                waits_for,
+                missing.into_iter().collect(),
+                "{own}, {space_level}, {is_held}"
+            );
         }
     }
 
@@ -351,11 +469,12 @@ mod tests {
         use DiskHealth::{Degraded, Failed, Slow};
         let disk = |disk| Some((SpaceLevel::Ok, disk));
         let fit = disk(DiskHealth::Ok);
-        // The disks of the others; whether this node exits if its disk hangs; whether it transfers its leaderships away
-        // if its disk hangs; and whether it does so if its disk is slow.
+        // The disks of the others; whether this node exits if its disk hangs; whether it transfers
+        // its leaderships away if its disk hangs; and whether it does so if its disk is slow.
         let table = [
             ([fit, fit], true, true, true),
-            // A degraded disk can take over from a disk that hangs, but not from one that is only slow.
+            // A degraded disk can take over from a disk that hangs, but not from one that is only
+            // slow.
             ([disk(Degraded), disk(Degraded)], true, true, false),
             ([fit, disk(Slow)], false, true, true),
             // The disks of the others are slow, too.
@@ -366,7 +485,11 @@ mod tests {
         ];
         for (report, leaves, hangs, slow) in table {
             let others = others(report);
-            let does = (others.may_exit(), others.should_transfer(Failed), others.should_transfer(Slow));
+            let does = (
+                others.may_exit(),
+                others.should_transfer(Failed),
+                others.should_transfer(Slow),
+            );
             assert_eq!(does, (leaves, hangs, slow), "{report:?}");
         }
     }

@@ -1,7 +1,9 @@
-//! Readiness: decides whether the next machine may be restarted, and reports each reason why not as a trouble.
+//! Readiness: decides whether the next machine may be restarted, and reports each reason why not as
+//! a trouble.
 //!
-//! A node is ready if it can serve clients ([`troubles`]), and has the vote that it should have ([`missing_vote`]).
-//! Only this node's own vote counts, because the absence of one node must not make the others unready.
+//! A node is ready if it can serve clients ([`troubles`]), and has the vote that it should have
+//! ([`missing_vote`]). Only this node's own vote counts, because the absence of one node must not
+//! make the others unready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,15 +18,16 @@ use crate::raft::{ReplicaStatus, Role};
 use crate::refusal::{self, Reason};
 use crate::state::{Catalogue, JournalRecord};
 
-/// A node counts as starting for at most this long after it becomes unready. While it is starting, its readiness is
-/// checked more often.
+/// A node counts as starting for at most this long after it becomes unready. While it is starting,
+/// its readiness is checked more often.
 const STARTING_MAX: Duration = Duration::from_secs(10);
-/// The report of a trouble names at most this many of the affected journals, and only counts the rest. A few are
-/// enough, because a cause that affects hundreds of journals is rarely in the journals themselves.
+/// The report of a trouble names at most this many of the affected journals, and only counts the
+/// rest. A few are enough, because a cause that affects hundreds of journals is rarely in the
+/// journals themselves.
 const REASONS_MAX: usize = 3;
 
-/// Holds a separate health check for each current trouble, because a check can report only one trouble, and every
-/// trouble must appear in the metrics and raise its alert.
+/// Holds a separate health check for each current trouble, because a check can report only one
+/// trouble, and every trouble must appear in the metrics and raise its alert.
 pub struct Readiness {
     checks: BTreeMap<Trouble, Check>,
     vote: Check,
@@ -35,26 +38,42 @@ impl Readiness {
     /// `starting` is the health check that has kept the node unready during its start.
     pub fn new(health: &Health, starting: Check) -> Readiness {
         let checks = BTreeMap::from([(Trouble::STARTING, starting)]);
-        Readiness { checks, vote: health.check("vote"), unready_since: None }
+        Readiness {
+            checks,
+            vote: health.check("vote"),
+            unready_since: None,
+        }
     }
 
     /// A missing vote is reported only while there are no `troubles`, because they explain it.
-    pub fn update(&mut self, health: &Health, troubles: BTreeMap<Trouble, String>, missing_vote: Option<String>) {
-        self.unready_since = (!troubles.is_empty()).then(|| self.unready_since.unwrap_or_else(Instant::now));
-        // Set the new troubles before clearing the old ones, because otherwise the node would briefly appear ready.
+    pub fn update(
+        &mut self,
+        health: &Health,
+        troubles: BTreeMap<Trouble, String>,
+        missing_vote: Option<String>,
+    ) {
+        self.unready_since =
+            (!troubles.is_empty()).then(|| self.unready_since.unwrap_or_else(Instant::now));
+        // Set the new troubles before clearing the old ones, because otherwise the node would
+        // briefly appear ready.
         for (trouble, why) in &troubles {
-            let check = self.checks.entry(*trouble).or_insert_with(|| health.check(format!("journals: {trouble}")));
+            let check = self
+                .checks
+                .entry(*trouble)
+                .or_insert_with(|| health.check(format!("journals: {trouble}")));
             check.not_ready(*trouble, why);
         }
         match missing_vote.filter(|_| troubles.is_empty()) {
             Some(why) => self.vote.cannot_vote(Trouble::FOLLOWER_BEHIND, why),
             None => self.vote.ok(),
         }
-        self.checks.retain(|trouble, _| troubles.contains_key(trouble));
+        self.checks
+            .retain(|trouble, _| troubles.contains_key(trouble));
     }
 
     pub fn is_starting(&self) -> bool {
-        self.unready_since.is_some_and(|since| since.elapsed() < STARTING_MAX)
+        self.unready_since
+            .is_some_and(|since| since.elapsed() < STARTING_MAX)
     }
 }
 
@@ -64,55 +83,117 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     if is_removed {
         return only(Trouble::NODE_REMOVED, &refusal::removed().message);
     }
-    if groups.shared().peers.quarantined().contains(groups.shared().node()) {
-        let own = groups.system().status().nodes.remove(&groups.shared().node()).unwrap_or_default();
-        return only(Trouble::NODE_QUARANTINED, super::forks::advice_when_quarantined(own.kind));
+    if groups
+        .shared()
+        .peers
+        .quarantined()
+        .contains(groups.shared().node())
+    {
+        let own = groups
+            .system()
+            .status()
+            .nodes
+            .remove(&groups.shared().node())
+            .unwrap_or_default();
+        return only(
+            Trouble::NODE_QUARANTINED,
+            super::forks::advice_when_quarantined(own.kind),
+        );
     }
     let members = groups.system().status().nodes;
     if !members.is_empty() && !members.contains_key(&groups.shared().node()) {
-        return only(Trouble::NO_CLUSTER, "this node is not a member, as far as it knows");
+        return only(
+            Trouble::NO_CLUSTER,
+            "this node is not a member, as far as it knows",
+        );
     }
-    let closed = groups.closed().into_iter().map(|(id, why)| (id, (Trouble::JOURNAL_STOPPED, why)));
-    let running = groups.all().into_iter().filter_map(|group| Some((group.id(), trouble_of(&group)?)));
-    let name = |id: u64| groups.name_of(id).unwrap_or_else(|| format!("journal {id}"));
-    let counted = closed.chain(running).filter(|(id, _)| groups.with_catalogue(|catalogue| counts(catalogue, *id)));
+    let closed = groups
+        .closed()
+        .into_iter()
+        .map(|(id, why)| (id, (Trouble::JOURNAL_STOPPED, why)));
+    let running = groups
+        .all()
+        .into_iter()
+        .filter_map(|group| Some((group.id(), trouble_of(&group)?)));
+    let name = |id: u64| {
+        groups
+            .name_of(id)
+            .unwrap_or_else(|| format!("journal {id}"))
+    };
+    let counted = closed
+        .chain(running)
+        .filter(|(id, _)| groups.with_catalogue(|catalogue| counts(catalogue, *id)));
     by_trouble(counted.map(|(id, (trouble, why))| (trouble, format!("{}: {why}", name(id)))))
 }
 
-/// Why this node lacks a vote that it should have. `None` for a spare, and for a node that votes in every journal.
+/// Why this node lacks a vote that it should have. `None` for a spare, and for a node that votes in
+/// every journal.
 pub fn missing_vote(groups: &Groups) -> Option<String> {
-    let statuses = groups.all().into_iter().map(|group| (group.id(), group.status())).collect();
+    let statuses = groups
+        .all()
+        .into_iter()
+        .map(|group| (group.id(), group.status()))
+        .collect();
     groups.with_catalogue(|catalogue| missing_vote_in(groups.shared().node(), catalogue, &statuses))
 }
 
-/// The Raft groups decide whether a node votes, because the catalogue lists a voter as soon as its vote is asked for.
-fn missing_vote_in(own: u64, catalogue: &Catalogue, statuses: &BTreeMap<u64, ReplicaStatus>) -> Option<String> {
-    let ids = catalogue.journals.keys().copied().chain([JournalId::SYSTEM.0]).filter(|id| counts(catalogue, *id));
+/// The Raft groups decide whether a node votes, because the catalogue lists a voter as soon as its
+/// vote is asked for.
+fn missing_vote_in(
+    own: u64,
+    catalogue: &Catalogue,
+    statuses: &BTreeMap<u64, ReplicaStatus>,
+) -> Option<String> {
+    let ids = catalogue
+        .journals
+        .keys()
+        .copied()
+        .chain([JournalId::SYSTEM.0])
+        .filter(|id| counts(catalogue, *id));
     let groups: Vec<Option<&ReplicaStatus>> = ids.map(|id| statuses.get(&id)).collect();
-    // In a joint configuration, a majority of the old voters is still needed, so only a vote in both sets counts.
+    // In a joint configuration, a majority of the old voters is still needed, so only a vote in
+    // both sets counts.
     let votes = |status: &ReplicaStatus| status.configs.iter().all(|voters| voters.contains(&own));
-    if groups.iter().all(|status| status.is_some_and(|status| status.initialized && votes(status))) {
+    if groups
+        .iter()
+        .all(|status| status.is_some_and(|status| status.initialized && votes(status)))
+    {
         return None;
     }
     // A new node that has not applied its own admission cannot know yet whether it is a spare.
     let Some(record) = catalogue.members.get(&own).filter(|record| !record.voter) else {
-        return Some("this node does not vote in every journal yet: wait until it has caught up".to_owned());
+        return Some(
+            "this node does not vote in every journal yet: wait until it has caught up".to_owned(),
+        );
     };
     let is_predecessor = |id: &u64, name: &str| *id != own && name == record.member.name;
     let in_group = |status: &&ReplicaStatus| {
-        status.configs.iter().flatten().any(|id| status.nodes.get(id).is_some_and(|it| is_predecessor(id, &it.name)))
+        status.configs.iter().flatten().any(|id| {
+            status
+                .nodes
+                .get(id)
+                .is_some_and(|it| is_predecessor(id, &it.name))
+        })
     };
-    let in_catalogue = catalogue.members.iter().any(|(id, it)| it.voter && is_predecessor(id, &it.member.name));
+    let in_catalogue = catalogue
+        .members
+        .iter()
+        .any(|(id, it)| it.voter && is_predecessor(id, &it.member.name));
     (in_catalogue || groups.iter().flatten().any(in_group)).then(|| {
         "this node does not have its predecessor's vote yet: wait, and if this lasts, see members.md".to_owned()
     })
 }
 
-/// Whether the troubles of this group make the node unready. Those of an unfinished checkpoint do not, because every
-/// checkpoint begins with an election on all nodes at once, and only its writer uses it. Nor do those of a deleted
-/// journal, whose group is about to be closed.
+/// Whether the troubles of this group make the node unready. Those of an unfinished checkpoint do
+/// not, because every checkpoint begins with an election on all nodes at once, and only its writer
+/// uses it. Nor do those of a deleted journal, whose group is about to be closed.
 fn counts(catalogue: &Catalogue, id: u64) -> bool {
-    let is_finished = |record: &JournalRecord| record.checkpoint.as_ref().is_none_or(|it| it.registered.is_some());
+    let is_finished = |record: &JournalRecord| {
+        record
+            .checkpoint
+            .as_ref()
+            .is_none_or(|it| it.registered.is_some())
+    };
     id == JournalId::SYSTEM.0 || catalogue.journals.get(&id).is_some_and(is_finished)
 }
 
@@ -137,23 +218,30 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
     let status = group.status();
     let leads = status.role == Role::Leader;
     if status.role == Role::Stopped {
-        let why = format!("it has stopped on this node: {}", status.fatal.unwrap_or_default());
+        let why = format!(
+            "it has stopped on this node: {}",
+            status.fatal.unwrap_or_default()
+        );
         return Some((Trouble::JOURNAL_STOPPED, why));
     }
     if let Some(frozen) = group.replica().frozen() {
         return Some((Trouble::UPGRADE_NEEDED, frozen));
     }
     if status.leader.is_none() {
-        return Some((Trouble::NO_LEADER, "this node knows of no leader".to_owned()));
+        return Some((
+            Trouble::NO_LEADER,
+            "this node knows of no leader".to_owned(),
+        ));
     }
     match group.leadership() {
         Leadership::Not(why) if leads && why.reason == Reason::NoQuorum => {
             let why = "its leader, this node, cannot reach a majority of its nodes";
             Some((Trouble::NO_MAJORITY, why.to_owned()))
         }
-        Leadership::Not(_) if leads => {
-            Some((Trouble::NO_LEADER, "its new leader, this node, is not ready yet".to_owned()))
-        }
+        Leadership::Not(_) if leads => Some((
+            Trouble::NO_LEADER,
+            "its new leader, this node, is not ready yet".to_owned(),
+        )),
         _ if leads => None,
         _ => group.replica().follower_trouble(status.term),
     }
@@ -170,29 +258,52 @@ mod tests {
         let member = |id: u64| Member::separate(format!("n{}", id % 10), String::new());
         let all = [1, 2, 3, 4, 11];
         let is_ready = |own, listed: &[u64], system: &[&[u64]], journal: &[&[u64]]| {
-            let members = all.map(|id| (id, MemberRecord::new(member(id), listed.contains(&id)))).into();
-            let catalogue = Catalogue { members, journals: [(7, Default::default())].into(), ..Default::default() };
+            let members = all
+                .map(|id| (id, MemberRecord::new(member(id), listed.contains(&id))))
+                .into();
+            let catalogue = Catalogue {
+                members,
+                journals: [(7, Default::default())].into(),
+                ..Default::default()
+            };
             let status = |configs: &[&[u64]]| ReplicaStatus {
-                configs: configs.iter().map(|voters| voters.iter().copied().collect()).collect(),
+                configs: configs
+                    .iter()
+                    .map(|voters| voters.iter().copied().collect())
+                    .collect(),
                 nodes: all.map(|id| (id, member(id))).into(),
                 initialized: !configs.is_empty(),
                 ..ReplicaStatus::default()
             };
-            missing_vote_in(own, &catalogue, &[(0, status(system)), (7, status(journal))].into()).is_none()
+            missing_vote_in(
+                own,
+                &catalogue,
+                &[(0, status(system)), (7, status(journal))].into(),
+            )
+            .is_none()
         };
         let old: &[u64] = &[1, 2, 3];
         let new: &[u64] = &[11, 2, 3];
         let with_spare: &[u64] = &[4, 2, 3];
         assert!(is_ready(2, old, &[old], &[old]) && is_ready(4, old, &[old], &[old]));
-        assert!(is_ready(2, new, &[old], &[old, new]), "the vote of another node does not count");
+        assert!(
+            is_ready(2, new, &[old], &[old, new]),
+            "the vote of another node does not count"
+        );
         assert!(!is_ready(11, old, &[old], &[old]));
         assert!(!is_ready(11, new, &[old], &[new]));
         assert!(!is_ready(11, new, &[old, new], &[new]));
         assert!(!is_ready(11, new, &[new], &[]));
         assert!(is_ready(11, new, &[new], &[new]));
-        assert!(!is_ready(11, with_spare, &[old], &[with_spare]), "its predecessor still votes in one group");
+        assert!(
+            !is_ready(11, with_spare, &[old], &[with_spare]),
+            "its predecessor still votes in one group"
+        );
         assert!(is_ready(11, with_spare, &[with_spare], &[with_spare]));
-        assert!(!is_ready(12, old, &[old], &[old]), "the catalogue does not list it yet");
+        assert!(
+            !is_ready(12, old, &[old], &[old]),
+            "the catalogue does not list it yet"
+        );
     }
 
     #[test]
@@ -202,14 +313,29 @@ mod tests {
         let upgrade = Trouble::UPGRADE_NEEDED;
         let leader = Trouble::NO_LEADER;
         let mut report = |reasons: &[(Trouble, &str)]| {
-            let reasons = reasons.iter().map(|(trouble, why)| (*trouble, (*why).to_owned()));
+            let reasons = reasons
+                .iter()
+                .map(|(trouble, why)| (*trouble, (*why).to_owned()));
             readiness.update(&health, by_trouble(reasons), None);
             (health.ready(), health.troubles())
         };
-        let both = [(leader, "a"), (upgrade, "b"), (leader, "c"), (leader, "d"), (leader, "e"), (leader, "f")];
-        let expected = ["no-leader: a; c; d; and 2 more".to_owned(), "upgrade-needed: b".to_owned()];
+        let both = [
+            (leader, "a"),
+            (upgrade, "b"),
+            (leader, "c"),
+            (leader, "d"),
+            (leader, "e"),
+            (leader, "f"),
+        ];
+        let expected = [
+            "no-leader: a; c; d; and 2 more".to_owned(),
+            "upgrade-needed: b".to_owned(),
+        ];
         assert_eq!(report(&both), (false, expected.to_vec()));
-        assert_eq!(report(&[(upgrade, "b")]), (false, vec!["upgrade-needed: b".to_owned()]));
+        assert_eq!(
+            report(&[(upgrade, "b")]),
+            (false, vec!["upgrade-needed: b".to_owned()])
+        );
         assert_eq!(report(&[]), (true, vec![]));
     }
 }

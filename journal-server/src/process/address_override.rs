@@ -1,7 +1,9 @@
-//! Address overrides: a connection to a node goes to another address, for example through a proxy or NAT.
+//! Address overrides: a connection to a node goes to another address, for example through a proxy
+//! or NAT.
 //!
-//! An override changes only where this node connects to. The list of members keeps the other node's original address.
-//! With TLS, the other node's certificate is checked against the host name in the override.
+//! An override changes only where this node connects to. The list of members keeps the other node's
+//! original address. With TLS, the other node's certificate is checked against the host name in the
+//! override.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,8 +21,15 @@ pub struct AddressOverrides {
 
 impl AddressOverrides {
     /// Returns `inner` itself if there are no overrides.
-    pub fn around(inner: Arc<dyn Connector>, table: BTreeMap<String, String>) -> Arc<dyn Connector> {
-        if table.is_empty() { inner } else { Arc::new(AddressOverrides { table, inner }) }
+    pub fn around(
+        inner: Arc<dyn Connector>,
+        table: BTreeMap<String, String>,
+    ) -> Arc<dyn Connector> {
+        if table.is_empty() {
+            inner
+        } else {
+            Arc::new(AddressOverrides { table, inner })
+        }
     }
 }
 

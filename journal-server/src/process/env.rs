@@ -1,9 +1,9 @@
-//! The environment that a simulator replaces: disk, network, random numbers, and whether there are threads. Timeouts
-//! and measurements use tokio's clock, which can be paused; wall-clock time is only for display,
-//! and for a journal's limit by age (`node/clocks.rs`).
+//! The environment that a simulator replaces: disk, network, random numbers, and whether there are
+//! threads. Timeouts and measurements use tokio's clock, which can be paused; wall-clock time is
+//! only for display, and for a journal's limit by age (`node/clocks.rs`).
 //!
-//! Other modules must open sockets and draw random numbers through [`Env`], because a simulation has to be repeatable
-//! from its seed.
+//! Other modules must open sockets and draw random numbers through [`Env`], because a simulation
+//! has to be repeatable from its seed.
 
 use std::fmt::{self, Debug};
 use std::io;
@@ -32,7 +32,8 @@ pub struct Env {
     pub pace: Pace,
     /// The time of day that entries are stamped with. No decision may depend on it.
     pub wall_clock: WallClock,
-    /// The newest feature level that the node announces. The simulator upgrades a node by raising it.
+    /// The newest feature level that the node announces. The simulator upgrades a node by raising
+    /// it.
     pub level: u32,
     /// How long all members must support a level before it rises by itself.
     pub level_wait: Duration,
@@ -54,15 +55,18 @@ impl Env {
     }
 
     /// Runs work that may block: on a blocking thread in production, in place in a simulation.
-    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         match self.drive {
             Drive::Tasks => work(),
             Drive::Threads => match tokio::task::spawn_blocking(work).await {
                 Ok(value) => value,
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),
-                    // The runtime is shutting down and has dropped the work. Waiting for ever is harmless, because the
-                    // runtime drops the calling task, too.
+                    // The runtime is shutting down and has dropped the work. Waiting for ever is
+                    // harmless, because the runtime drops the calling task, too.
                     Err(_) => std::future::pending().await,
                 },
             },
@@ -70,8 +74,9 @@ impl Env {
     }
 }
 
-/// The latency of a simulated disk. A log's writer waits for one delay before it executes a write batch, and for
-/// another before it reports the completion. Not used with threads, because real disks have a latency of their own.
+/// The latency of a simulated disk. A log's writer waits for one delay before it executes a write
+/// batch, and for another before it reports the completion. Not used with threads, because real
+/// disks have a latency of their own.
 #[derive(Clone)]
 pub struct Pace(Arc<dyn Fn() -> Duration + Send + Sync>);
 
@@ -118,7 +123,8 @@ pub struct Accepted {
     pub io: BoxedIo,
     /// The address of the other end.
     pub address: SocketAddr,
-    /// Whether the listener itself has done a TLS handshake, as the peer port of a member of the program `etcd` does.
+    /// Whether the listener itself has done a TLS handshake, as the peer port of a member of the
+    /// program `etcd` does.
     pub has_tls: bool,
 }
 
@@ -151,7 +157,11 @@ impl Listener for TcpListener {
         let (stream, peer) = TcpListener::accept(self).await?;
         stream.set_nodelay(true)?;
         let address = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        Ok(Accepted { io: Box::new(stream), address, has_tls: false })
+        Ok(Accepted {
+            io: Box::new(stream),
+            address,
+            has_tls: false,
+        })
     }
 
     fn local_address(&self) -> io::Result<SocketAddr> {

@@ -1,13 +1,14 @@
 //! Fatal errors: after a fatal error, this process must never answer a request again.
 //!
-//! A failed write or sync is final, because the page cache and the disk may differ from then on. Only the first failure
-//! counts: the server then drops every socket, and the process exits with that failure's code. [`FatalError::fail`] may
-//! be called from any thread and never blocks.
+//! A failed write or sync is final, because the page cache and the disk may differ from then on.
+//! Only the first failure counts: the server then drops every socket, and the process exits with
+//! that failure's code. [`FatalError::fail`] may be called from any thread and never blocks.
 //!
-//! A panic is fatal, too, because a task that panicked may leave its state inconsistent. The exception is a panic in
-//! the handler of one client's call or connection, which ends only that handler (see [`contained`]). This is safe
-//! because the handler owns no shared state. Without the exception, a request that causes a panic would crash one node
-//! after another, because the client retries it on other nodes.
+//! A panic is fatal, too, because a task that panicked may leave its state inconsistent. The
+//! exception is a panic in the handler of one client's call or connection, which ends only that
+//! handler (see [`contained`]). This is safe because the handler owns no shared state. Without the
+//! exception, a request that causes a panic would crash one node after another, because the client
+//! retries it on other nodes.
 
 use std::cell::Cell;
 use std::io;
@@ -22,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::process::metrics;
 
-/// How long the process may take to shut down after a fatal error. After that it is terminated, because a process that
-/// hangs must not keep its sockets open.
+/// How long the process may take to shut down after a fatal error. After that it is terminated,
+/// because a process that hangs must not keep its sockets open.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The exit code of the process, for scripts and for the unit file.
@@ -49,11 +50,14 @@ pub enum ExitReason {
 }
 
 impl ExitReason {
-    /// Chooses the exit code for an error from opening the data directory. A shortage of resources gets `Start`, after
-    /// which systemd restarts the process, because the shortage may be temporary. Missing or damaged data gets
-    /// `DataDir`, which prevents a restart, because an operator must repair the data first.
+    /// Chooses the exit code for an error from opening the data directory. A shortage of resources
+    /// gets `Start`, after which systemd restarts the process, because the shortage may be
+    /// temporary. Missing or damaged data gets `DataDir`, which prevents a restart, because an
+    /// operator must repair the data first.
     pub fn of(error: &anyhow::Error) -> ExitReason {
-        let cause = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>());
+        let cause = error
+            .chain()
+            .find_map(|cause| cause.downcast_ref::<io::Error>());
         cause.map_or(ExitReason::DataDir, |cause| ExitReason::of_io(cause.kind()))
     }
 
@@ -91,10 +95,13 @@ struct Inner {
 }
 
 impl FatalError {
-    /// Creates the handle with a watchdog. After a failure, the watchdog terminates the process if it does not exit in
-    /// time, because a runtime that hangs must not keep its sockets open.
+    /// Creates the handle with a watchdog. After a failure, the watchdog terminates the process if
+    /// it does not exit in time, because a runtime that hangs must not keep its sockets open.
     pub fn with_watchdog() -> FatalError {
-        FatalError(Arc::new(Inner { has_watchdog: true, ..Inner::default() }))
+        FatalError(Arc::new(Inner {
+            has_watchdog: true,
+            ..Inner::default()
+        }))
     }
 
     /// Reports a failure. Only the first one counts.
@@ -105,7 +112,10 @@ impl FatalError {
             if failure.is_some() {
                 return;
             }
-            *failure = Some(Failure { exit, why: why.clone() });
+            *failure = Some(Failure {
+                exit,
+                why: why.clone(),
+            });
         }
         if self.0.has_watchdog {
             end_soon(exit);
@@ -124,7 +134,8 @@ impl FatalError {
     /// Waits for the failure.
     pub async fn failed(&self) -> Failure {
         self.0.set.cancelled().await;
-        self.failure().expect("it is stored before the token is cancelled")
+        self.failure()
+            .expect("it is stored before the token is cancelled")
     }
 
     pub fn failure(&self) -> Option<Failure> {
@@ -161,7 +172,8 @@ fn scoped<T>(contained: bool, run: impl FnOnce() -> T) -> T {
     run()
 }
 
-/// Runs a future that owns no shared state. A panic ends only this future, and the result is then `None`.
+/// Runs a future that owns no shared state. A panic ends only this future, and the result is then
+/// `None`.
 pub async fn contained<F: Future>(future: F) -> Option<F::Output> {
     let mut future = std::pin::pin!(future);
     std::future::poll_fn(|cx| {
@@ -174,7 +186,8 @@ pub async fn contained<F: Future>(future: F) -> Option<F::Output> {
     .await
 }
 
-/// Inside a [`contained`] future, runs work that other tasks depend on. A panic in that work ends the process.
+/// Inside a [`contained`] future, runs work that other tasks depend on. A panic in that work ends
+/// the process.
 pub async fn essential<F: Future>(future: F) -> F::Output {
     let mut future = std::pin::pin!(future);
     std::future::poll_fn(|cx| essentially(|| future.as_mut().poll(cx))).await
@@ -190,13 +203,18 @@ pub fn exit_on_panic() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if CONTAINED.get() {
-            metrics::journal_request_panics_total.series([]).increment(1);
+            metrics::journal_request_panics_total
+                .series([])
+                .increment(1);
             return tracing::error!("a client's call ended by a panic, which is a bug: {panic}");
         }
         // Start the timer first, because printing the panic may block for ever.
         end_soon(ExitReason::Bug);
         previous_hook(panic);
-        tracing::error!(code = ExitReason::Bug as u8, "this node stops for good: {panic}");
+        tracing::error!(
+            code = ExitReason::Bug as u8,
+            "this node stops for good: {panic}"
+        );
         stderr::flush();
         std::process::exit(ExitReason::Bug as i32)
     }));
@@ -211,22 +229,39 @@ mod tests {
     #[ignore = "it ends its process: the test below runs it in another one"]
     fn a_task_panics() {
         exit_on_panic();
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        drop(runtime.block_on(async { tokio::spawn(async { panic!("this cannot happen") }).await }));
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        drop(
+            runtime.block_on(async { tokio::spawn(async { panic!("this cannot happen") }).await }),
+        );
     }
 
     #[test]
     fn a_panic_that_the_runtime_would_catch_ends_the_process() {
         let mut other = std::process::Command::new(std::env::current_exe().unwrap());
-        let ended = other.args(["--ignored", "--exact", "process::fatal::tests::a_task_panics"]).output().unwrap();
-        assert_eq!(ended.status.code(), Some(ExitReason::Bug as i32), "{ended:?}");
+        let ended = other
+            .args([
+                "--ignored",
+                "--exact",
+                "process::fatal::tests::a_task_panics",
+            ])
+            .output()
+            .unwrap();
+        assert_eq!(
+            ended.status.code(),
+            Some(ExitReason::Bug as i32),
+            "{ended:?}"
+        );
     }
 
     #[test]
     #[ignore = "it ends its process: the test below runs it in another one"]
     fn a_call_panics_and_then_a_part_of_raft() {
         exit_on_panic();
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         let panics = || async { panic!("this cannot happen") };
         assert!(runtime.block_on(contained(panics())).is_none());
         assert_eq!(runtime.block_on(contained(async { 5 })), Some(5));
@@ -238,9 +273,19 @@ mod tests {
     fn a_panic_in_a_clients_call_ends_the_call_and_not_the_process() {
         let mut other = std::process::Command::new(std::env::current_exe().unwrap());
         let name = "process::fatal::tests::a_call_panics_and_then_a_part_of_raft";
-        let ended = other.args(["--ignored", "--nocapture", "--exact", name]).output().unwrap();
-        assert!(String::from_utf8_lossy(&ended.stdout).contains("the call alone ended"), "{ended:?}");
-        assert_eq!(ended.status.code(), Some(ExitReason::Bug as i32), "{ended:?}");
+        let ended = other
+            .args(["--ignored", "--nocapture", "--exact", name])
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&ended.stdout).contains("the call alone ended"),
+            "{ended:?}"
+        );
+        assert_eq!(
+            ended.status.code(),
+            Some(ExitReason::Bug as i32),
+            "{ended:?}"
+        );
     }
 
     #[test]
@@ -254,10 +299,16 @@ mod tests {
             (ErrorKind::InvalidData, ExitReason::DataDir),
         ];
         for (kind, exit) in table {
-            let unusable = IdentityError::Unusable { path: "/data".into(), error: kind.into() };
+            let unusable = IdentityError::Unusable {
+                path: "/data".into(),
+                error: kind.into(),
+            };
             assert_eq!(ExitReason::of(&unusable.into()), exit, "{kind}");
         }
-        assert_eq!(ExitReason::of(&IdentityError::InUse("/data".into()).into()), ExitReason::DataDir);
+        assert_eq!(
+            ExitReason::of(&IdentityError::InUse("/data".into()).into()),
+            ExitReason::DataDir
+        );
     }
 
     #[test]
@@ -268,7 +319,9 @@ mod tests {
             assert!(observed.is_set(), "an unread log delays the exit");
             io::sink()
         });
-        tracing::subscriber::with_default(log.finish(), || fatal_error.fail(ExitReason::Bug, "this cannot happen"));
+        tracing::subscriber::with_default(log.finish(), || {
+            fatal_error.fail(ExitReason::Bug, "this cannot happen")
+        });
     }
 
     #[tokio::test]
@@ -282,7 +335,13 @@ mod tests {
         fatal_error.fail(ExitReason::FailedDisk, "EIO");
         fatal_error.fail(ExitReason::Bug, "and then this");
         let failure = waiter.await.unwrap();
-        assert_eq!(failure, Failure { exit: ExitReason::FailedDisk, why: "EIO".into() });
+        assert_eq!(
+            failure,
+            Failure {
+                exit: ExitReason::FailedDisk,
+                why: "EIO".into()
+            }
+        );
         assert!(fatal_error.is_set());
     }
 }

@@ -1,8 +1,9 @@
-//! Health checks: the state of each part of the node, gathered for `/livez`, `/readyz` and the operator's tool.
+//! Health checks: the state of each part of the node, gathered for `/livez`, `/readyz` and the
+//! operator's tool.
 //!
-//! Live means that the process does not need a restart. Ready means that the next machine may be restarted: this node
-//! serves clients, and counts for a majority unless it is a spare. A degraded part reports its trouble, but affects
-//! neither liveness nor readiness.
+//! Live means that the process does not need a restart. Ready means that the next machine may be
+//! restarted: this node serves clients, and counts for a majority unless it is a spare. A degraded
+//! part reports its trouble, but affects neither liveness nor readiness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use proto::Trouble;
 
 use crate::process::metrics;
 
-/// The registry of health checks. A part of the node registers with [`Health::check`], and unregisters by dropping the
-/// [`Check`].
+/// The registry of health checks. A part of the node registers with [`Health::check`], and
+/// unregisters by dropping the [`Check`].
 #[derive(Debug, Clone, Default)]
 pub struct Health(Arc<Mutex<BTreeMap<String, State>>>);
 
@@ -58,9 +59,13 @@ impl State {
 }
 
 impl Health {
-    /// Registers a check with this name. The check is initially ready, and replaces an existing check of the same name.
+    /// Registers a check with this name. The check is initially ready, and replaces an existing
+    /// check of the same name.
     pub fn check(&self, name: impl Into<String>) -> Check {
-        let check = Check { health: self.clone(), name: name.into() };
+        let check = Check {
+            health: self.clone(),
+            name: name.into(),
+        };
         check.ok();
         check
     }
@@ -75,7 +80,9 @@ impl Health {
                     name: name.clone(),
                     live: !matches!(state, State::NotLive(..)),
                     ready: matches!(state, State::Ok | State::Degraded(..)),
-                    trouble: trouble.map(|trouble| trouble.to_string()).unwrap_or_default(),
+                    trouble: trouble
+                        .map(|trouble| trouble.to_string())
+                        .unwrap_or_default(),
                     reason: reason.unwrap_or_default().to_owned(),
                 }
             })
@@ -92,17 +99,25 @@ impl Health {
 
     /// Whether the node is ready, apart from its vote.
     pub fn serves(&self) -> bool {
-        !self.0.lock().values().any(|state| matches!(state, State::NotReady(..) | State::NotLive(..)))
+        !self
+            .0
+            .lock()
+            .values()
+            .any(|state| matches!(state, State::NotReady(..) | State::NotLive(..)))
     }
 
     /// The current troubles, each as `trouble: reason`.
     pub fn troubles(&self) -> Vec<String> {
         let troubles = self.0.lock();
-        troubles.values().filter_map(State::trouble).map(|(trouble, reason)| format!("{trouble}: {reason}")).collect()
+        troubles
+            .values()
+            .filter_map(State::trouble)
+            .map(|(trouble, reason)| format!("{trouble}: {reason}"))
+            .collect()
     }
 
-    /// Replaces a check's state, or removes the check if `state` is `None`. Also updates the gauge that counts how many
-    /// checks report each trouble.
+    /// Replaces a check's state, or removes the check if `state` is `None`. Also updates the gauge
+    /// that counts how many checks report each trouble.
     fn replace(&self, name: &str, state: Option<State>) {
         let gauge = |state: &Option<State>| {
             let (trouble, _) = state.as_ref()?.trouble()?;
@@ -132,7 +147,8 @@ impl Check {
         self.set(State::Degraded(trouble, reason.into()));
     }
 
-    /// Reports that the node serves clients, but that a majority cannot rely on it. The node is not ready.
+    /// Reports that the node serves clients, but that a majority cannot rely on it. The node is not
+    /// ready.
     pub fn cannot_vote(&self, trouble: Trouble, reason: impl Into<String>) {
         self.set(State::CannotVote(trouble, reason.into()));
     }
@@ -181,7 +197,10 @@ mod tests {
 
         disk.not_live(Trouble::DISK_SLOW, "stuck");
         assert!(!health.live());
-        assert_eq!(health.troubles(), ["disk-slow: stuck", "no-leader: kubernetes"]);
+        assert_eq!(
+            health.troubles(),
+            ["disk-slow: stuck", "no-leader: kubernetes"]
+        );
 
         disk.ok();
         drop(group);

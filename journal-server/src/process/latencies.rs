@@ -1,5 +1,5 @@
-//! Latencies of the last 30 to 60 seconds, as a node's status shows them. Prometheus gets the same measurements as
-//! histograms.
+//! Latencies of the last 30 to 60 seconds, as a node's status shows them. Prometheus gets the same
+//! measurements as histograms.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ pub struct Latencies {
     pub max: Duration,
 }
 
-/// Two windows of half a minute. When the current window ends, it becomes the previous window, and a new one begins.
+/// Two windows of half a minute. When the current window ends, it becomes the previous window, and
+/// a new one begins.
 #[derive(Debug)]
 pub struct RecentLatencies {
     rotated_at: Option<Instant>,
@@ -24,8 +25,15 @@ pub struct RecentLatencies {
 
 impl Default for RecentLatencies {
     fn default() -> RecentLatencies {
-        let empty = || Histogram::new_with_bounds(1, 120_000_000, 2).expect("the bounds are constant and right");
-        RecentLatencies { rotated_at: None, current: empty(), previous: empty() }
+        let empty = || {
+            Histogram::new_with_bounds(1, 120_000_000, 2)
+                .expect("the bounds are constant and right")
+        };
+        RecentLatencies {
+            rotated_at: None,
+            current: empty(),
+            previous: empty(),
+        }
     }
 }
 
@@ -34,7 +42,8 @@ impl RecentLatencies {
 
     pub fn record(&mut self, now: Instant, took: Duration) {
         self.rotate(now);
-        self.current.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
+        self.current
+            .saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
     }
 
     pub fn get(&mut self, now: Instant) -> Latencies {
@@ -79,7 +88,10 @@ mod tests {
         recent.record(start, Duration::from_micros(100));
         recent.record(start + seconds(29), Duration::from_micros(50));
         let early = recent.get(start + seconds(59));
-        assert_eq!((early.p50, early.max), (Duration::from_micros(50), Duration::from_micros(100)));
+        assert_eq!(
+            (early.p50, early.max),
+            (Duration::from_micros(50), Duration::from_micros(100))
+        );
         assert_eq!(recent.get(start + seconds(90)), Latencies::default());
     }
 }

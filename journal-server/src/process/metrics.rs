@@ -1,7 +1,8 @@
 //! The metrics of a node, and the recorder that holds them.
 //!
-//! One recorder serves the whole process, because the `metrics` facade has a global recorder; several servers in one
-//! process (tests) share it. A metric's name contains its unit, which selects the histogram buckets.
+//! One recorder serves the whole process, because the `metrics` facade has a global recorder;
+//! several servers in one process (tests) share it. A metric's name contains its unit, which
+//! selects the histogram buckets.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -15,15 +16,21 @@ pub use proto::metric::{Counter, Gauge, Histogram};
 /// The metrics that the recorder holds.
 const RECORDED: [&[Metric]; 3] = [NODE, journal_log::METRICS, journal_client::metrics::CLIENT];
 
-/// Bucket limits of durations, in seconds. They range from the sync time of a good disk to that of a hung disk.
+/// Bucket limits of durations, in seconds. They range from the sync time of a good disk to that of
+/// a hung disk.
 const SECONDS: [f64; 19] = [
-    0.00005, 0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2,
-    6.4, 12.8,
+    0.00005, 0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.025, 0.05, 0.1, 0.2,
+    0.4, 0.8, 1.6, 3.2, 6.4, 12.8,
 ];
-const BYTES: [f64; 10] = [64.0, 256.0, 1024.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0, 4194304.0, 16777216.0];
-const ENTRIES: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0];
+const BYTES: [f64; 10] = [
+    64.0, 256.0, 1024.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0, 4194304.0, 16777216.0,
+];
+const ENTRIES: [f64; 13] = [
+    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0,
+];
 
-/// Interval at which recorded samples are added to the histogram buckets. Each sample takes memory until then.
+/// Interval at which recorded samples are added to the histogram buckets. Each sample takes memory
+/// until then.
 pub const UPKEEP: Duration = Duration::from_secs(5);
 
 /// The handle that renders the metrics. The first call installs the recorder.
@@ -43,24 +50,32 @@ pub fn render(handle: &PrometheusHandle) -> String {
 
 fn install() -> PrometheusHandle {
     let builder = PrometheusBuilder::new();
-    let builder = [("_seconds", &SECONDS[..]), ("_bytes", &BYTES[..]), ("_entries", &ENTRIES[..])].into_iter().fold(
-        builder,
-        |builder, (unit, buckets)| {
-            builder.set_buckets_for_metric(Matcher::Suffix(unit.into()), buckets).expect("the buckets are not empty")
-        },
-    );
+    let builder = [
+        ("_seconds", &SECONDS[..]),
+        ("_bytes", &BYTES[..]),
+        ("_entries", &ENTRIES[..]),
+    ]
+    .into_iter()
+    .fold(builder, |builder, (unit, buckets)| {
+        builder
+            .set_buckets_for_metric(Matcher::Suffix(unit.into()), buckets)
+            .expect("the buckets are not empty")
+    });
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
     if metrics::set_global_recorder(recorder).is_err() {
         tracing::warn!("this process records metrics elsewhere already: /metrics stays empty");
     }
     RECORDED.into_iter().for_each(proto::metric::describe);
-    journal_build_info.series([env!("CARGO_PKG_VERSION")]).set(1.0);
+    journal_build_info
+        .series([env!("CARGO_PKG_VERSION")])
+        .set(1.0);
     handle
 }
 
 proto::declare_metrics! {
-    /// The metrics of a node, apart from those of its logs, of the client library and of the process.
+    /// The metrics of a node, apart from those of its logs, of the client library and of the
+    /// process.
     NODE:
     // The steps of an append, on the leader.
     Histogram journal_append_admission_seconds(journal)
@@ -120,13 +135,22 @@ mod tests {
     #[test]
     fn alerts_and_dashboards_name_only_metrics_that_exist() {
         let deploy = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
-        let pages = ["alerts.yaml", "dashboard.json"].map(|page| std::fs::read_to_string(deploy.join(page)).unwrap());
-        let words = pages.iter().flat_map(|page| page.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
+        let pages = ["alerts.yaml", "dashboard.json"]
+            .map(|page| std::fs::read_to_string(deploy.join(page)).unwrap());
+        let words = pages
+            .iter()
+            .flat_map(|page| page.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
         let words = words.map(|word| word.trim_end_matches("_bucket").trim_end_matches("_sum"));
         let named: Vec<_> = words.filter(|word| word.starts_with("journal_")).collect();
         let known = RECORDED.concat();
-        let unknown: Vec<_> = named.iter().filter(|name| !known.iter().any(|known| known.name == **name)).collect();
-        assert!(!named.is_empty() && unknown.is_empty(), "no node exports {unknown:?}");
+        let unknown: Vec<_> = named
+            .iter()
+            .filter(|name| !known.iter().any(|known| known.name == **name))
+            .collect();
+        assert!(
+            !named.is_empty() && unknown.is_empty(),
+            "no node exports {unknown:?}"
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! The process-wide parts of a node, which all its journals share: its [`disk`], its [`health`] checks, its [`fatal`]
-//! errors, its [`metrics`] and [`latencies`], and the threads for blocking work ([`offload`]). [`address_override`]
-//! redirects connections to other nodes, and [`mod@env`] holds the disk, network and random numbers, which a simulation
-//! replaces.
+//! The process-wide parts of a node, which all its journals share: its [`disk`], its [`health`]
+//! checks, its [`fatal`] errors, its [`metrics`] and [`latencies`], and the threads for blocking
+//! work ([`offload`]). [`address_override`] redirects connections to other nodes, and [`mod@env`]
+//! holds the disk, network and random numbers, which a simulation replaces.
 
 pub mod address_override;
 pub mod disk;

@@ -1,6 +1,6 @@
-//! Chooses where blocking work runs. Most of that work reads entries that are no longer in memory from their segments.
-//! In production it runs on a pool of threads. In a simulation it runs in the calling task, because the simulated disk
-//! is memory and everything runs on one thread.
+//! Chooses where blocking work runs. Most of that work reads entries that are no longer in memory
+//! from their segments. In production it runs on a pool of threads. In a simulation it runs in the
+//! calling task, because the simulated disk is memory and everything runs on one thread.
 
 use std::io;
 
@@ -20,7 +20,10 @@ impl Offload {
         }
     }
 
-    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    pub async fn run<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         match self {
             Offload::Inline => work(),
             Offload::Pool => match tokio::task::spawn_blocking(work).await {

@@ -1,4 +1,5 @@
-//! Records what followers acknowledged to a leader, so that the leader can detect that a follower has lost entries.
+//! Records what followers acknowledged to a leader, so that the leader can detect that a follower
+//! has lost entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use parking_lot::Mutex;
 use super::quarantine::QuarantinedNodes;
 use super::types::{self, Vote};
 
-/// What followers acknowledged to this node as a leader, and which followers have lost acknowledged entries. There is
-/// one instance per group.
+/// What followers acknowledged to this node as a leader, and which followers have lost acknowledged
+/// entries. There is one instance per group.
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     inner: Mutex<BTreeMap<u64, Follower>>,
@@ -19,8 +20,9 @@ pub struct Acknowledged {
 
 #[derive(Debug, Default, Clone)]
 struct Follower {
-    /// The term in which `last` was acknowledged. Only acknowledgements of the current term count. If this node also
-    /// led in an earlier term, another leader may since have truncated the entries that were acknowledged then.
+    /// The term in which `last` was acknowledged. Only acknowledgements of the current term count.
+    /// If this node also led in an earlier term, another leader may since have truncated the
+    /// entries that were acknowledged then.
     term: u64,
     last: Option<journal_log::LogId>,
     quarantined: bool,
@@ -28,7 +30,10 @@ struct Follower {
 
 impl Acknowledged {
     pub(super) fn new(everywhere: Arc<QuarantinedNodes>) -> Acknowledged {
-        Acknowledged { everywhere, ..Acknowledged::default() }
+        Acknowledged {
+            everywhere,
+            ..Acknowledged::default()
+        }
     }
 
     pub(super) fn matched(&self, follower: u64, term: u64, upto: journal_log::LogId) {
@@ -40,9 +45,14 @@ impl Acknowledged {
         record.last = record.last.max(Some(upto));
     }
 
-    /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`. If so, the follower is
-    /// recorded as quarantined, and later calls return true whatever its log holds.
-    pub(super) fn has_lost(&self, follower: u64, term: u64, last: Option<journal_log::LogId>) -> bool {
+    /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`. If so,
+    /// the follower is recorded as quarantined, and later calls return true whatever its log holds.
+    pub(super) fn has_lost(
+        &self,
+        follower: u64,
+        term: u64,
+        last: Option<journal_log::LogId>,
+    ) -> bool {
         let mut inner = self.inner.lock();
         let record = inner.entry(follower).or_default();
         if record.term == term && record.last > last {
@@ -53,26 +63,45 @@ impl Acknowledged {
 
     /// The last entry that the follower acknowledged in that term.
     pub(super) fn last_of(&self, follower: u64, term: u64) -> Option<journal_log::LogId> {
-        self.inner.lock().get(&follower).filter(|record| record.term == term)?.last
+        self.inner
+            .lock()
+            .get(&follower)
+            .filter(|record| record.term == term)?
+            .last
     }
 
-    /// The followers that have lost acknowledged entries, as far as this node has detected. Forgets followers that have
-    /// left the cluster, so that they are not still quarantined if they are added again.
+    /// The followers that have lost acknowledged entries, as far as this node has detected. Forgets
+    /// followers that have left the cluster, so that they are not still quarantined if they are
+    /// added again.
     pub fn detected_losses(&self) -> Vec<u64> {
         let mut inner = self.inner.lock();
         inner.retain(|node, _| !self.everywhere.has_left(*node));
-        inner.iter().filter(|(_, follower)| follower.quarantined).map(|(node, _)| *node).collect()
+        inner
+            .iter()
+            .filter(|(_, follower)| follower.quarantined)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     pub fn is_quarantined(&self, node: u64) -> bool {
-        self.inner.lock().get(&node).is_some_and(|follower| follower.quarantined) || self.everywhere.contains(node)
+        self.inner
+            .lock()
+            .get(&node)
+            .is_some_and(|follower| follower.quarantined)
+            || self.everywhere.contains(node)
     }
 
     /// Refuses a vote if the candidate or `voter` is quarantined: see [`super::quarantine`].
     pub(super) fn check_election(&self, vote: &Vote, voter: u64) -> Result<(), String> {
         let candidate = types::segment_vote(vote).node;
-        match [candidate, voter].into_iter().find(|node| self.is_quarantined(*node)) {
-            Some(node) => Err(format!("{} is quarantined, and takes part in no election", proto::NodeId(node))),
+        match [candidate, voter]
+            .into_iter()
+            .find(|node| self.is_quarantined(*node))
+        {
+            Some(node) => Err(format!(
+                "{} is quarantined, and takes part in no election",
+                proto::NodeId(node)
+            )),
             None => Ok(()),
         }
     }
@@ -90,13 +119,16 @@ mod tests {
     fn a_follower_that_lost_acknowledged_entries_is_quarantined() {
         let acknowledged = Acknowledged::default();
         let at = |position| Some(LogId::new(4, position));
-        assert!(!acknowledged.has_lost(2, 4, None), "it has acknowledged nothing");
+        assert!(
+            !acknowledged.has_lost(2, 4, None),
+            "it has acknowledged nothing"
+        );
         acknowledged.matched(2, 4, LogId::new(4, 10));
         assert!(!acknowledged.has_lost(2, 4, at(10)) && !acknowledged.has_lost(2, 4, at(12)));
         assert!(!acknowledged.is_quarantined(2));
         assert!(acknowledged.has_lost(2, 4, at(9)));
-        // The follower stays quarantined when its log has grown again, because it may have voted for a candidate whose
-        // log lacks the lost entries.
+        // The follower stays quarantined when its log has grown again, because it may have voted
+        // for a candidate whose log lacks the lost entries.
         assert!(acknowledged.has_lost(2, 4, at(12)) && acknowledged.is_quarantined(2));
         assert!(!acknowledged.is_quarantined(3));
     }
@@ -105,7 +137,10 @@ mod tests {
     fn a_quarantined_node_that_left_can_be_added_again() {
         let catalogue = |removed: &[u64]| {
             let removed = removed.iter().copied().collect();
-            Arc::new(GroupState::Catalogue(Catalogue { removed, ..Catalogue::default() }))
+            Arc::new(GroupState::Catalogue(Catalogue {
+                removed,
+                ..Catalogue::default()
+            }))
         };
         let (publish, copy) = watch::channel(catalogue(&[]));
         let everywhere = Arc::new(QuarantinedNodes::new(1));

@@ -1,14 +1,16 @@
-//! Leadership confirmation (ReadIndex): asks a majority whether this node still leads. An answer counts only for reads
-//! that arrived before the question was sent.
+//! Leadership confirmation (ReadIndex): asks a majority whether this node still leads. An answer
+//! counts only for reads that arrived before the question was sent.
 //!
-//! This module does not use openraft's own ReadIndex. There, a follower's answer to a replication request confirms the
-//! leadership as of the time when that request was sent. But the module `network` keeps several requests in flight, and
-//! openraft may attribute an answer to a later request that ends at the same entry. An answer that the follower gave
-//! before a read arrived could then confirm the leadership for that read.
+//! This module does not use openraft's own ReadIndex. There, a follower's answer to a replication
+//! request confirms the leadership as of the time when that request was sent. But the module
+//! `network` keeps several requests in flight, and openraft may attribute an answer to a later
+//! request that ends at the same entry. An answer that the follower gave before a read arrived
+//! could then confirm the leadership for that read.
 //!
-//! Why the answers of a majority are enough: a leader of a later term needs the votes of a majority, too, and the two
-//! majorities have a voter in common. That voter answered after the read arrived, and had not yet voted in a later
-//! term. So no later leader can have committed anything before the read arrived.
+//! Why the answers of a majority are enough: a leader of a later term needs the votes of a
+//! majority, too, and the two majorities have a voter in common. That voter answered after the read
+//! arrived, and had not yet voted in a later term. So no later leader can have committed anything
+//! before the read arrived.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,43 +35,71 @@ pub(super) struct LeaderClaim<'a> {
 }
 
 impl LeaderClaim<'_> {
-    /// Asks the group's other voters whether any of them has voted in a later term. `own_term` returns the term of this
-    /// node's own vote, which counts like the votes of the others.
-    pub async fn confirm(&self, status: &ReplicaStatus, own_term: impl Fn() -> u64) -> Result<(), Refusal> {
-        let voters: BTreeSet<u64> = status.configs.iter().flatten().copied().filter(|id| *id != self.node).collect();
+    /// Asks the group's other voters whether any of them has voted in a later term. `own_term`
+    /// returns the term of this node's own vote, which counts like the votes of the others.
+    pub async fn confirm(
+        &self,
+        status: &ReplicaStatus,
+        own_term: impl Fn() -> u64,
+    ) -> Result<(), Refusal> {
+        let voters: BTreeSet<u64> = status
+            .configs
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|id| *id != self.node)
+            .collect();
         let mut answers: FuturesUnordered<_> = voters
             .into_iter()
-            // Do not ask a quarantined voter. It has lost entries, so it may also have lost the record of its vote for
-            // a later leader.
+            // Do not ask a quarantined voter. It has lost entries, so it may also have lost the
+            // record of its vote for a later leader.
             .filter(|id| !self.acknowledged.is_quarantined(*id))
             .filter_map(|id| Some((id, status.nodes.get(&id)?.address.as_str())))
             .map(async |(id, address)| {
-                // Below, an answer counts only if the voter's log still holds what the voter has acknowledged. Read the
-                // acknowledged position before the request is sent, because entries that the voter acknowledges later
-                // may rightly be missing from the answer.
+                // Below, an answer counts only if the voter's log still holds what the voter has
+                // acknowledged. Read the acknowledged position before the request is sent, because
+                // entries that the voter acknowledges later may rightly be missing from the answer.
                 let acknowledged = self.acknowledged.last_of(id, status.term);
                 (id, acknowledged, self.ask(id, address).await)
             })
             .collect();
         let mut confirmed_by = BTreeSet::from([self.node]);
         while !is_majority(&status.configs, &confirmed_by) {
-            let Some((id, acknowledged, answer)) = answers.next().await else { return Err(refusal::no_quorum()) };
-            let Some(peer::ConfirmReply { term, last }) = answer else { continue };
+            let Some((id, acknowledged, answer)) = answers.next().await else {
+                return Err(refusal::no_quorum());
+            };
+            let Some(peer::ConfirmReply { term, last }) = answer else {
+                continue;
+            };
             if term > status.term {
                 return Err(refusal::not_leader(None));
             }
-            let last = last.map(|id| journal_log::LogId { term: id.term, position: id.position });
+            let last = last.map(|id| journal_log::LogId {
+                term: id.term,
+                position: id.position,
+            });
             if acknowledged <= last {
                 confirmed_by.insert(id);
             }
         }
-        if own_term() == status.term { Ok(()) } else { Err(refusal::not_leader(None)) }
+        if own_term() == status.term {
+            Ok(())
+        } else {
+            Err(refusal::not_leader(None))
+        }
     }
 
     /// `None` if the node gave no valid answer in time.
     async fn ask(&self, id: u64, address: &str) -> Option<peer::ConfirmReply> {
-        let request = control_request::Kind::Confirm(peer::ConfirmRequest { group_id: self.group });
-        match self.peers.get(id, address).control(request, self.timeout).await {
+        let request = control_request::Kind::Confirm(peer::ConfirmRequest {
+            group_id: self.group,
+        });
+        match self
+            .peers
+            .get(id, address)
+            .control(request, self.timeout)
+            .await
+        {
             Ok(control_reply::Kind::Confirm(reply)) => Some(reply),
             Ok(_) | Err(_) => None,
         }
@@ -77,12 +107,19 @@ impl LeaderClaim<'_> {
 }
 
 impl super::Replica {
-    /// This node's answer to a leadership confirmation. Reads the end of the log first and the vote second. In the
-    /// opposite order, a later leader could truncate the log between the two reads. The answer would then show the
-    /// shorter log with the old term, and the old leader would conclude that this node has lost entries.
+    /// This node's answer to a leadership confirmation. Reads the end of the log first and the vote
+    /// second. In the opposite order, a later leader could truncate the log between the two reads.
+    /// The answer would then show the shorter log with the old term, and the old leader would
+    /// conclude that this node has lost entries.
     pub fn confirm(&self) -> peer::ConfirmReply {
-        let last = self.log.written().map(|id| peer::LogId { term: id.term, position: id.position });
-        peer::ConfirmReply { term: self.own_term(), last }
+        let last = self.log.written().map(|id| peer::LogId {
+            term: id.term,
+            position: id.position,
+        });
+        peer::ConfirmReply {
+            term: self.own_term(),
+            last,
+        }
     }
 }
 
@@ -107,13 +144,25 @@ mod tests {
     impl Scene {
         async fn new(others: usize, configs: &[&[u64]]) -> Scene {
             let others: Vec<FakePeer> = (0..others).map(|_| FakePeer::default()).collect();
-            let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
-            let mut status = ReplicaStatus { term: TERM, configs, ..ReplicaStatus::default() };
+            let configs = configs
+                .iter()
+                .map(|voters| voters.iter().copied().collect())
+                .collect();
+            let mut status = ReplicaStatus {
+                term: TERM,
+                configs,
+                ..ReplicaStatus::default()
+            };
             for (id, other) in (2..).zip(&others) {
                 let member = Member::separate(format!("n{id}"), other.serve().await);
                 status.nodes.insert(id, member);
             }
-            Scene { others, status, peers: fake_peer::peers(), acknowledged: Arc::default() }
+            Scene {
+                others,
+                status,
+                peers: fake_peer::peers(),
+                acknowledged: Arc::default(),
+            }
         }
 
         /// Node `id` answers that its vote is of this term.
@@ -123,16 +172,28 @@ mod tests {
 
         async fn confirm(&self) -> Result<(), refusal::Reason> {
             let timeout = Duration::from_millis(300);
-            let claim =
-                LeaderClaim { group: 1, node: 1, peers: &self.peers, acknowledged: &self.acknowledged, timeout };
-            claim.confirm(&self.status, || TERM).await.map_err(|refusal| refusal.reason)
+            let claim = LeaderClaim {
+                group: 1,
+                node: 1,
+                peers: &self.peers,
+                acknowledged: &self.acknowledged,
+                timeout,
+            };
+            claim
+                .confirm(&self.status, || TERM)
+                .await
+                .map_err(|refusal| refusal.reason)
         }
     }
 
     #[tokio::test]
     async fn a_majority_without_a_later_vote_confirms_the_leader() {
         let scene = Scene::new(2, &[&[1, 2, 3]]).await;
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum), "no node answers");
+        assert_eq!(
+            scene.confirm().await,
+            Err(refusal::Reason::NoQuorum),
+            "no node answers"
+        );
         scene.promised(2, TERM);
         assert_eq!(scene.confirm().await, Ok(()));
         // A voter whose vote is of an earlier term has voted for no later leader.
@@ -165,11 +226,25 @@ mod tests {
     async fn a_node_that_lost_entries_confirms_no_leader() {
         let scene = Scene::new(2, &[&[1, 2, 3]]).await;
         scene.promised(2, TERM);
-        scene.acknowledged.matched(2, TERM, journal_log::LogId::new(TERM, 10));
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum), "node 2 reports an empty log");
-        assert!(!scene.acknowledged.is_quarantined(2), "only replication quarantines a node");
-        scene.others[0]
-            .promise(peer::ConfirmReply { term: TERM, last: Some(peer::LogId { term: TERM, position: 10 }) });
+        scene
+            .acknowledged
+            .matched(2, TERM, journal_log::LogId::new(TERM, 10));
+        assert_eq!(
+            scene.confirm().await,
+            Err(refusal::Reason::NoQuorum),
+            "node 2 reports an empty log"
+        );
+        assert!(
+            !scene.acknowledged.is_quarantined(2),
+            "only replication quarantines a node"
+        );
+        scene.others[0].promise(peer::ConfirmReply {
+            term: TERM,
+            last: Some(peer::LogId {
+                term: TERM,
+                position: 10,
+            }),
+        });
         assert_eq!(scene.confirm().await, Ok(()));
         assert!(scene.acknowledged.has_lost(2, TERM, None));
         assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum));
@@ -182,7 +257,9 @@ mod tests {
         // The first poll only queues the request, so there is no answer yet.
         let mut confirmed = std::pin::pin!(scene.confirm());
         assert!(futures::poll!(&mut confirmed).is_pending());
-        scene.acknowledged.matched(2, TERM, journal_log::LogId::new(TERM, 10));
+        scene
+            .acknowledged
+            .matched(2, TERM, journal_log::LogId::new(TERM, 10));
         assert_eq!(confirmed.await, Ok(()));
     }
 
@@ -190,7 +267,13 @@ mod tests {
     async fn a_node_that_voted_for_a_later_leader_does_not_lead() {
         let scene = Scene::new(0, &[&[1]]).await;
         let timeout = Duration::from_millis(300);
-        let claim = LeaderClaim { group: 1, node: 1, peers: &scene.peers, acknowledged: &scene.acknowledged, timeout };
+        let claim = LeaderClaim {
+            group: 1,
+            node: 1,
+            peers: &scene.peers,
+            acknowledged: &scene.acknowledged,
+            timeout,
+        };
         assert!(claim.confirm(&scene.status, || TERM).await.is_ok());
         assert!(claim.confirm(&scene.status, || TERM + 1).await.is_err());
     }

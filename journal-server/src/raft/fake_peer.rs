@@ -16,14 +16,15 @@ use tonic::{Request, Response, Status, Streaming};
 use super::peers::{Dial, Peers, SenderIdentity};
 use crate::identity::ClusterId;
 
-/// Answers heartbeats. Also answers leadership confirmations, once `promise` has set the answer. Accepts entries
-/// without a reply. Counts the streams and requests that reach it.
+/// Answers heartbeats. Also answers leadership confirmations, once `promise` has set the answer.
+/// Accepts entries without a reply. Counts the streams and requests that reach it.
 #[derive(Clone)]
 pub struct FakePeer {
     counts: Arc<Counts>,
     promised: Arc<Mutex<Option<peer::ConfirmReply>>>,
-    /// Each replication stream waits for one permit before it sends its first reply, which reports the end of this
-    /// peer's log. There are no permits at first, so the test decides when that reply is sent.
+    /// Each replication stream waits for one permit before it sends its first reply, which reports
+    /// the end of this peer's log. There are no permits at first, so the test decides when that
+    /// reply is sent.
     pub opening_permits: Arc<Semaphore>,
 }
 
@@ -36,7 +37,11 @@ struct Counts {
 
 impl Default for FakePeer {
     fn default() -> Self {
-        FakePeer { counts: Arc::default(), promised: Arc::default(), opening_permits: Arc::new(Semaphore::new(0)) }
+        FakePeer {
+            counts: Arc::default(),
+            promised: Arc::default(),
+            opening_permits: Arc::new(Semaphore::new(0)),
+        }
     }
 }
 
@@ -45,12 +50,16 @@ impl FakePeer {
     pub async fn serve(&self) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let server = tonic::transport::Server::builder().add_service(peer_server::PeerServer::new(self.clone()));
-        tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)));
+        let server = tonic::transport::Server::builder()
+            .add_service(peer_server::PeerServer::new(self.clone()));
+        tokio::spawn(
+            server.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)),
+        );
         address
     }
 
-    /// Sets the term and the end of the log that this peer reports, in confirmations and on replication streams.
+    /// Sets the term and the end of the log that this peer reports, in confirmations and on
+    /// replication streams.
     pub fn promise(&self, promised: peer::ConfirmReply) {
         *self.promised.lock() = Some(promised);
     }
@@ -75,7 +84,14 @@ impl FakePeer {
 
 /// The peers of node 1, over plain connections.
 pub fn peers() -> Peers {
-    Peers::new(Arc::new(Plain), SenderIdentity { cluster: ClusterId(1), node: NodeId(1), level: 1 })
+    Peers::new(
+        Arc::new(Plain),
+        SenderIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            level: 1,
+        },
+    )
 }
 
 /// Connections without TLS.
@@ -83,7 +99,10 @@ pub struct Plain;
 
 impl Dial for Plain {
     fn channel(&self, address: &str) -> Channel {
-        tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy().into()
+        tonic::transport::Endpoint::from_shared(format!("http://{address}"))
+            .unwrap()
+            .connect_lazy()
+            .into()
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -109,17 +128,33 @@ impl peer_server::Peer for FakePeer {
         let replies = request.into_inner().filter_map(move |request| {
             let reply = request.map(|peer::ControlRequest { number, kind }| {
                 let reply = match kind {
-                    // Echo the group id in the field `term`, so that the caller can match the answer to its request.
+                    // Echo the group id in the field `term`, so that the caller can match the
+                    // answer to its request.
                     Some(control_request::Kind::Heartbeat(heartbeat)) => {
-                        let matched = |upto| append_entries_reply::Outcome::Matched(peer::Matched { upto: Some(upto) });
+                        let matched = |upto| {
+                            append_entries_reply::Outcome::Matched(peer::Matched {
+                                upto: Some(upto),
+                            })
+                        };
                         let outcome = heartbeat.prev.map(matched);
-                        let reply = peer::AppendEntriesReply { term: heartbeat.group_id, outcome, has_readers: false };
+                        let reply = peer::AppendEntriesReply {
+                            term: heartbeat.group_id,
+                            outcome,
+                            has_readers: false,
+                        };
                         Some(control_reply::Kind::Heartbeat(reply))
                     }
-                    Some(control_request::Kind::Confirm(_)) => (*promised.lock()).map(control_reply::Kind::Confirm),
-                    _ => Some(control_reply::Kind::Failed("not implemented by this test peer".to_owned())),
+                    Some(control_request::Kind::Confirm(_)) => {
+                        (*promised.lock()).map(control_reply::Kind::Confirm)
+                    }
+                    _ => Some(control_reply::Kind::Failed(
+                        "not implemented by this test peer".to_owned(),
+                    )),
                 };
-                reply.map(|kind| peer::ControlReply { number, kind: Some(kind) })
+                reply.map(|kind| peer::ControlReply {
+                    number,
+                    kind: Some(kind),
+                })
             });
             futures::future::ready(reply.transpose())
         });
@@ -130,7 +165,9 @@ impl peer_server::Peer for FakePeer {
         &self,
         request: Request<Streaming<peer::AppendEntries>>,
     ) -> Result<Response<Self::ReplicateStream>, Status> {
-        self.counts.replication_streams.fetch_add(1, Ordering::Relaxed);
+        self.counts
+            .replication_streams
+            .fetch_add(1, Ordering::Relaxed);
         let counts = self.counts.clone();
         let mut requests = request.into_inner();
         tokio::spawn(async move {
@@ -141,27 +178,50 @@ impl peer_server::Peer for FakePeer {
         let opening_permits = self.opening_permits.clone();
         let promised = self.promised.clone();
         let first = stream::once(async move {
-            opening_permits.acquire().await.expect("it is never closed").forget();
+            opening_permits
+                .acquire()
+                .await
+                .expect("it is never closed")
+                .forget();
             let peer::ConfirmReply { term, last } = promised.lock().unwrap_or_default();
             let opened = append_entries_reply::Outcome::Opened(peer::Opened { last });
-            Ok(peer::AppendEntriesReply { term, outcome: Some(opened), has_readers: false })
+            Ok(peer::AppendEntriesReply {
+                term,
+                outcome: Some(opened),
+                has_readers: false,
+            })
         });
         Ok(Response::new(first.chain(stream::pending()).boxed()))
     }
 
-    async fn snapshot(&self, _: Request<peer::SnapshotRequest>) -> Result<Response<peer::SnapshotReply>, Status> {
+    async fn snapshot(
+        &self,
+        _: Request<peer::SnapshotRequest>,
+    ) -> Result<Response<peer::SnapshotReply>, Status> {
         unimplemented_call()
     }
-    async fn fetch(&self, _: Request<peer::FetchRequest>) -> Result<Response<peer::FetchReply>, Status> {
+    async fn fetch(
+        &self,
+        _: Request<peer::FetchRequest>,
+    ) -> Result<Response<peer::FetchReply>, Status> {
         unimplemented_call()
     }
-    async fn propose(&self, _: Request<peer::ProposeRequest>) -> Result<Response<peer::ProposeReply>, Status> {
+    async fn propose(
+        &self,
+        _: Request<peer::ProposeRequest>,
+    ) -> Result<Response<peer::ProposeReply>, Status> {
         unimplemented_call()
     }
-    async fn probe(&self, _: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeReply>, Status> {
+    async fn probe(
+        &self,
+        _: Request<peer::ProbeRequest>,
+    ) -> Result<Response<peer::ProbeReply>, Status> {
         unimplemented_call()
     }
-    async fn offer(&self, _: Request<peer::OfferRequest>) -> Result<Response<peer::OfferReply>, Status> {
+    async fn offer(
+        &self,
+        _: Request<peer::OfferRequest>,
+    ) -> Result<Response<peer::OfferReply>, Status> {
         unimplemented_call()
     }
 }

@@ -14,15 +14,15 @@ use tokio::sync::Semaphore;
 use super::notices::Announcer;
 use super::types::{self, TypeConfig};
 
-/// Limits how many append requests a group may have in flight to one follower (flow control). The limit is above one,
-/// because otherwise each request would wait for the reply to the one before.
+/// Limits how many append requests a group may have in flight to one follower (flow control). The
+/// limit is above one, because otherwise each request would wait for the reply to the one before.
 pub const PIPELINE: usize = 4;
-/// How long a request that carries only a commit index is delayed, so that a following request with entries can carry
-/// the index instead. The actual delay is longer than this value: tokio's timer rounds up to its next millisecond, so
-/// the request waits half a millisecond on average.
+/// How long a request that carries only a commit index is delayed, so that a following request with
+/// entries can carry the index instead. The actual delay is longer than this value: tokio's timer
+/// rounds up to its next millisecond, so the request waits half a millisecond on average.
 const COMMIT_LINGER: Duration = Duration::from_micros(1);
-/// Like `COMMIT_LINGER`, for a commit that nothing waits for at the follower. That saves an isolated append a message
-/// to each follower, and the replies.
+/// Like `COMMIT_LINGER`, for a commit that nothing waits for at the follower. That saves an
+/// isolated append a message to each follower, and the replies.
 const UNAWAITED_COMMIT_LINGER: Duration = Duration::from_millis(100);
 
 /// Flow control of one stream: how many requests may still be sent, and how many wait for a reply.
@@ -37,7 +37,8 @@ pub struct Feed<S> {
     input: stream::Fuse<S>,
     window: Arc<Window>,
     announcer: Arc<Announcer>,
-    /// The last entry that may change the follower's state when it is applied. Its commit is never held back for long.
+    /// The last entry that may change the follower's state when it is applied. Its commit is never
+    /// held back for long.
     last_control: Option<types::LogId>,
     /// The commit index that was sent last.
     committed: Option<types::LogId>,
@@ -51,15 +52,31 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
         announcer: Arc<Announcer>,
     ) -> Self {
         let last_control = first.prev_log_id;
-        Feed { first: Some(first), input: input.fuse(), window, announcer, last_control, committed: None }
+        Feed {
+            first: Some(first),
+            input: input.fuse(),
+            window,
+            announcer,
+            last_control,
+            committed: None,
+        }
     }
 
     /// All messages of the stream. Notices need no place in the window, because they get no reply.
     pub fn with_notices(self, group: u64) -> impl Stream<Item = peer::AppendEntries> + use<S> {
         let notices = stream::unfold(self.announcer.clone(), |announcer| async move {
             let id = announcer.next().await;
-            let notice = Some(peer::LogId { term: id.term, position: id.position });
-            Some((Some(peer::AppendEntries { notice, ..Default::default() }), announcer))
+            let notice = Some(peer::LogId {
+                term: id.term,
+                position: id.position,
+            });
+            Some((
+                Some(peer::AppendEntries {
+                    notice,
+                    ..Default::default()
+                }),
+                announcer,
+            ))
         });
         let requests = stream::unfold(self, move |mut feed| async move {
             let request = feed.next().await;
@@ -79,25 +96,48 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
             }
         };
         self.window.in_flight.fetch_add(1, Ordering::Relaxed);
-        let is_clients =
-            |payload: &_| matches!(payload, EntryPayload::Normal(types::Data { kind: Kind::Entry | Kind::Urgent, .. }));
-        let control = request.entries.iter().rfind(|entry| !is_clients(&entry.payload));
+        let is_clients = |payload: &_| {
+            matches!(
+                payload,
+                EntryPayload::Normal(types::Data {
+                    kind: Kind::Entry | Kind::Urgent,
+                    ..
+                })
+            )
+        };
+        let control = request
+            .entries
+            .iter()
+            .rfind(|entry| !is_clients(&entry.payload));
         self.last_control = self.last_control.max(control.map(|entry| entry.log_id));
         self.committed = request.leader_commit;
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let last = request
+            .entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(request.prev_log_id);
         self.announcer.on_sent(last.as_ref().map(types::segment_id));
         Some(request)
     }
 
-    /// Skips a request without entries if another request follows at once. Nothing is lost, because the skipped request
-    /// only carries a commit index, and the later request carries one too. The skipped request needs no reply of its
-    /// own: openraft treats the reply to a later request as a reply to all earlier ones, because the later request ends
-    /// at the same entry or beyond it.
-    async fn superseded(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
+    /// Skips a request without entries if another request follows at once. Nothing is lost, because
+    /// the skipped request only carries a commit index, and the later request carries one too. The
+    /// skipped request needs no reply of its own: openraft treats the reply to a later request as a
+    /// reply to all earlier ones, because the later request ends at the same entry or beyond it.
+    async fn superseded(
+        &mut self,
+        mut request: AppendEntriesRequest<TypeConfig>,
+    ) -> AppendEntriesRequest<TypeConfig> {
         while request.entries.is_empty() {
             let is_awaited = self.committed < self.last_control
-                || self.announcer.is_awaited(request.leader_commit.as_ref().map(types::segment_id));
-            let linger = if is_awaited { COMMIT_LINGER } else { UNAWAITED_COMMIT_LINGER };
+                || self
+                    .announcer
+                    .is_awaited(request.leader_commit.as_ref().map(types::segment_id));
+            let linger = if is_awaited {
+                COMMIT_LINGER
+            } else {
+                UNAWAITED_COMMIT_LINGER
+            };
             match tokio::time::timeout(linger, self.input.next()).await {
                 Ok(Some(later)) => request = later,
                 Ok(None) | Err(_) => break,
@@ -109,7 +149,11 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
 
 pub fn request_out(group: u64, rpc: AppendEntriesRequest<TypeConfig>) -> peer::AppendEntries {
     let mut writers = WriterTable::default();
-    let entries = rpc.entries.into_iter().map(|entry| types::entry_out(entry, &mut writers)).collect();
+    let entries = rpc
+        .entries
+        .into_iter()
+        .map(|entry| types::entry_out(entry, &mut writers))
+        .collect();
     peer::AppendEntries {
         group_id: group,
         vote: Some(types::vote_out(&rpc.vote)),
@@ -129,9 +173,14 @@ pub(super) mod tests {
     use super::*;
 
     pub fn request(position: u64) -> AppendEntriesRequest<TypeConfig> {
-        let entry = journal_log::LogEntry::new(LogId::new(1, position), journal_log::Kind::Entry, "x");
+        let entry =
+            journal_log::LogEntry::new(LogId::new(1, position), journal_log::Kind::Entry, "x");
         AppendEntriesRequest {
-            vote: types::vote(journal_log::Vote { term: 1, node: 1, committed: true }),
+            vote: types::vote(journal_log::Vote {
+                term: 1,
+                node: 1,
+                committed: true,
+            }),
             prev_log_id: None,
             entries: vec![types::entry(entry).unwrap()],
             leader_commit: None,
@@ -141,10 +190,23 @@ pub(super) mod tests {
     #[test]
     fn requests_in_flight_are_bounded() {
         use futures::FutureExt;
-        let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
+        let window = Arc::new(Window {
+            free: Semaphore::new(PIPELINE),
+            in_flight: AtomicUsize::new(0),
+        });
         let input = stream::iter((2..).map(request));
-        let mut feed = Feed::new(request(1), input, window.clone(), Announcer::new(Arc::default(), 2, 1, None));
-        let mut taken = || feed.next().now_or_never().flatten().map(|request| request.entries[0].log_id.index());
+        let mut feed = Feed::new(
+            request(1),
+            input,
+            window.clone(),
+            Announcer::new(Arc::default(), 2, 1, None),
+        );
+        let mut taken = || {
+            feed.next()
+                .now_or_never()
+                .flatten()
+                .map(|request| request.entries[0].log_id.index())
+        };
         let sent: Vec<u64> = std::iter::from_fn(&mut taken).collect();
         assert_eq!(sent, (1..=PIPELINE as u64).collect::<Vec<_>>());
         const { assert!(PIPELINE > 1, "a window of one request is no pipeline") };
@@ -155,20 +217,43 @@ pub(super) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_commit_that_nothing_waits_for_is_held_back() {
-        for (kind, has_readers, is_held) in
-            [(Kind::Entry, false, true), (Kind::Entry, true, false), (Kind::Control, false, false)]
-        {
-            let entry = types::entry(journal_log::LogEntry::new(LogId::new(1, 1), kind, "x")).unwrap();
+        for (kind, has_readers, is_held) in [
+            (Kind::Entry, false, true),
+            (Kind::Entry, true, false),
+            (Kind::Control, false, false),
+        ] {
+            let entry =
+                types::entry(journal_log::LogEntry::new(LogId::new(1, 1), kind, "x")).unwrap();
             let id = Some(entry.log_id);
-            let commit = AppendEntriesRequest { prev_log_id: id, entries: Vec::new(), leader_commit: id, ..request(1) };
-            let first = AppendEntriesRequest { entries: vec![entry], ..request(1) };
-            let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
+            let commit = AppendEntriesRequest {
+                prev_log_id: id,
+                entries: Vec::new(),
+                leader_commit: id,
+                ..request(1)
+            };
+            let first = AppendEntriesRequest {
+                entries: vec![entry],
+                ..request(1)
+            };
+            let window = Arc::new(Window {
+                free: Semaphore::new(PIPELINE),
+                in_flight: AtomicUsize::new(0),
+            });
             let announcer = Announcer::new(Arc::default(), 2, 1, None);
             announcer.on_reply(None, has_readers);
-            let mut feed = Feed::new(first, stream::iter([commit]).chain(stream::pending()), window, announcer);
+            let mut feed = Feed::new(
+                first,
+                stream::iter([commit]).chain(stream::pending()),
+                window,
+                announcer,
+            );
             let began = tokio::time::Instant::now();
             assert!(feed.next().await.is_some() && feed.next().await.is_some());
-            assert_eq!(began.elapsed() >= UNAWAITED_COMMIT_LINGER, is_held, "{kind:?}, readers: {has_readers}");
+            assert_eq!(
+                began.elapsed() >= UNAWAITED_COMMIT_LINGER,
+                is_held,
+                "{kind:?}, readers: {has_readers}"
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs`, `suspicion.rs` and `journal/condition.rs`,
-//! to prove that it would find them. Only the feature `testing` compiles this module.
+//! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs`, `suspicion.rs` and
+//! `journal/condition.rs`, to prove that it would find them. Only the feature `testing` compiles
+//! this module.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -31,8 +32,8 @@ thread_local! {
     static SUSPECTS_IN: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Makes the followers on this thread suspect their leader without a reason, at one in `checks` of their checks. 0 turns
-/// that off. This is no bug: no guarantee may depend on a suspicion.
+/// Makes the followers on this thread suspect their leader without a reason, at one in `checks` of
+/// their checks. 0 turns that off. This is no bug: no guarantee may depend on a suspicion.
 pub fn suspect_at_random(checks: u64) {
     SUSPECTS_IN.set(checks);
 }
@@ -40,7 +41,8 @@ pub fn suspect_at_random(checks: u64) {
 /// How long a wrong suspicion lasts, if one begins now.
 pub(super) fn wrong_suspicion() -> Option<Duration> {
     let checks = SUSPECTS_IN.get();
-    (checks > 0 && next_seed().is_multiple_of(checks)).then(|| Duration::from_millis(next_seed() % 1000))
+    (checks > 0 && next_seed().is_multiple_of(checks))
+        .then(|| Duration::from_millis(next_seed() % 1000))
 }
 
 impl Flaw {

@@ -1,7 +1,8 @@
 //! A follower's tail check: one call to the leader, which answers from memory (ADR 37).
 //!
-//! The leader needs no confirmation from others, because it and the asking follower are a majority. Each looks at its
-//! own vote after the read has arrived, which is all that `confirm.rs` asks of a majority.
+//! The leader needs no confirmation from others, because it and the asking follower are a majority.
+//! Each looks at its own vote after the read has arrived, which is all that `confirm.rs` asks of a
+//! majority.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,11 @@ impl Replica {
         let status = self.status();
         let progress = self.progress.get();
         let both = BTreeSet::from([self.node, follower]);
-        if !is_majority(&status.configs, &both) || both.iter().any(|node| self.acknowledged.is_quarantined(*node)) {
+        if !is_majority(&status.configs, &both)
+            || both
+                .iter()
+                .any(|node| self.acknowledged.is_quarantined(*node))
+        {
             return Err("the leader and this follower are no majority".to_owned());
         }
         let term = status.term;
@@ -27,40 +32,80 @@ impl Replica {
         if status.role != Role::Leader || progress.applied_term != term || self.own_term() != term {
             return Err("the node does not lead".to_owned());
         }
-        let acknowledged = acknowledged.map(|id| peer::LogId { term: id.term, position: id.position });
-        Ok(peer::LeaderTailReply { term, start: progress.start, tail: progress.tail, announced_tail, acknowledged })
+        let acknowledged = acknowledged.map(|id| peer::LogId {
+            term: id.term,
+            position: id.position,
+        });
+        Ok(peer::LeaderTailReply {
+            term,
+            start: progress.start,
+            tail: progress.tail,
+            announced_tail,
+            acknowledged,
+        })
     }
 
     /// Returns the linearizable tail, as a follower. Every failure refers the client to the leader.
     pub async fn check_tail_as_follower(&self) -> Result<ConfirmedTail, Refusal> {
-        let leader = self.status().leader.filter(|(leader, _)| *leader != self.node);
-        let Some((leader, member)) = leader else { return Err(refusal::not_leader(None)) };
-        let check = tokio::time::timeout(self.election_timeout, self.ask_leader(leader, &member.address)).await;
-        check.ok().flatten().ok_or_else(|| refusal::not_leader(Some(member.address)))
+        let leader = self
+            .status()
+            .leader
+            .filter(|(leader, _)| *leader != self.node);
+        let Some((leader, member)) = leader else {
+            return Err(refusal::not_leader(None));
+        };
+        let check = tokio::time::timeout(
+            self.election_timeout,
+            self.ask_leader(leader, &member.address),
+        )
+        .await;
+        check
+            .ok()
+            .flatten()
+            .ok_or_else(|| refusal::not_leader(Some(member.address)))
     }
 
     async fn ask_leader(&self, leader: u64, address: &str) -> Option<ConfirmedTail> {
-        let request = control_request::Kind::LeaderTail(peer::LeaderTailRequest { group_id: self.group });
-        let reply = self.peers.get(leader, address).control(request, self.election_timeout).await;
-        let Ok(control_reply::Kind::LeaderTail(reply)) = reply else { return None };
+        let request = control_request::Kind::LeaderTail(peer::LeaderTailRequest {
+            group_id: self.group,
+        });
+        let reply = self
+            .peers
+            .get(leader, address)
+            .control(request, self.election_timeout)
+            .await;
+        let Ok(control_reply::Kind::LeaderTail(reply)) = reply else {
+            return None;
+        };
         // A node that has lost entries may also have lost its vote for a later leader.
         let own = self.confirm();
         let id = |id: peer::LogId| LogId::new(id.term, id.position);
-        let has_lost = reply.acknowledged.map(id) > own.last.map(id) || self.acknowledged.is_quarantined(self.node);
+        let has_lost = reply.acknowledged.map(id) > own.last.map(id)
+            || self.acknowledged.is_quarantined(self.node);
         if own.term != reply.term || has_lost {
             return None;
         }
         let mut tail = reply.tail;
-        // Another follower may have delivered what the leader has announced, so the answer must include it. But it may
-        // not be committed yet. Once this node's own tail covers it, it is.
+        // Another follower may have delivered what the leader has announced, so the answer must
+        // include it. But it may not be committed yet. Once this node's own tail covers it, it is.
         if reply.announced_tail > tail && !is_planted!(AnnouncedIgnored) {
             tail = reply.announced_tail;
-            let progress = *self.progress.watch().wait_for(|progress| progress.tail >= tail).await.ok()?;
-            // A later leader may have put anything at these positions, even the entry that closes the journal.
+            let progress = *self
+                .progress
+                .watch()
+                .wait_for(|progress| progress.tail >= tail)
+                .await
+                .ok()?;
+            // A later leader may have put anything at these positions, even the entry that closes
+            // the journal.
             if progress.tail_term != reply.term {
                 return None;
             }
         }
-        Some(ConfirmedTail { start: reply.start, tail, term: reply.term })
+        Some(ConfirmedTail {
+            start: reply.start,
+            tail,
+            term: reply.term,
+        })
     }
 }

@@ -1,9 +1,10 @@
 //! Keeps nodes with contradicting histories apart (ADR 40).
 //!
-//! Votes, snapshots, the first message of a replication stream and the first heartbeat carry the sender's history. The
-//! receiver compares it with its own before openraft sees the message, and refuses the message if they contradict each
-//! other. So Raft never overwrites either history, and neither node can depose the other's leader or count its
-//! acknowledgements. `node/forks.rs` decides which of the two nodes must stop.
+//! Votes, snapshots, the first message of a replication stream and the first heartbeat carry the
+//! sender's history. The receiver compares it with its own before openraft sees the message, and
+//! refuses the message if they contradict each other. So Raft never overwrites either history, and
+//! neither node can depose the other's leader or count its acknowledgements. `node/forks.rs`
+//! decides which of the two nodes must stop.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -44,27 +45,42 @@ impl Forks {
 
     /// The histories of all groups.
     pub fn all(&self) -> Vec<History> {
-        let replicas: Vec<_> = self.replicas.lock().values().filter_map(Weak::upgrade).collect();
+        let replicas: Vec<_> = self
+            .replicas
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .collect();
         replicas.iter().map(|replica| replica.history()).collect()
     }
 
     /// The histories for a vote or a heartbeat.
     pub(super) fn of(&self, group: u64) -> Vec<History> {
-        self.replica(group).map(|replica| replica.history()).into_iter().collect()
+        self.replica(group)
+            .map(|replica| replica.history())
+            .into_iter()
+            .collect()
     }
 
-    /// The histories for entries or a snapshot. The catalogue sends those of all groups, because a forked node that
-    /// followed the catalogue would delete the checkpoints that its own history needs.
+    /// The histories for entries or a snapshot. The catalogue sends those of all groups, because a
+    /// forked node that followed the catalogue would delete the checkpoints that its own history
+    /// needs.
     pub(super) fn for_entries(&self, group: u64) -> Vec<History> {
-        if group == JournalId::SYSTEM.0 { self.all() } else { self.of(group) }
+        if group == JournalId::SYSTEM.0 {
+            self.all()
+        } else {
+            self.of(group)
+        }
     }
 
     /// Refuses a message from `node` if it carries a contradicting history.
     pub(super) fn check(&self, node: u64, histories: &[History]) -> Result<(), String> {
         match self.find(node, histories).first() {
-            Some(Contradiction { group, position, .. }) => {
-                Err(format!("the histories of group {group} differ from position {position} on"))
-            }
+            Some(Contradiction {
+                group, position, ..
+            }) => Err(format!(
+                "the histories of group {group} differ from position {position} on"
+            )),
             None => Ok(()),
         }
     }
@@ -82,7 +98,11 @@ impl Forks {
         let contradicts = |theirs: &History| {
             let replica = self.replica(theirs.group_id)?;
             let position = contradiction(&replica.history(), replica.own_term(), theirs)?;
-            let found = Contradiction { group: theirs.group_id, position, has_majority: theirs.has_majority };
+            let found = Contradiction {
+                group: theirs.group_id,
+                position,
+                has_majority: theirs.has_majority,
+            };
             if self.met.lock().insert(node, found).is_none() {
                 tracing::error!(
                     trouble = %Trouble::FORKED,
@@ -118,7 +138,14 @@ impl Replica {
         let status = self.status();
         let has_majority = status.role == Role::Leader
             && progress.tail_term == status.term
-            && status.quorum_age_ms.is_some_and(|age| u128::from(age) <= self.election_timeout.as_millis());
-        History { group_id: self.group, terms: self.progress.terms.up_to(u64::MAX), tail: progress.tail, has_majority }
+            && status
+                .quorum_age_ms
+                .is_some_and(|age| u128::from(age) <= self.election_timeout.as_millis());
+        History {
+            group_id: self.group,
+            terms: self.progress.terms.up_to(u64::MAX),
+            tail: progress.tail,
+            has_majority,
+        }
     }
 }

@@ -1,5 +1,6 @@
-//! Requests from peers to a replica: translates them, hands them to openraft, and translates the results back. An
-//! invalid message (one that a correct peer never sends) ends its stream and changes nothing.
+//! Requests from peers to a replica: translates them, hands them to openraft, and translates the
+//! results back. An invalid message (one that a correct peer never sends) ends its stream and
+//! changes nothing.
 
 use std::sync::Arc;
 
@@ -7,8 +8,8 @@ use futures::{Stream, StreamExt, stream};
 use openraft::errors::RaftError;
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::storage::{Snapshot, SnapshotMeta};
 use proto::peer::{self, append_entries_reply::Outcome};
@@ -21,8 +22,9 @@ use super::state_machine::SnapshotData;
 use super::types::{self, Malformed, StoredMembership, TypeConfig, malformed};
 use crate::state;
 
-/// Limits how many requests of one stream may wait for their replies. A correct peer has a few in flight. If a peer
-/// does not read its replies, this node stops reading its requests (backpressure).
+/// Limits how many requests of one stream may wait for their replies. A correct peer has a few in
+/// flight. If a peer does not read its replies, this node stops reading its requests
+/// (backpressure).
 const IN_FLIGHT_MAX: usize = 64;
 
 /// Admission: decides whether a request with these entries may be accepted. The error says why not.
@@ -31,10 +33,12 @@ pub trait ReplicationAdmission: Send + Sync + 'static {
 }
 
 impl Replica {
-    /// Serves one replication stream. The first reply reports this node's term and the durable end of its log.
+    /// Serves one replication stream. The first reply reports this node's term and the durable end
+    /// of its log.
     ///
-    /// The vote and the entries reach openraft in the order of the stream, and the replies keep that order. A request
-    /// for which there is no disk space ends the stream before openraft sees it.
+    /// The vote and the entries reach openraft in the order of the stream, and the replies keep
+    /// that order. A request for which there is no disk space ends the stream before openraft sees
+    /// it.
     pub fn replicate<S>(
         self: &Arc<Self>,
         requests: S,
@@ -43,10 +47,10 @@ impl Replica {
     where
         S: Stream<Item = Result<peer::AppendEntries, tonic::Status>> + Send + Unpin + 'static,
     {
-        // Report the end of the log as a crash would leave it now, which is what `confirm` returns (`Log::written`).
-        // `Log::durable` is unsuitable, because it already reflects truncations and snapshots that are not yet written.
-        // While a snapshot is being written, `Log::durable` is `None`, and the leader would conclude that this node has
-        // lost entries.
+        // Report the end of the log as a crash would leave it now, which is what `confirm` returns
+        // (`Log::written`). `Log::durable` is unsuitable, because it already reflects truncations
+        // and snapshots that are not yet written. While a snapshot is being written, `Log::durable`
+        // is `None`, and the leader would conclude that this node has lost entries.
         let peer::ConfirmReply { term, last } = self.confirm();
         let opened = (term, Outcome::Opened(peer::Opened { last }));
         let delivery = Delivery::new(self.progress.clone());
@@ -55,7 +59,9 @@ impl Replica {
             let delivery = delivery.clone();
             move |request| {
                 let notice = request.as_ref().ok().and_then(|request| request.notice);
-                notice.inspect(|id| delivery.on_notice(journal_log::LogId::new(id.term, id.position)));
+                notice.inspect(|id| {
+                    delivery.on_notice(journal_log::LogId::new(id.term, id.position))
+                });
                 std::future::ready(notice.is_none())
             }
         });
@@ -66,163 +72,266 @@ impl Replica {
         let group = self.group;
         let contact = self.contact.clone();
         let forks = self.peers.forks().clone();
-        let input = stream::unfold((requests, Some(early_end)), move |(mut requests, mut early_end)| {
-            let admission = admission.clone();
-            let terms = terms.clone();
-            let contact = contact.clone();
-            let forks = forks.clone();
-            async move {
-                let request = requests.next().await?.ok()?;
-                let outcome = match admission.takes(&request.entries) {
-                    Err(space_level) => Outcome::Full(peer::Full { space_level }),
-                    Ok(()) => match request_in(group, &forks, request) {
-                        Ok(request) => {
-                            contact.note(&request, Instant::now());
-                            // Queue the request's term, which its reply must carry. Waiting for space in the channel
-                            // cannot deadlock, because openraft already has the earlier requests, and each of their
-                            // replies takes one term out.
-                            let _ = terms.send(types::segment_vote(&request.vote).term).await;
-                            return Some((request, (requests, early_end)));
-                        }
-                        Err(error) => Outcome::Refused(error.to_string()),
-                    },
-                };
-                if let Some(early_end) = early_end.take() {
-                    let _ = early_end.send(outcome);
+        let input = stream::unfold(
+            (requests, Some(early_end)),
+            move |(mut requests, mut early_end)| {
+                let admission = admission.clone();
+                let terms = terms.clone();
+                let contact = contact.clone();
+                let forks = forks.clone();
+                async move {
+                    let request = requests.next().await?.ok()?;
+                    let outcome = match admission.takes(&request.entries) {
+                        Err(space_level) => Outcome::Full(peer::Full { space_level }),
+                        Ok(()) => match request_in(group, &forks, request) {
+                            Ok(request) => {
+                                contact.note(&request, Instant::now());
+                                // Queue the request's term, which its reply must carry. Waiting for
+                                // space in the channel cannot deadlock, because openraft already
+                                // has the earlier requests, and each of their replies takes one
+                                // term out.
+                                let _ = terms.send(types::segment_vote(&request.vote).term).await;
+                                return Some((request, (requests, early_end)));
+                            }
+                            Err(error) => Outcome::Refused(error.to_string()),
+                        },
+                    };
+                    if let Some(early_end) = early_end.take() {
+                        let _ = early_end.send(outcome);
+                    }
+                    None
                 }
-                None
-            }
-        });
+            },
+        );
         let results = self.raft.stream_append(Box::pin(input)).boxed();
-        let replies =
-            stream::unfold((results, replied_terms, delivery), |(mut results, mut terms, delivery)| async move {
+        let replies = stream::unfold(
+            (results, replied_terms, delivery),
+            |(mut results, mut terms, delivery)| async move {
                 let result = results.next().await?;
                 let term = terms.recv().await.unwrap_or_default();
                 if let Ok(Ok(matched)) = &result {
                     delivery.on_matched(term, matched.as_ref().map(types::segment_id));
                 }
-                let outcome = result.map_or_else(|fatal| Outcome::Refused(fatal.to_string()), result_out);
+                let outcome =
+                    result.map_or_else(|fatal| Outcome::Refused(fatal.to_string()), result_out);
                 Some(((term, outcome), (results, terms, delivery)))
-            });
-        let last = stream::once(ended).filter_map(|outcome| async move { Some((0, outcome.ok()?)) });
+            },
+        );
+        let last =
+            stream::once(ended).filter_map(|outcome| async move { Some((0, outcome.ok()?)) });
         let readers = Arc::downgrade(&self.readers);
-        stream::once(async move { opened }).chain(replies).chain(last).map(move |(term, outcome)| {
-            peer::AppendEntriesReply { term, outcome: Some(outcome), has_readers: readers.strong_count() > 1 }
-        })
+        stream::once(async move { opened })
+            .chain(replies)
+            .chain(last)
+            .map(move |(term, outcome)| peer::AppendEntriesReply {
+                term,
+                outcome: Some(outcome),
+                has_readers: readers.strong_count() > 1,
+            })
     }
 
     /// Handles one append request outside a replication stream, such as a heartbeat.
-    pub async fn heartbeat(&self, request: peer::AppendEntries) -> Result<peer::AppendEntriesReply, String> {
-        let request = request_in(self.group, self.peers.forks(), request).map_err(|error| error.to_string())?;
+    pub async fn heartbeat(
+        &self,
+        request: peer::AppendEntries,
+    ) -> Result<peer::AppendEntriesReply, String> {
+        let request = request_in(self.group, self.peers.forks(), request)
+            .map_err(|error| error.to_string())?;
         self.contact.note(&request, Instant::now());
         let term = types::segment_vote(&request.vote).term;
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
-        let outcome = match self.raft.append_entries(request).await.map_err(|error| error.to_string())? {
+        let outcome = match self
+            .raft
+            .append_entries(request)
+            .await
+            .map_err(|error| error.to_string())?
+        {
             AppendEntriesResponse::Success => matched_out(last.or(prev)),
             AppendEntriesResponse::PartialSuccess(upto) => matched_out(upto),
             AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(types::vote_out(&vote)),
-            AppendEntriesResponse::Conflict => {
-                Outcome::Conflict(peer::Conflict { at: prev.as_ref().map(types::id_out) })
-            }
+            AppendEntriesResponse::Conflict => Outcome::Conflict(peer::Conflict {
+                at: prev.as_ref().map(types::id_out),
+            }),
         };
-        Ok(peer::AppendEntriesReply { term, outcome: Some(outcome), has_readers: false })
+        Ok(peer::AppendEntriesReply {
+            term,
+            outcome: Some(outcome),
+            has_readers: false,
+        })
     }
 
     pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, String> {
         let request = self.election_in(request)?;
-        self.raft.vote(request).await.map(vote_out).map_err(|error: RaftError<_>| error.to_string())
+        self.raft
+            .vote(request)
+            .await
+            .map(vote_out)
+            .map_err(|error: RaftError<_>| error.to_string())
     }
 
     pub async fn pre_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, String> {
         let request = self.election_in(request)?;
-        self.raft.pre_vote(request).await.map(vote_out).map_err(|error: RaftError<_>| error.to_string())
+        self.raft
+            .pre_vote(request)
+            .await
+            .map(vote_out)
+            .map_err(|error: RaftError<_>| error.to_string())
     }
 
-    pub async fn transfer(&self, request: peer::TransferRequest) -> Result<peer::TransferReply, String> {
+    pub async fn transfer(
+        &self,
+        request: peer::TransferRequest,
+    ) -> Result<peer::TransferReply, String> {
         let text = |error: Malformed| error.to_string();
         let from = types::vote_in(request.from).map_err(text)?;
         let last = types::maybe_id_in(request.last).map_err(text)?;
         let request = TransferLeaderRequest::new(from, request.to, last);
-        Ok(match self.raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())? {
-            Ok(()) => peer::TransferReply { accepted: true, why: String::new() },
-            Err(error) => peer::TransferReply { accepted: false, why: error.to_string() },
-        })
+        Ok(
+            match self
+                .raft
+                .handle_transfer_leader(request)
+                .await
+                .map_err(|fatal| fatal.to_string())?
+            {
+                Ok(()) => peer::TransferReply {
+                    accepted: true,
+                    why: String::new(),
+                },
+                Err(error) => peer::TransferReply {
+                    accepted: false,
+                    why: error.to_string(),
+                },
+            },
+        )
     }
 
-    pub async fn snapshot(&self, request: peer::SnapshotRequest) -> Result<peer::SnapshotReply, String> {
+    pub async fn snapshot(
+        &self,
+        request: peer::SnapshotRequest,
+    ) -> Result<peer::SnapshotReply, String> {
         let text = |error: Malformed| error.to_string();
         compare(self.peers.forks(), request.vote, &request.histories).map_err(text)?;
         let vote = leader_in(request.vote).map_err(text)?;
-        let membership = types::membership_in(request.membership.unwrap_or_default()).map_err(text)?;
-        let last = request.last.ok_or_else(|| text(malformed("the snapshot's position is missing")))?;
+        let membership =
+            types::membership_in(request.membership.unwrap_or_default()).map_err(text)?;
+        let last = request
+            .last
+            .ok_or_else(|| text(malformed("the snapshot's position is missing")))?;
         let last = types::id_in(last).map_err(text)?;
         let membership_at = types::maybe_id_in(request.membership_at).map_err(text)?;
-        let meta =
-            SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(membership_at, membership) };
-        self.check_snapshot(&vote, types::segment_id(&last), &request.state).map_err(text)?;
-        self.remove_conflicts(vote, types::segment_id(&last)).await?;
-        let snapshot = SnapshotData { version: request.state, chain: request.chain };
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembership::new(membership_at, membership),
+        };
+        self.check_snapshot(&vote, types::segment_id(&last), &request.state)
+            .map_err(text)?;
+        self.remove_conflicts(vote, types::segment_id(&last))
+            .await?;
+        let snapshot = SnapshotData {
+            version: request.state,
+            chain: request.chain,
+        };
         let snapshot = Snapshot { meta, snapshot };
-        let reply = self.raft.install_full_snapshot(vote, snapshot).await.map_err(|fatal| fatal.to_string())?;
-        Ok(peer::SnapshotReply { vote: Some(types::vote_out(&reply.vote)) })
+        let reply = self
+            .raft
+            .install_full_snapshot(vote, snapshot)
+            .await
+            .map_err(|fatal| fatal.to_string())?;
+        Ok(peer::SnapshotReply {
+            vote: Some(types::vote_out(&reply.vote)),
+        })
     }
 }
 
 impl Replica {
     fn election_in(&self, request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, String> {
-        compare(self.peers.forks(), request.vote, &request.histories).map_err(|error| error.to_string())?;
+        compare(self.peers.forks(), request.vote, &request.histories)
+            .map_err(|error| error.to_string())?;
         let request = vote_in(request).map_err(|error| error.to_string())?;
         self.acknowledged.check_election(&request.vote, self.node)?;
         Ok(request)
     }
 
-    /// Refuses an invalid snapshot (one that a correct leader never sends), because it would fail an assertion in
-    /// openraft. Also, the state machine makes an accepted snapshot durable, so a bad one would be loaded again at
-    /// every start.
-    fn check_snapshot(&self, vote: &types::Vote, at: journal_log::LogId, state: &[u8]) -> Result<(), Malformed> {
+    /// Refuses an invalid snapshot (one that a correct leader never sends), because it would fail
+    /// an assertion in openraft. Also, the state machine makes an accepted snapshot durable, so a
+    /// bad one would be loaded again at every start.
+    fn check_snapshot(
+        &self,
+        vote: &types::Vote,
+        at: journal_log::LogId,
+        state: &[u8],
+    ) -> Result<(), Malformed> {
         let progress = self.progress.get();
-        if at.term > types::segment_vote(vote).term || (at.term > progress.tail_term && at.position < progress.tail) {
-            return Err(malformed(format!("the snapshot at {at} contradicts the leader's term or this node's log")));
+        if at.term > types::segment_vote(vote).term
+            || (at.term > progress.tail_term && at.position < progress.tail)
+        {
+            return Err(malformed(format!(
+                "the snapshot at {at} contradicts the leader's term or this node's log"
+            )));
         }
         let (state, membership_at, membership) =
             state::decode_version(state).map_err(|error| malformed(error.to_string()))?;
         types::maybe_id_in(membership_at)?;
         types::membership_in(membership)?;
         if std::mem::discriminant(&state) != std::mem::discriminant(&*self.state()) {
-            return Err(malformed("the snapshot holds the state of another kind of group"));
+            return Err(malformed(
+                "the snapshot holds the state of another kind of group",
+            ));
         }
         Ok(())
     }
 
-    /// Removes entries that a deposed leader wrote and that conflict with a snapshot at `at`. These entries are at or
-    /// before the snapshot's position, but have a later term than the snapshot.
+    /// Removes entries that a deposed leader wrote and that conflict with a snapshot at `at`. These
+    /// entries are at or before the snapshot's position, but have a later term than the snapshot.
     ///
-    /// openraft removes them by itself only if the log reaches the snapshot's position. If the log is shorter, its
-    /// later term makes openraft consider the log newer than the snapshot. That fails an assertion, in builds that
-    /// include openraft's assertions.
-    async fn remove_conflicts(&self, vote: types::Vote, at: journal_log::LogId) -> Result<(), String> {
+    /// openraft removes them by itself only if the log reaches the snapshot's position. If the log
+    /// is shorter, its later term makes openraft consider the log newer than the snapshot. That
+    /// fails an assertion, in builds that include openraft's assertions.
+    async fn remove_conflicts(
+        &self,
+        vote: types::Vote,
+        at: journal_log::LogId,
+    ) -> Result<(), String> {
         let bounds = self.log.term_bounds();
-        let Some(first) = bounds.iter().find(|id| id.term > at.term && id.position <= at.position) else {
+        let Some(first) = bounds
+            .iter()
+            .find(|id| id.term > at.term && id.position <= at.position)
+        else {
             return Ok(());
         };
-        // The leader that sent this snapshot does not have the entry `first`. Pretend that this leader sent an empty
-        // append request, whose previous entry is at the position of `first` but has the snapshot's term. openraft then
-        // detects the conflict, and truncates the log from `first` on.
-        let prev = journal_log::LogId { term: at.term, position: first.position };
+        // The leader that sent this snapshot does not have the entry `first`. Pretend that this
+        // leader sent an empty append request, whose previous entry is at the position of `first`
+        // but has the snapshot's term. openraft then detects the conflict, and truncates the log
+        // from `first` on.
+        let prev = journal_log::LogId {
+            term: at.term,
+            position: first.position,
+        };
         let probe = AppendEntriesRequest {
             vote,
             prev_log_id: Some(types::log_id(prev)),
             entries: Vec::new(),
             leader_commit: None,
         };
-        self.raft.append_entries(probe).await.map(drop).map_err(|error| error.to_string())
+        self.raft
+            .append_entries(probe)
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 }
 
-/// Refuses a message that carries a contradicting history. The vote in the message names its sender.
-fn compare(forks: &Forks, vote: Option<peer::Vote>, histories: &[peer::History]) -> Result<(), Malformed> {
-    forks.check(vote.unwrap_or_default().node_id, histories).map_err(malformed)
+/// Refuses a message that carries a contradicting history. The vote in the message names its
+/// sender.
+fn compare(
+    forks: &Forks,
+    vote: Option<peer::Vote>,
+    histories: &[peer::History],
+) -> Result<(), Malformed> {
+    forks
+        .check(vote.unwrap_or_default().node_id, histories)
+        .map_err(malformed)
 }
 
 fn request_in(
@@ -232,11 +341,17 @@ fn request_in(
 ) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
     compare(forks, request.vote, &request.histories)?;
     if request.group_id != group {
-        return Err(malformed(format!("group {} on the stream of group {group}", request.group_id)));
+        return Err(malformed(format!(
+            "group {} on the stream of group {group}",
+            request.group_id
+        )));
     }
     let writers = request.writers.into_iter().collect();
-    let entries: Result<Vec<_>, _> =
-        request.entries.into_iter().map(|entry| types::entry_in(entry, &writers)).collect();
+    let entries: Result<Vec<_>, _> = request
+        .entries
+        .into_iter()
+        .map(|entry| types::entry_in(entry, &writers))
+        .collect();
     let request = AppendEntriesRequest {
         vote: leader_in(request.vote)?,
         prev_log_id: types::maybe_id_in(request.prev)?,
@@ -247,18 +362,20 @@ fn request_in(
     Ok(request)
 }
 
-/// Decodes a vote, and refuses it unless it is the vote of an elected leader. openraft asserts that only leaders send
-/// entries or snapshots.
+/// Decodes a vote, and refuses it unless it is the vote of an elected leader. openraft asserts that
+/// only leaders send entries or snapshots.
 fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
     match types::vote_in(vote)? {
         vote if types::segment_vote(&vote).committed => Ok(vote),
-        vote => Err(malformed(format!("{vote} is the vote of a candidate, and not of a leader"))),
+        vote => Err(malformed(format!(
+            "{vote} is the vote of a candidate, and not of a leader"
+        ))),
     }
 }
 
-/// Checks that the entries have consecutive positions, that their terms never fall, and that no term exceeds the
-/// leader's. Without this check, openraft would accept such entries and the log would then refuse them, which stops
-/// this replica.
+/// Checks that the entries have consecutive positions, that their terms never fall, and that no
+/// term exceeds the leader's. Without this check, openraft would accept such entries and the log
+/// would then refuse them, which stops this replica.
 fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malformed> {
     let mut last = request.prev_log_id.as_ref().map(types::segment_id);
     let term_max = types::segment_vote(&request.vote).term;
@@ -266,8 +383,11 @@ fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malform
         let id = types::segment_id(&entry.log_id);
         let (position, term_min) = last.map_or((0, 0), |last| (last.position + 1, last.term));
         if id.position != position || id.term < term_min || id.term > term_max {
-            let after = last.map_or_else(|| "as its first".to_owned(), |last| format!("after {last}"));
-            return Err(malformed(format!("the leader of term {term_max} sent entry {id} {after}")));
+            let after =
+                last.map_or_else(|| "as its first".to_owned(), |last| format!("after {last}"));
+            return Err(malformed(format!(
+                "the leader of term {term_max} sent entry {id} {after}"
+            )));
         }
         last = Some(id);
     }
@@ -275,19 +395,26 @@ fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malform
 }
 
 fn matched_out(upto: Option<types::LogId>) -> Outcome {
-    Outcome::Matched(peer::Matched { upto: upto.as_ref().map(types::id_out) })
+    Outcome::Matched(peer::Matched {
+        upto: upto.as_ref().map(types::id_out),
+    })
 }
 
 fn result_out(result: StreamAppendResult<TypeConfig>) -> Outcome {
     match result {
         Ok(upto) => matched_out(upto),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(peer::Conflict { at: Some(types::id_out(&at)) }),
+        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(peer::Conflict {
+            at: Some(types::id_out(&at)),
+        }),
         Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_out(&vote)),
     }
 }
 
 fn vote_in(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malformed> {
-    let mut vote = VoteRequest::new(types::vote_in(request.vote)?, types::maybe_id_in(request.last)?);
+    let mut vote = VoteRequest::new(
+        types::vote_in(request.vote)?,
+        types::maybe_id_in(request.last)?,
+    );
     vote.leadership_transfer = request.transfer;
     Ok(vote)
 }
@@ -322,7 +449,9 @@ mod tests {
 
     impl Dial for Nowhere {
         fn channel(&self, _: &str) -> journal_client::transport::Channel {
-            tonic::transport::Endpoint::from_static("http://127.0.0.1:1").connect_lazy().into()
+            tonic::transport::Endpoint::from_static("http://127.0.0.1:1")
+                .connect_lazy()
+                .into()
         }
 
         fn spawn(&self, task: futures::future::BoxFuture<'static, ()>) {
@@ -331,16 +460,29 @@ mod tests {
     }
 
     fn open_log(disk: &FaultDisk) -> (Log, JoinHandle<()>) {
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
         let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, writer, .. }) = opened else { panic!("an empty disk is not damaged") };
-        (log, journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads"))
+        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
+        (
+            log,
+            journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads"),
+        )
     }
 
     /// Node 1 of a group of three, started from its disk, and the thread of its log writer.
     async fn follower(disk: &FaultDisk) -> (Arc<Replica>, JoinHandle<()>) {
         let (log, writer) = open_log(disk);
-        let sender_identity = SenderIdentity { cluster: ClusterId(1), node: NodeId(1), level: state::LEVEL };
+        let sender_identity = SenderIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            level: state::LEVEL,
+        };
         let parts = Parts {
             group: 1,
             node: 1,
@@ -349,28 +491,55 @@ mod tests {
             offload: Offload::Inline,
             peers: Arc::new(Peers::new(Arc::new(Nowhere), sender_identity)),
             genesis: GroupState::Journal(Journal::default()),
-            timing: Timing { heartbeat_ms: 1000, election_ms_min: 60_000, election_ms_max: 61_000 },
+            timing: Timing {
+                heartbeat_ms: 1000,
+                election_ms_min: 60_000,
+                election_ms_max: 61_000,
+            },
             lost: tokio::sync::mpsc::channel(1).0,
         };
         (Arc::new(Replica::start(parts).await.unwrap()), writer)
     }
 
     fn members() -> types::Membership {
-        let member = |node: u64| (node, Member::separate(format!("n{node}"), format!("n{node}:1")));
-        types::Membership::new(vec![BTreeSet::from([1, 2, 3])], (1..=3).map(member).collect::<BTreeMap<_, _>>())
-            .unwrap()
+        let member = |node: u64| {
+            (
+                node,
+                Member::separate(format!("n{node}"), format!("n{node}:1")),
+            )
+        };
+        types::Membership::new(
+            vec![BTreeSet::from([1, 2, 3])],
+            (1..=3).map(member).collect::<BTreeMap<_, _>>(),
+        )
+        .unwrap()
     }
 
     fn vote(term: u64, node_id: u64) -> Option<peer::Vote> {
-        Some(peer::Vote { term, node_id, committed: true })
+        Some(peer::Vote {
+            term,
+            node_id,
+            committed: true,
+        })
     }
 
     fn wire(id: LogId) -> peer::LogId {
-        peer::LogId { term: id.term, position: id.position }
+        peer::LogId {
+            term: id.term,
+            position: id.position,
+        }
     }
 
-    fn entry(term: u64, position: u64, kind: Kind, body: impl Into<bytes::Bytes>) -> peer::LogEntry {
-        types::log_entry_out(LogEntry::new(LogId::new(term, position), kind, body), &mut WriterTable::default())
+    fn entry(
+        term: u64,
+        position: u64,
+        kind: Kind,
+        body: impl Into<bytes::Bytes>,
+    ) -> peer::LogEntry {
+        types::log_entry_out(
+            LogEntry::new(LogId::new(term, position), kind, body),
+            &mut WriterTable::default(),
+        )
     }
 
     fn blank(term: u64, position: u64) -> peer::LogEntry {
@@ -378,14 +547,24 @@ mod tests {
     }
 
     fn founding() -> peer::LogEntry {
-        entry(1, 0, Kind::Membership, prost::Message::encode_to_vec(&types::membership_out(&members())))
+        entry(
+            1,
+            0,
+            Kind::Membership,
+            prost::Message::encode_to_vec(&types::membership_out(&members())),
+        )
     }
 
     #[tokio::test]
     async fn a_restarted_follower_knows_the_tail_of_an_idle_journal() {
         let disk = FaultDisk::new(7);
         let (replica, writer) = follower(&disk).await;
-        let trim = entry(1, 4, Kind::Control, state::encode_command(&Command::Trim { before: 3 }));
+        let trim = entry(
+            1,
+            4,
+            Kind::Control,
+            state::encode_command(&Command::Trim { before: 3 }),
+        );
         let request = peer::AppendEntries {
             group_id: 1,
             vote: vote(1, 2),
@@ -395,13 +574,22 @@ mod tests {
             ..Default::default()
         };
         replica.heartbeat(request.clone()).await.unwrap();
-        replica.progress.watch().wait_for(|progress| progress.start == 3).await.unwrap();
+        replica
+            .progress
+            .watch()
+            .wait_for(|progress| progress.start == 3)
+            .await
+            .unwrap();
         replica.shutdown().await;
         replica.log().close();
         writer.join().unwrap();
 
         let (replica, _) = follower(&disk).await;
-        let again = peer::AppendEntries { prev: request.committed, entries: Vec::new(), ..request };
+        let again = peer::AppendEntries {
+            prev: request.committed,
+            entries: Vec::new(),
+            ..request
+        };
         replica.heartbeat(again).await.unwrap();
         let progress = replica.progress.get();
         assert_eq!((progress.start, progress.tail, progress.applied), (3, 5, 5));
@@ -414,26 +602,49 @@ mod tests {
         const ENTRIES: u64 = 5000;
         let disk = FaultDisk::new(7);
         let (replica, writer) = follower(&disk).await;
-        // Simulate a client that trims very often: every entry is a trim, which keeps the newer half of the journal.
-        let trim = |at: u64| entry(1, at, Kind::Control, state::encode_command(&Command::Trim { before: at / 2 }));
+        // Simulate a client that trims very often: every entry is a trim, which keeps the newer
+        // half of the journal.
+        let trim = |at: u64| {
+            entry(
+                1,
+                at,
+                Kind::Control,
+                state::encode_command(&Command::Trim { before: at / 2 }),
+            )
+        };
         let request = peer::AppendEntries {
             group_id: 1,
             vote: vote(1, 2),
             prev: None,
             committed: Some(wire(LogId::new(1, ENTRIES))),
-            entries: [founding()].into_iter().chain((1..=ENTRIES).map(trim)).collect(),
+            entries: [founding()]
+                .into_iter()
+                .chain((1..=ENTRIES).map(trim))
+                .collect(),
             ..Default::default()
         };
         replica.heartbeat(request).await.unwrap();
-        replica.progress.watch().wait_for(|progress| progress.start == ENTRIES / 2).await.unwrap();
+        replica
+            .progress
+            .watch()
+            .wait_for(|progress| progress.start == ENTRIES / 2)
+            .await
+            .unwrap();
         let versions = replica.log().versions().len();
-        assert!(versions < 10, "every new segment begins with {versions} versions");
+        assert!(
+            versions < 10,
+            "every new segment begins with {versions} versions"
+        );
         replica.shutdown().await;
         replica.log().close();
         writer.join().unwrap();
 
         let (replica, _) = follower(&disk).await;
-        assert_eq!(replica.progress.get().start, ENTRIES / 2, "the last trim must survive a restart");
+        assert_eq!(
+            replica.progress.get().start,
+            ENTRIES / 2,
+            "the last trim must survive a restart"
+        );
         replica.shutdown().await;
         replica.log().close();
     }
@@ -442,8 +653,20 @@ mod tests {
     async fn a_founder_takes_entries_from_where_its_journal_begins() {
         let disk = FaultDisk::new(7);
         let (log, writer) = open_log(&disk);
-        let voters = members().nodes().map(|(node, member)| (*node, member.clone())).collect();
-        begin_log(&log, &GroupState::Journal(Journal { start: 5000, closed_at: None }), &voters).await.unwrap();
+        let voters = members()
+            .nodes()
+            .map(|(node, member)| (*node, member.clone()))
+            .collect();
+        begin_log(
+            &log,
+            &GroupState::Journal(Journal {
+                start: 5000,
+                closed_at: None,
+            }),
+            &voters,
+        )
+        .await
+        .unwrap();
         log.close();
         writer.join().unwrap();
 
@@ -457,7 +680,10 @@ mod tests {
             ..Default::default()
         };
         let reply = replica.heartbeat(first).await.unwrap();
-        assert!(matches!(reply.outcome, Some(Outcome::Matched(_))), "{reply:?}");
+        assert!(
+            matches!(reply.outcome, Some(Outcome::Matched(_))),
+            "{reply:?}"
+        );
         let progress = replica.progress.get();
         assert_eq!((progress.start, progress.tail), (5000, 5001));
         assert_eq!(replica.status().configs, [BTreeSet::from([1, 2, 3])]);
@@ -477,22 +703,50 @@ mod tests {
             ..Default::default()
         };
         let entries = vec![founding(), blank(2, 1), blank(2, 2)];
-        replica.heartbeat(append(vote(2, 2), None, entries)).await.unwrap();
+        replica
+            .heartbeat(append(vote(2, 2), None, entries))
+            .await
+            .unwrap();
         let last = Some(LogId::new(2, 2));
-        let candidate = Some(peer::Vote { term: 2, node_id: 2, committed: false });
+        let candidate = Some(peer::Vote {
+            term: 2,
+            node_id: 2,
+            committed: false,
+        });
         let refused = [
-            ("a gap after the last entry", append(vote(2, 2), last, vec![blank(2, 4)])),
-            ("a gap between entries", append(vote(2, 2), last, vec![blank(2, 3), blank(2, 5)])),
-            ("a gap at the beginning", append(vote(2, 2), None, vec![blank(2, 1)])),
-            ("a falling term", append(vote(2, 2), last, vec![blank(1, 3)])),
-            ("a term after the leader's", append(vote(2, 2), last, vec![blank(3, 3)])),
+            (
+                "a gap after the last entry",
+                append(vote(2, 2), last, vec![blank(2, 4)]),
+            ),
+            (
+                "a gap between entries",
+                append(vote(2, 2), last, vec![blank(2, 3), blank(2, 5)]),
+            ),
+            (
+                "a gap at the beginning",
+                append(vote(2, 2), None, vec![blank(2, 1)]),
+            ),
+            (
+                "a falling term",
+                append(vote(2, 2), last, vec![blank(1, 3)]),
+            ),
+            (
+                "a term after the leader's",
+                append(vote(2, 2), last, vec![blank(3, 3)]),
+            ),
             ("no leader", append(candidate, last, vec![blank(2, 3)])),
         ];
         for (what, request) in refused {
             assert!(replica.heartbeat(request).await.is_err(), "{what}");
         }
-        let reply = replica.heartbeat(append(vote(2, 2), last, vec![blank(2, 3)])).await.unwrap();
-        assert!(matches!(reply.outcome, Some(Outcome::Matched(_))), "{reply:?}");
+        let reply = replica
+            .heartbeat(append(vote(2, 2), last, vec![blank(2, 3)]))
+            .await
+            .unwrap();
+        assert!(
+            matches!(reply.outcome, Some(Outcome::Matched(_))),
+            "{reply:?}"
+        );
         assert_eq!(replica.log().last(), Some(LogId::new(2, 3)));
         replica.shutdown().await;
         replica.log().close();
@@ -502,10 +756,22 @@ mod tests {
     async fn a_quarantined_node_neither_votes_nor_gets_votes() {
         let (replica, _) = follower(&FaultDisk::new(7)).await;
         let ask = async |term, candidate| {
-            let vote = peer::Vote { term, node_id: candidate, committed: false };
-            let request =
-                peer::VoteRequest { group_id: 1, vote: Some(vote), last: None, transfer: false, histories: vec![] };
-            (replica.pre_vote(request.clone()).await.is_ok(), replica.vote(request).await.is_ok())
+            let vote = peer::Vote {
+                term,
+                node_id: candidate,
+                committed: false,
+            };
+            let request = peer::VoteRequest {
+                group_id: 1,
+                vote: Some(vote),
+                last: None,
+                transfer: false,
+                histories: vec![],
+            };
+            (
+                replica.pre_vote(request.clone()).await.is_ok(),
+                replica.vote(request).await.is_ok(),
+            )
         };
         assert_eq!(ask(1, 2).await, (true, true));
         replica.acknowledged.matched(2, 1, LogId::new(1, 10));
@@ -513,17 +779,25 @@ mod tests {
         assert_eq!(ask(2, 2).await, (false, false));
         assert_eq!(ask(2, 3).await, (true, true));
         replica.peers.quarantined().on_report();
-        assert_eq!(ask(3, 3).await, (false, false), "a node that is reported as quarantined must not vote");
+        assert_eq!(
+            ask(3, 3).await,
+            (false, false),
+            "a node that is reported as quarantined must not vote"
+        );
         replica.shutdown().await;
         replica.log().close();
     }
 
-    /// Entries of a deposed leader must be removed before a snapshot of an earlier term is installed. Otherwise
-    /// openraft considers the log newer than the snapshot, and fails an assertion.
+    /// Entries of a deposed leader must be removed before a snapshot of an earlier term is
+    /// installed. Otherwise openraft considers the log newer than the snapshot, and fails an
+    /// assertion.
     #[tokio::test]
     async fn a_snapshot_replaces_entries_of_a_deposed_leader() {
         let (replica, _) = follower(&FaultDisk::new(7)).await;
-        let entries = [founding()].into_iter().chain((1..4).map(|at| blank(1, at))).collect();
+        let entries = [founding()]
+            .into_iter()
+            .chain((1..4).map(|at| blank(1, at)))
+            .collect();
         let append = |term, node, prev, entries| peer::AppendEntries {
             group_id: 1,
             vote: vote(term, node),
@@ -532,18 +806,32 @@ mod tests {
             entries,
             ..Default::default()
         };
-        let is_matched = |reply: peer::AppendEntriesReply| matches!(reply.outcome, Some(Outcome::Matched(_)));
-        assert!(is_matched(replica.heartbeat(append(1, 2, None, entries)).await.unwrap()));
-        // Node 3 leads term 3, writes to this node alone, and fails. The other nodes continue with what node 2 had
-        // written in term 2.
+        let is_matched =
+            |reply: peer::AppendEntriesReply| matches!(reply.outcome, Some(Outcome::Matched(_)));
+        assert!(is_matched(
+            replica
+                .heartbeat(append(1, 2, None, entries))
+                .await
+                .unwrap()
+        ));
+        // Node 3 leads term 3, writes to this node alone, and fails. The other nodes continue with
+        // what node 2 had written in term 2.
         let prev = Some(wire(LogId::new(1, 3)));
-        assert!(is_matched(replica.heartbeat(append(3, 3, prev, vec![blank(3, 4), blank(3, 5)])).await.unwrap()));
+        assert!(is_matched(
+            replica
+                .heartbeat(append(3, 3, prev, vec![blank(3, 4), blank(3, 5)]))
+                .await
+                .unwrap()
+        ));
         assert_eq!(replica.log().last(), Some(LogId::new(3, 5)));
 
         let cut = LogId::new(2, 10);
         let membership = types::membership_out(&members());
         let at = Some(wire(LogId::new(1, 0)));
-        let state = GroupState::Journal(Journal { start: 11, closed_at: None });
+        let state = GroupState::Journal(Journal {
+            start: 11,
+            closed_at: None,
+        });
         let request = peer::SnapshotRequest {
             group_id: 1,
             vote: vote(4, 2),
@@ -555,8 +843,16 @@ mod tests {
             histories: Vec::new(),
         };
         replica.snapshot(request).await.unwrap();
-        assert_eq!((replica.log().purged(), replica.log().last()), (Some(cut), Some(cut)));
-        assert!(is_matched(replica.heartbeat(append(4, 2, Some(wire(cut)), vec![blank(4, 11)])).await.unwrap()));
+        assert_eq!(
+            (replica.log().purged(), replica.log().last()),
+            (Some(cut), Some(cut))
+        );
+        assert!(is_matched(
+            replica
+                .heartbeat(append(4, 2, Some(wire(cut)), vec![blank(4, 11)]))
+                .await
+                .unwrap()
+        ));
         assert!(replica.status().fatal.is_none(), "raft stopped");
         replica.shutdown().await;
         replica.log().close();

@@ -1,11 +1,12 @@
 //! The segment log as openraft's log storage.
 //!
-//! openraft awaits every call here inside the task that also sends heartbeats and counts votes, so nothing here blocks:
-//! appends, truncations, purges and hints are only queued. The exception is `save_vote`, which waits for the disk.
-//! Entries are readable from the log's in-memory ring buffer as soon as `append` returns.
+//! openraft awaits every call here inside the task that also sends heartbeats and counts votes, so
+//! nothing here blocks: appends, truncations, purges and hints are only queued. The exception is
+//! `save_vote`, which waits for the disk. Entries are readable from the log's in-memory ring buffer
+//! as soon as `append` returns.
 //!
-//! `save_committed` is the journal's commit hook: it advances the watermark that tail streams follow, before openraft
-//! does anything else with a commit.
+//! `save_committed` is the journal's commit hook: it advances the watermark that tail streams
+//! follow, before openraft does anything else with a commit.
 
 use std::fmt::Debug;
 use std::io;
@@ -38,13 +39,23 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    pub(super) fn new(log: Log, progress: Arc<ProgressTracker>, notices: Arc<Notices>, offload: Offload) -> Self {
-        LogStore { log, progress, notices, offload }
+    pub(super) fn new(
+        log: Log,
+        progress: Arc<ProgressTracker>,
+        notices: Arc<Notices>,
+        offload: Offload,
+    ) -> Self {
+        LogStore {
+            log,
+            progress,
+            notices,
+            offload,
+        }
     }
 
-    /// Returns an error if the log has failed. A failed log accepts no more changes, so its content differs from what
-    /// Raft expects. If Raft continued, it would report new entries as committed although the log never stored them,
-    /// and readers would see older entries at those positions.
+    /// Returns an error if the log has failed. A failed log accepts no more changes, so its content
+    /// differs from what Raft expects. If Raft continued, it would report new entries as committed
+    /// although the log never stored them, and readers would see older entries at those positions.
     fn check(&self) -> io::Result<()> {
         match self.log.failed() {
             None => Ok(()),
@@ -54,12 +65,13 @@ impl LogStore {
 
     /// Reads `[from, to)`, as much as `max_bytes` allows but at least one entry.
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let entries = crate::raft::reading::read(&self.log, self.offload, from, to, max_bytes).await?;
+        let entries =
+            crate::raft::reading::read(&self.log, self.offload, from, to, max_bytes).await?;
         entries.into_iter().map(types::entry).collect()
     }
 
-    /// Streams the entries of `range`, and reads at most [`SCAN_BYTES_MAX`] ahead. openraft may ask for ranges that
-    /// reach beyond the log on either side. Positions outside the log are left out.
+    /// Streams the entries of `range`, and reads at most [`SCAN_BYTES_MAX`] ahead. openraft may ask
+    /// for ranges that reach beyond the log on either side. Positions outside the log are left out.
     fn scan(&self, range: impl RangeBounds<u64>) -> BoxStream<'static, io::Result<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
@@ -79,10 +91,15 @@ impl LogStore {
             }
             let entries = store.read(from, to, SCAN_BYTES_MAX).await?;
             if entries.is_empty() {
-                return Err(io::Error::other(format!("the entry at {from} is missing from the log")));
+                return Err(io::Error::other(format!(
+                    "the entry at {from} is missing from the log"
+                )));
             }
             let next = from + entries.len() as u64;
-            Ok(Some((stream::iter(entries.into_iter().map(Ok::<Entry, io::Error>)), (store, next))))
+            Ok(Some((
+                stream::iter(entries.into_iter().map(Ok::<Entry, io::Error>)),
+                (store, next),
+            )))
         });
         parts.try_flatten().boxed()
     }
@@ -96,11 +113,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.scan(range).try_collect().await
     }
 
-    /// Streams the entries to apply. This replaces openraft's default implementation, which holds all of them in memory
-    /// at once, although they may amount to gigabytes. Such a backlog occurs when a new leader needs a lagging follower
-    /// for its majority. The leader can commit nothing until the follower holds the first entry of the new term. So the
-    /// follower receives its whole backlog first, and then has to apply all of it in one go.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    /// Streams the entries to apply. This replaces openraft's default implementation, which holds
+    /// all of them in memory at once, although they may amount to gigabytes. Such a backlog occurs
+    /// when a new leader needs a lagging follower for its majority. The leader can commit nothing
+    /// until the follower holds the first entry of the new term. So the follower receives its whole
+    /// backlog first, and then has to apply all of it in one go.
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -111,10 +132,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.log.vote().map(types::vote))
     }
 
-    /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning an error would stop
-    /// this replica, because openraft would treat it as a failed disk. The empty list is harmless, because only a
-    /// replication stream that openraft has already closed can get it, and such a stream ends by itself. openraft never
-    /// purges entries that an open stream still needs.
+    /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning
+    /// an error would stop this replica, because openraft would treat it as a failed disk. The
+    /// empty list is harmless, because only a replication stream that openraft has already closed
+    /// can get it, and such a stream ends by itself. openraft never purges entries that an open
+    /// stream still needs.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),
@@ -127,8 +149,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let first = types::segment_id(range.start());
         let last = types::segment_id(range.end());
         let bounds = self.log.term_bounds();
-        let inside = |begin: &&SegmentId| begin.position > first.position && begin.position <= last.position;
-        let ends = bounds.iter().filter(inside).filter_map(|begin| self.log.log_id_at(begin.position - 1));
+        let inside =
+            |begin: &&SegmentId| begin.position > first.position && begin.position <= last.position;
+        let ends = bounds
+            .iter()
+            .filter(inside)
+            .filter_map(|begin| self.log.log_id_at(begin.position - 1));
         let mut ids: Vec<SegmentId> = ends.filter(|end| end.term != last.term).collect();
         ids.push(last);
         ids.dedup();
@@ -150,13 +176,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    /// Waits until the vote and all earlier appends are durable, because openraft treats the return of this call as
-    /// proof that all earlier entries are flushed.
+    /// Waits until the vote and all earlier appends are durable, because openraft treats the return
+    /// of this call as proof that all earlier entries are flushed.
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         let vote = types::segment_vote(vote);
-        self.log.save_vote(vote, Box::new(move |result| drop(done.send(result))));
-        saved.await.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))
+        self.log
+            .save_vote(vote, Box::new(move |result| drop(done.send(result))));
+        saved
+            .await
+            .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -196,9 +225,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.log.truncate_after(last.as_ref().map(types::segment_id));
-        // openraft may truncate entries that a notice has committed, just before a snapshot. Their terms stay true.
-        self.progress.terms.truncate(last.map_or(0, |last| last.index() + 1).max(self.progress.get().tail));
+        self.log
+            .truncate_after(last.as_ref().map(types::segment_id));
+        // openraft may truncate entries that a notice has committed, just before a snapshot. Their
+        // terms stay true.
+        self.progress.terms.truncate(
+            last.map_or(0, |last| last.index() + 1)
+                .max(self.progress.get().tail),
+        );
         self.check()
     }
 
@@ -240,66 +274,141 @@ mod tests {
         async fn build(&self) -> Result<(Open, LogStore, StateMachine), StorageError<TypeConfig>> {
             let group = self.made.fetch_add(1, Ordering::Relaxed) + 1;
             let dir = format!("/{group}");
-            let ids = Ids { cluster: 1, node: 1, group };
-            let options = Options { segment_bytes: 64 << 10, ..Options::default() };
+            let ids = Ids {
+                cluster: 1,
+                node: 1,
+                group,
+            };
+            let options = Options {
+                segment_bytes: 64 << 10,
+                ..Options::default()
+            };
             let opened = journal_log::open(self.disk.mount(), Path::new(&dir), ids, options);
-            let Ok(Opened::Ready { log, writer, keeper, .. }) = opened else { panic!("an empty disk is not damaged") };
+            let Ok(Opened::Ready {
+                log,
+                writer,
+                keeper,
+                ..
+            }) = opened
+            else {
+                panic!("an empty disk is not damaged")
+            };
             journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
             journal_log::spawn_keeper_thread(keeper, "keeper".into()).expect("there are threads");
             let genesis = GroupState::Catalogue(Catalogue::default());
-            // The suite applies entries without committing them, so begin with a tail above all its positions.
+            // The suite applies entries without committing them, so begin with a tail above all its
+            // positions.
             let progress = Arc::new(ProgressTracker::new(u64::MAX));
-            let machine = StateMachine::recover(log.clone(), progress.clone(), Offload::Inline, genesis);
+            let machine =
+                StateMachine::recover(log.clone(), progress.clone(), Offload::Inline, genesis);
             let machine = machine.expect("an empty log has no state");
-            Ok((Open(log.clone()), LogStore::new(log, progress, Arc::default(), Offload::Inline), machine))
+            Ok((
+                Open(log.clone()),
+                LogStore::new(log, progress, Arc::default(), Offload::Inline),
+                machine,
+            ))
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn openrafts_own_storage_suite_passes_on_segments() {
-        let builder = Builder { disk: FaultDisk::new(7), made: AtomicU64::new(0) };
+        let builder = Builder {
+            disk: FaultDisk::new(7),
+            made: AtomicU64::new(0),
+        };
         Suite::test_all(builder).await.unwrap();
     }
 
     #[tokio::test]
     async fn a_failed_log_commits_no_entry() {
         let disk = FaultDisk::new(7);
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
         let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, writer, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
         journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
         let progress = Arc::new(ProgressTracker::new(1));
-        let mut store = LogStore::new(log.clone(), progress.clone(), Arc::default(), Offload::Inline);
-        let entry =
-            |term, position| journal_log::LogEntry::new(SegmentId::new(term, position), journal_log::Kind::Blank, "");
+        let mut store = LogStore::new(
+            log.clone(),
+            progress.clone(),
+            Arc::default(),
+            Offload::Inline,
+        );
+        let entry = |term, position| {
+            journal_log::LogEntry::new(SegmentId::new(term, position), journal_log::Kind::Blank, "")
+        };
         let append = async |entries| {
             let (done, answered) = oneshot::channel();
             log.append(entries, Box::new(move |result| drop(done.send(result))));
             answered.await.unwrap()
         };
-        append(vec![entry(1, 0), entry(1, 1), entry(1, 2)]).await.unwrap();
-        store.save_committed(Some(types::log_id(SegmentId::new(1, 0)))).await.unwrap();
+        append(vec![entry(1, 0), entry(1, 1), entry(1, 2)])
+            .await
+            .unwrap();
+        store
+            .save_committed(Some(types::log_id(SegmentId::new(1, 0))))
+            .await
+            .unwrap();
         let before = progress.get();
 
-        disk.fail(journal_log::disk::fault::Fault::eio(journal_log::disk::fault::Op::Write, 0));
+        disk.fail(journal_log::disk::fault::Fault::eio(
+            journal_log::disk::fault::Op::Write,
+            0,
+        ));
         append(vec![entry(1, 3)]).await.unwrap_err();
-        // A new leader has other entries at 1 and 2. The log fails to truncate, and still holds the old entries.
-        store.truncate_after(Some(types::log_id(SegmentId::new(1, 0)))).await.unwrap_err();
+        // A new leader has other entries at 1 and 2. The log fails to truncate, and still holds the
+        // old entries.
+        store
+            .truncate_after(Some(types::log_id(SegmentId::new(1, 0))))
+            .await
+            .unwrap_err();
         assert_eq!(log.log_id_at(2), Some(SegmentId::new(1, 2)));
-        store.save_committed(Some(types::log_id(SegmentId::new(2, 2)))).await.unwrap_err();
-        assert_eq!(progress.get(), before, "the old entries must not be reported as committed");
+        store
+            .save_committed(Some(types::log_id(SegmentId::new(2, 2))))
+            .await
+            .unwrap_err();
+        assert_eq!(
+            progress.get(),
+            before,
+            "the old entries must not be reported as committed"
+        );
     }
 
     fn unwritten_store() -> LogStore {
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
-        let opened = journal_log::open(FaultDisk::new(7).mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, .. }) = opened else { panic!("an empty disk is not damaged") };
-        LogStore::new(log, Arc::new(ProgressTracker::new(1)), Arc::default(), Offload::Inline)
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let opened = journal_log::open(
+            FaultDisk::new(7).mount(),
+            Path::new("/1"),
+            ids,
+            Options::default(),
+        );
+        let Ok(Opened::Ready { log, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
+        LogStore::new(
+            log,
+            Arc::new(ProgressTracker::new(1)),
+            Arc::default(),
+            Offload::Inline,
+        )
     }
 
     fn entry(term: u64, position: u64, bytes: usize) -> Entry {
         let body = vec![7; bytes];
-        let entry = journal_log::LogEntry::new(SegmentId::new(term, position), journal_log::Kind::Entry, body);
+        let entry = journal_log::LogEntry::new(
+            SegmentId::new(term, position),
+            journal_log::Kind::Entry,
+            body,
+        );
         types::entry(entry).unwrap()
     }
 
@@ -319,9 +428,18 @@ mod tests {
         tokio::time::timeout(std::time::Duration::from_secs(5), calls)
             .await
             .expect("these calls must not wait for the disk");
-        let vote = types::vote(journal_log::Vote { term: 2, node: 1, committed: false });
-        let saved = tokio::time::timeout(std::time::Duration::from_millis(50), store.save_vote(&vote)).await;
-        assert!(saved.is_err(), "`save_vote` must wait until the vote is on disk");
+        let vote = types::vote(journal_log::Vote {
+            term: 2,
+            node: 1,
+            committed: false,
+        });
+        let saved =
+            tokio::time::timeout(std::time::Duration::from_millis(50), store.save_vote(&vote))
+                .await;
+        assert!(
+            saved.is_err(),
+            "`save_vote` must wait until the vote is on disk"
+        );
     }
 
     #[tokio::test]
@@ -329,12 +447,22 @@ mod tests {
         let mut store = unwritten_store();
         let half = REPLICATE_BYTES_MAX / 2 + 1;
         let sizes = [half, half, 10, 10, 3 * REPLICATE_BYTES_MAX, 10];
-        let entries = sizes.iter().zip(0..).map(|(bytes, position)| entry(1, position, *bytes));
-        store.append(entries.collect::<Vec<_>>(), IOFlushed::noop()).await.unwrap();
+        let entries = sizes
+            .iter()
+            .zip(0..)
+            .map(|(bytes, position)| entry(1, position, *bytes));
+        store
+            .append(entries.collect::<Vec<_>>(), IOFlushed::noop())
+            .await
+            .unwrap();
         let mut from = 0;
         let mut taken = Vec::new();
         while from < sizes.len() as u64 {
-            let count = store.limited_get_log_entries(from, sizes.len() as u64).await.unwrap().len();
+            let count = store
+                .limited_get_log_entries(from, sizes.len() as u64)
+                .await
+                .unwrap()
+                .len();
             from += count as u64;
             taken.push(count);
         }
@@ -345,23 +473,37 @@ mod tests {
     async fn apply_reads_only_a_part_of_the_log_ahead() {
         let mut store = unwritten_store();
         let entries = (0..10).map(|position| entry(1, position, SCAN_BYTES_MAX / 4));
-        store.append(entries.collect::<Vec<_>>(), IOFlushed::noop()).await.unwrap();
+        store
+            .append(entries.collect::<Vec<_>>(), IOFlushed::noop())
+            .await
+            .unwrap();
         let mut reader = store.clone();
         let mut applied = std::pin::pin!(reader.entries_stream(0..10).await);
         applied.next().await.unwrap().unwrap();
-        // Purge the whole log. The stream can then return only the entries that it has already read ahead.
-        store.purge(types::log_id(SegmentId::new(1, 9))).await.unwrap();
-        let ahead = applied.take_while(|entry| std::future::ready(entry.is_ok())).count().await;
+        // Purge the whole log. The stream can then return only the entries that it has already read
+        // ahead.
+        store
+            .purge(types::log_id(SegmentId::new(1, 9)))
+            .await
+            .unwrap();
+        let ahead = applied
+            .take_while(|entry| std::future::ready(entry.is_ok()))
+            .count()
+            .await;
         assert!(ahead < 4, "{ahead} more entries were in memory");
     }
 
-    /// A leader that is deposed closes its replication streams, and may purge while one of them still reads.
+    /// A leader that is deposed closes its replication streams, and may purge while one of them
+    /// still reads.
     #[tokio::test]
     async fn reading_purged_entries_is_no_disk_error() {
         let mut store = unwritten_store();
         let entries = [entry(1, 0, 10), entry(1, 1, 10), entry(1, 2, 10)];
         store.append(entries, IOFlushed::noop()).await.unwrap();
-        store.purge(types::log_id(SegmentId::new(1, 1))).await.unwrap();
+        store
+            .purge(types::log_id(SegmentId::new(1, 1)))
+            .await
+            .unwrap();
         assert_eq!(store.limited_get_log_entries(1, 3).await.unwrap(), []);
         assert_eq!(store.limited_get_log_entries(2, 3).await.unwrap().len(), 1);
     }
@@ -369,16 +511,29 @@ mod tests {
     #[tokio::test]
     async fn a_commit_is_readable_before_it_is_applied() {
         let disk = FaultDisk::new(7);
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
         let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let Ok(Opened::Ready { log, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
         let progress = Arc::new(ProgressTracker::new(1));
         let reader = progress.watch();
-        // `save_committed` alone must publish the commit, because no state machine or writer runs here.
+        // `save_committed` alone must publish the commit, because no state machine or writer runs
+        // here.
         let mut store = LogStore::new(log, progress, Arc::default(), Offload::Inline);
-        store.save_committed(Some(types::log_id(SegmentId::new(3, 7)))).await.unwrap();
+        store
+            .save_committed(Some(types::log_id(SegmentId::new(3, 7))))
+            .await
+            .unwrap();
         assert!(reader.has_changed().unwrap());
         let progress = *reader.borrow();
-        assert_eq!((progress.tail, progress.tail_term, progress.applied), (8, 3, 0));
+        assert_eq!(
+            (progress.tail, progress.tail_term, progress.applied),
+            (8, 3, 0)
+        );
     }
 }

@@ -1,11 +1,12 @@
 //! Raft: the only module that names openraft. All other code uses a [`Replica`].
 //!
-//! openraft runs the protocol; this module gives it a log (`log_store`, over `journal-log`), a state machine
-//! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Many of openraft's
-//! defaults do not suit this server. `traps.rs` lists these pitfalls and their tests.
+//! openraft runs the protocol; this module gives it a log (`log_store`, over `journal-log`), a
+//! state machine (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a
+//! runtime. Many of openraft's defaults do not suit this server. `traps.rs` lists these pitfalls
+//! and their tests.
 
-/// True if the simulation has planted this bug of `flaw.rs`. Without the feature `testing` it is the constant `false`,
-/// so no shipped program contains the bug.
+/// True if the simulation has planted this bug of `flaw.rs`. Without the feature `testing` it is
+/// the constant `false`, so no shipped program contains the bug.
 macro_rules! is_planted {
     ($flaw:ident) => {{
         #[cfg(feature = "testing")]
@@ -88,11 +89,12 @@ use journal_log::{Kind, Log, LogEntry, Stamp, Version};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// An entry for [`Replica::propose`]: its slot in the stream's outcomes, its kind, checksum, stamp and payload.
+/// An entry for [`Replica::propose`]: its slot in the stream's outcomes, its kind, checksum, stamp
+/// and payload.
 pub type Proposal = (u64, Kind, u32, Stamp, Bytes);
 
-/// Raft's timings. A follower without contact to a leader calls an election after a random time between the two
-/// limits.
+/// Raft's timings. A follower without contact to a leader calls an election after a random time
+/// between the two limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat_ms: u64,
@@ -110,7 +112,8 @@ pub struct Parts {
     pub peers: Arc<Peers>,
     pub genesis: GroupState,
     pub timing: Timing,
-    /// The replica sends into this channel the ids of followers that lost entries they had acknowledged.
+    /// The replica sends into this channel the ids of followers that lost entries they had
+    /// acknowledged.
     pub lost: mpsc::Sender<u64>,
 }
 
@@ -131,7 +134,8 @@ pub struct Replica {
     notices: Arc<Notices>,
     /// Each tail reader holds a clone.
     readers: Arc<()>,
-    /// The longest election timeout. A leader waits this long for each answer that confirms its leadership.
+    /// The longest election timeout. A leader waits this long for each answer that confirms its
+    /// leadership.
     election_timeout: Duration,
     heartbeat: Duration,
 }
@@ -154,8 +158,8 @@ pub struct ReplicaStatus {
     pub quorum_age_ms: Option<u64>,
     pub configs: Vec<BTreeSet<u64>>,
     pub nodes: BTreeMap<u64, Member>,
-    /// The log position of the membership in `configs` and `nodes`. A membership is in force even before it is
-    /// committed.
+    /// The log position of the membership in `configs` and `nodes`. A membership is in force even
+    /// before it is committed.
     pub members_at: Option<u64>,
     /// The last position that each follower is known to hold; only for a leader.
     pub matched: BTreeMap<u64, u64>,
@@ -189,7 +193,17 @@ impl Role {
 impl Replica {
     /// Starts the group from what its log holds.
     pub async fn start(parts: Parts) -> anyhow::Result<Replica> {
-        let Parts { group, node, log, progress, offload, peers, genesis, timing, lost } = parts;
+        let Parts {
+            group,
+            node,
+            log,
+            progress,
+            offload,
+            peers,
+            genesis,
+            timing,
+            lost,
+        } = parts;
         progress.terms.load(&log, offload).await;
         let machine = StateMachine::recover(log.clone(), progress.clone(), offload, genesis)?;
         let state = machine.watch();
@@ -211,7 +225,14 @@ impl Replica {
             lost,
         };
         let store = LogStore::new(log.clone(), progress.clone(), notices.clone(), offload);
-        let raft = Raft::new(node, Arc::new(config(group, timing)?), network, store, machine).await?;
+        let raft = Raft::new(
+            node,
+            Arc::new(config(group, timing)?),
+            network,
+            store,
+            machine,
+        )
+        .await?;
         if !is_catalogue {
             notices.enable(raft.server_metrics());
         }
@@ -237,7 +258,8 @@ impl Replica {
         })
     }
 
-    /// Initialises the group with exactly these voters. Each of these voters may call this, also repeatedly.
+    /// Initialises the group with exactly these voters. Each of these voters may call this, also
+    /// repeatedly.
     pub async fn initialize(&self, voters: BTreeMap<u64, Member>) -> anyhow::Result<()> {
         match self.raft.initialize(voters).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -245,10 +267,11 @@ impl Replica {
         }
     }
 
-    /// Proposes entries to Raft, in order, under the leadership of `term`. If that leadership is over, they are
-    /// rejected before they enter the log.
+    /// Proposes entries to Raft, in order, under the leadership of `term`. If that leadership is
+    /// over, they are rejected before they enter the log.
     ///
-    /// Each entry enters Raft's queue within one poll of this future, and nothing is awaited after the last one.
+    /// Each entry enters Raft's queue within one poll of this future, and nothing is awaited after
+    /// the last one.
     pub async fn propose(
         &self,
         term: u64,
@@ -257,8 +280,15 @@ impl Replica {
     ) {
         let leader = types::CommittedLeaderId::new(term);
         for (slot, kind, crc, stamp, body) in entries {
-            let write = self.raft.write(Data { kind, crc, stamp, body });
-            let write = write.with_leader(leader).responder(Responder::new(outcomes.clone(), slot));
+            let write = self.raft.write(Data {
+                kind,
+                crc,
+                stamp,
+                body,
+            });
+            let write = write
+                .with_leader(leader)
+                .responder(Responder::new(outcomes.clone(), slot));
             // A failure drops the responder, which answers `Unknown`.
             if let Err(fatal) = write.await {
                 tracing::debug!(journal = self.log.name(), "raft stopped: {fatal}");
@@ -266,13 +296,20 @@ impl Replica {
         }
     }
 
-    /// Waits until Raft has worked off its queue, so that every entry that was proposed before this call is in the log
-    /// or is rejected. Waits for neither the disk nor another node.
+    /// Waits until Raft has worked off its queue, so that every entry that was proposed before this
+    /// call is in the log or is rejected. Waits for neither the disk nor another node.
     pub async fn flush_proposals(&self) -> Result<(), Refusal> {
-        let last = self.raft.with_raft_state(|state| state.log_ids.last().map(types::segment_id)).await;
-        // openraft gives entries to the log before it takes the next message from its queue, but does not promise that.
+        let last = self
+            .raft
+            .with_raft_state(|state| state.log_ids.last().map(types::segment_id))
+            .await;
+        // openraft gives entries to the log before it takes the next message from its queue, but
+        // does not promise that.
         if self.log.last() < last.map_err(|_| refusal::shutting_down())? {
-            return Err(Refusal::new(Reason::NotReady, "the log has not received the newest entries yet"));
+            return Err(Refusal::new(
+                Reason::NotReady,
+                "the log has not received the newest entries yet",
+            ));
         }
         Ok(())
     }
@@ -280,23 +317,32 @@ impl Replica {
     /// Executes a command through the log and returns the outcome of applying it.
     pub async fn command(&self, command: &Command) -> Result<Outcome, CommandError> {
         let body = state::encode_command(command);
-        let data = Data { kind: Kind::Control, crc: crc32fast::hash(&body), stamp: Stamp::default(), body };
+        let data = Data {
+            kind: Kind::Control,
+            crc: crc32fast::hash(&body),
+            stamp: Stamp::default(),
+            body,
+        };
         match self.raft.client_write(data).await {
             Ok(response) => Ok(response.data),
             Err(error) => Err(command_error(error)),
         }
     }
 
-    /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership, which proves that
-    /// no later leader committed anything before this call. Then this node's committed tail is returned.
+    /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership,
+    /// which proves that no later leader committed anything before this call. Then this node's
+    /// committed tail is returned.
     pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
         let status = self.status();
         if status.role != Role::Leader {
-            return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
+            return Err(refusal::not_leader(
+                status.leader.map(|(_, member)| member.address),
+            ));
         }
-        // A new leader may not know how much earlier leaders have committed. All of it lies below the first entry of
-        // this term, so the tail is sure to include it once an entry of this term is committed. That entry must also be
-        // applied, because only then does this node know whether an earlier leader has closed the journal.
+        // A new leader may not know how much earlier leaders have committed. All of it lies below
+        // the first entry of this term, so the tail is sure to include it once an entry of this
+        // term is committed. That entry must also be applied, because only then does this node know
+        // whether an earlier leader has closed the journal.
         if self.progress.get().applied_term != status.term {
             return Err(refusal::nothing_committed());
         }
@@ -307,27 +353,42 @@ impl Replica {
             acknowledged: &self.acknowledged,
             timeout: self.election_timeout,
         };
-        // A follower may have delivered what this leader has announced: see `notices.rs`. Later notices concern no caller
-        // of this round, and waiting for them would add a round trip under load.
+        // A follower may have delivered what this leader has announced: see `notices.rs`. Later
+        // notices concern no caller of this round, and waiting for them would add a round trip
+        // under load.
         let announced_tail = self.notices.announced_tail(status.term);
         claim.confirm(&status, || self.own_term()).await?;
         if is_planted!(AnnouncedAnswered) {
             let Progress { start, tail, .. } = self.progress.get();
-            return Ok(ConfirmedTail { start, tail: tail.max(announced_tail), term: status.term });
+            return Ok(ConfirmedTail {
+                start,
+                tail: tail.max(announced_tail),
+                term: status.term,
+            });
         }
         if self.progress.get().tail < announced_tail && !is_planted!(AnnouncedIgnored) {
-            let settled = self.notices.settled(status.term, announced_tail, &self.progress);
+            let settled = self
+                .notices
+                .settled(status.term, announced_tail, &self.progress);
             // Give up before the client does, so that it learns the reason.
             let why = "no follower has synced the newest entries, and one that is silent may have delivered them";
             let settled = tokio::time::timeout(self.election_timeout * 3 / 4, settled).await;
             settled.map_err(|_| Refusal::new(Reason::NoQuorum, why))?;
         }
-        // Read the tail only after the confirmation. More entries may have been committed meanwhile, and a follower may
-        // already have reported that higher tail to a client, who must never see the tail go back.
+        // Read the tail only after the confirmation. More entries may have been committed
+        // meanwhile, and a follower may already have reported that higher tail to a client, who
+        // must never see the tail go back.
         match self.progress.get() {
-            Progress { start, tail, tail_term, .. } if tail_term == status.term => {
-                Ok(ConfirmedTail { start, tail, term: status.term })
-            }
+            Progress {
+                start,
+                tail,
+                tail_term,
+                ..
+            } if tail_term == status.term => Ok(ConfirmedTail {
+                start,
+                tail,
+                term: status.term,
+            }),
             _ => Err(refusal::not_leader(None)),
         }
     }
@@ -337,7 +398,8 @@ impl Replica {
         self.log.vote().map_or(0, |vote| vote.term)
     }
 
-    /// Counts as a tail reader for as long as the result lives. A follower with readers learns of commits earlier.
+    /// Counts as a tail reader for as long as the result lives. A follower with readers learns of
+    /// commits earlier.
     pub fn add_reader(&self) -> Arc<()> {
         self.readers.clone()
     }
@@ -358,7 +420,8 @@ impl Replica {
         self.state.clone()
     }
 
-    /// Why the replicated state is frozen (stopped at a control entry that this build cannot decode), if it is.
+    /// Why the replicated state is frozen (stopped at a control entry that this build cannot
+    /// decode), if it is.
     pub fn frozen(&self) -> Option<String> {
         self.frozen.borrow().clone()
     }
@@ -367,17 +430,19 @@ impl Replica {
         &self.acknowledged
     }
 
-    /// Why this node, as a follower in `term`, is out of date: its leader is silent or far ahead. `None` if it is up to
-    /// date.
+    /// Why this node, as a follower in `term`, is out of date: its leader is silent or far ahead.
+    /// `None` if it is up to date.
     pub fn follower_trouble(&self, term: u64) -> Option<(Trouble, String)> {
-        self.contact.trouble(term, self.progress.get().tail, Instant::now())
+        self.contact
+            .trouble(term, self.progress.get().tail, Instant::now())
     }
 
     pub fn status(&self) -> ReplicaStatus {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let nodes: BTreeMap<u64, Member> = membership.nodes().map(|(id, m)| (*id, m.clone())).collect();
+        let nodes: BTreeMap<u64, Member> =
+            membership.nodes().map(|(id, m)| (*id, m.clone())).collect();
         let role = match metrics.state {
             _ if metrics.running_state.is_err() => Role::Stopped,
             ServerState::Leader => Role::Leader,
@@ -386,13 +451,24 @@ impl Replica {
             ServerState::Learner => Role::Learner,
             ServerState::Shutdown => Role::Stopped,
         };
-        let leader = metrics.current_leader.and_then(|id| nodes.get(&id).map(|member| (id, member.clone())));
+        let leader = metrics
+            .current_leader
+            .and_then(|id| nodes.get(&id).map(|member| (id, member.clone())));
         let matched = metrics.replication.iter().flatten();
-        let matched = matched.filter_map(|(id, log_id)| Some((*id, log_id.as_ref()?.index()))).collect();
-        // openraft computes the age of the quorum from the answers of other nodes. A leader that is the only voter is a
-        // majority by itself, so report an age of 0 for it.
-        let alone = role == Role::Leader && membership.get_joint_config().iter().flatten().all(|id| *id == metrics.id);
-        let quorum_age_ms = metrics.last_quorum_acked.map(|at| at.elapsed().as_millis() as u64);
+        let matched = matched
+            .filter_map(|(id, log_id)| Some((*id, log_id.as_ref()?.index())))
+            .collect();
+        // openraft computes the age of the quorum from the answers of other nodes. A leader that is
+        // the only voter is a majority by itself, so report an age of 0 for it.
+        let alone = role == Role::Leader
+            && membership
+                .get_joint_config()
+                .iter()
+                .flatten()
+                .all(|id| *id == metrics.id);
+        let quorum_age_ms = metrics
+            .last_quorum_acked
+            .map(|at| at.elapsed().as_millis() as u64);
         ReplicaStatus {
             role,
             term: metrics.current_term,
@@ -401,9 +477,17 @@ impl Replica {
             configs: membership.get_joint_config().clone(),
             initialized: !nodes.is_empty(),
             nodes,
-            members_at: metrics.membership_config.log_id().as_ref().map(|id| id.index()),
+            members_at: metrics
+                .membership_config
+                .log_id()
+                .as_ref()
+                .map(|id| id.index()),
             matched,
-            fatal: metrics.running_state.as_ref().err().map(ToString::to_string),
+            fatal: metrics
+                .running_state
+                .as_ref()
+                .err()
+                .map(ToString::to_string),
         }
     }
 
@@ -416,25 +500,47 @@ impl Replica {
     pub fn view(&self) -> GroupView {
         let status = self.status();
         let tail = self.progress.get().tail;
-        let caught_up = status.matched.iter().filter(|(_, matched)| is_lag_small(&self.log, **matched + 1, tail));
+        let caught_up = status
+            .matched
+            .iter()
+            .filter(|(_, matched)| is_lag_small(&self.log, **matched + 1, tail));
         let caught_up = caught_up.map(|(id, _)| *id);
-        // A node counts as caught up only if it also answers, because it may have died after it received the log.
+        // A node counts as caught up only if it also answers, because it may have died after it
+        // received the log.
         let answering = self.answering();
-        let caught_up = caught_up.filter(|node| answering.contains(node)).chain([self.node]).collect();
-        GroupView { configs: status.configs, nodes: status.nodes, caught_up, answering }
+        let caught_up = caught_up
+            .filter(|node| answering.contains(node))
+            .chain([self.node])
+            .collect();
+        GroupView {
+            configs: status.configs,
+            nodes: status.nodes,
+            caught_up,
+            answering,
+        }
     }
 
     /// The nodes that have answered this leader recently.
     fn answering(&self) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let answer_ages =
-            metrics.heartbeat.iter().flatten().filter_map(|(node, at)| Some((*node, at.as_ref()?.elapsed())));
-        answer_ages.filter(|(_, ago)| *ago < 2 * self.election_timeout).map(|(node, _)| node).collect()
+        let answer_ages = metrics
+            .heartbeat
+            .iter()
+            .flatten()
+            .filter_map(|(node, at)| Some((*node, at.as_ref()?.elapsed())));
+        answer_ages
+            .filter(|(_, ago)| *ago < 2 * self.election_timeout)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     pub async fn add_learner(&self, node: u64, member: Member) -> Result<(), CommandError> {
-        self.raft.add_learner(node, member, false).await.map(drop).map_err(command_error)
+        self.raft
+            .add_learner(node, member, false)
+            .await
+            .map(drop)
+            .map_err(command_error)
     }
 
     /// Replicates to this address of the node from now on, whatever the membership says.
@@ -443,11 +549,15 @@ impl Replica {
     }
 
     pub async fn set_member(&self, node: u64, member: Member) -> Result<(), CommandError> {
-        // Connect to the new address before proposing the change, because committing the change may need the
-        // acknowledgement of the node that has moved.
+        // Connect to the new address before proposing the change, because committing the change may
+        // need the acknowledgement of the node that has moved.
         self.dial(node, &member.address);
         let change = ChangeMembers::SetNodes([(node, member)].into());
-        self.raft.change_membership(change, true).await.map(drop).map_err(command_error)
+        self.raft
+            .change_membership(change, true)
+            .await
+            .map(drop)
+            .map_err(command_error)
     }
 
     pub async fn set_voters(&self, voters: BTreeSet<u64>) -> Result<(), CommandError> {
@@ -460,7 +570,11 @@ impl Replica {
 
     pub async fn remove_learner(&self, node: u64) -> Result<(), CommandError> {
         let change = ChangeMembers::RemoveNodes([node].into());
-        self.raft.change_membership(change, false).await.map(drop).map_err(command_error)
+        self.raft
+            .change_membership(change, false)
+            .await
+            .map(drop)
+            .map_err(command_error)
     }
 
     /// Asks a follower to become the leader at once. [`Replica::status`] shows whether it did.
@@ -468,16 +582,23 @@ impl Replica {
         Ok(self.raft.trigger().transfer_leader(node).await?)
     }
 
-    /// Makes Raft's snapshot at the last trimmed position (`start - 1`, called the cut), and purges the log up to
-    /// there.
+    /// Makes Raft's snapshot at the last trimmed position (`start - 1`, called the cut), and purges
+    /// the log up to there.
     pub async fn purge_below(&self, start: u64) -> anyhow::Result<()> {
-        let Some(cut) = start.checked_sub(1).filter(|cut| *cut > 0) else { return Ok(()) };
-        if self.log.purged().is_some_and(|purged| purged.position >= cut) {
+        let Some(cut) = start.checked_sub(1).filter(|cut| *cut > 0) else {
+            return Ok(());
+        };
+        if self
+            .log
+            .purged()
+            .is_some_and(|purged| purged.position >= cut)
+        {
             return Ok(());
         }
-        // The snapshot includes the chain checksum at the cut. Check first that this checksum can be read, because an
-        // error while openraft builds the snapshot would stop this replica. An error here only delays the purge, until
-        // the damage is repaired from a peer or a later trim removes the damaged entries.
+        // The snapshot includes the chain checksum at the cut. Check first that this checksum can
+        // be read, because an error while openraft builds the snapshot would stop this replica. An
+        // error here only delays the purge, until the damage is repaired from a peer or a later
+        // trim removes the damaged entries.
         state_machine::chain_at(&self.log, self.offload, cut).await?;
         self.raft.trigger().snapshot().await?;
         let mut built = self.raft.watch_snapshot_progress();
@@ -489,23 +610,29 @@ impl Replica {
 
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(journal = self.log.name(), "raft did not stop cleanly: {error}");
+            tracing::warn!(
+                journal = self.log.name(),
+                "raft did not stop cleanly: {error}"
+            );
         }
     }
 }
 
-/// A learner counts as caught up only if it lacks at most this many committed entries. It receives them while it is
-/// being promoted.
+/// A learner counts as caught up only if it lacks at most this many committed entries. It receives
+/// them while it is being promoted.
 const CAUGHT_UP_LAG: u64 = 4096;
-/// The entries that a caught-up learner lacks must also fit in this many bytes, which is twice what may be in flight to
-/// the learner.
+/// The entries that a caught-up learner lacks must also fit in this many bytes, which is twice what
+/// may be in flight to the learner.
 const CAUGHT_UP_BYTES: usize = 8 << 20;
 
-/// Whether the entries in `[from, tail)` are within `CAUGHT_UP_LAG` and `CAUGHT_UP_BYTES`. False if some of the entries
-/// are no longer in the leader's memory.
+/// Whether the entries in `[from, tail)` are within `CAUGHT_UP_LAG` and `CAUGHT_UP_BYTES`. False if
+/// some of the entries are no longer in the leader's memory.
 fn is_lag_small(log: &Log, from: u64, tail: u64) -> bool {
     let lag = tail.saturating_sub(from);
-    let cached = || log.read_cached(from, tail, CAUGHT_UP_BYTES).map_or(0, |entries| entries.len() as u64);
+    let cached = || {
+        log.read_cached(from, tail, CAUGHT_UP_BYTES)
+            .map_or(0, |entries| entries.len() as u64)
+    };
     lag == 0 || (lag <= CAUGHT_UP_LAG && cached() == lag)
 }
 
@@ -528,16 +655,20 @@ pub enum CommandError {
     Unknown(String),
 }
 
-/// Finds the last membership below `position`, whether or not it is committed, and returns its voter sets (two during a
-/// joint consensus). The result is empty if no membership is known. Used while a log is damaged and its group cannot
-/// run yet. `versions` are the log's stored copies of the state and the membership; the search begins at the last one
-/// below `position`. `read(from)` returns the next entries starting at `from`, and a list of unreadable positions.
+/// Finds the last membership below `position`, whether or not it is committed, and returns its
+/// voter sets (two during a joint consensus). The result is empty if no membership is known. Used
+/// while a log is damaged and its group cannot run yet. `versions` are the log's stored copies of
+/// the state and the membership; the search begins at the last one below `position`. `read(from)`
+/// returns the next entries starting at `from`, and a list of unreadable positions.
 pub fn voters_below(
     position: u64,
     versions: &[Version],
     read: impl Fn(u64) -> (Vec<LogEntry>, Vec<u64>),
 ) -> io::Result<Vec<BTreeSet<u64>>> {
-    let version = versions.iter().rev().find(|version| version.at.position < position);
+    let version = versions
+        .iter()
+        .rev()
+        .find(|version| version.at.position < position);
     let mut voters = match version {
         Some(version) => state_machine::voters_of(&version.bytes)?,
         None => Vec::new(),
@@ -546,11 +677,16 @@ pub fn voters_below(
     while at < position {
         let (entries, unread) = read(at);
         if let Some(unread) = unread.first() {
-            return Err(io::Error::other(format!("the entry at {unread} cannot be read")));
+            return Err(io::Error::other(format!(
+                "the entry at {unread} cannot be read"
+            )));
         }
         let Some(last) = entries.last() else { break };
         at = last.id.position + 1;
-        for entry in entries.into_iter().filter(|entry| entry.kind == Kind::Membership) {
+        for entry in entries
+            .into_iter()
+            .filter(|entry| entry.kind == Kind::Membership)
+        {
             if let EntryPayload::Membership(membership) = types::entry(entry)?.payload {
                 voters = membership.get_joint_config().clone();
             }
@@ -561,39 +697,45 @@ pub fn voters_below(
 
 fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> CommandError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => forwarded(&forward).into(),
+        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+            forwarded(&forward).into()
+        }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             Refusal::new(Reason::ChangeUnderWay, error.to_string()).into()
         }
         RaftError::APIError(ClientWriteError::PreconditionFailed(error)) => {
             Refusal::new(Reason::ChangeUnderWay, error.to_string()).into()
         }
-        RaftError::APIError(ClientWriteError::LogEntryDiscarded(why)) => CommandError::Unknown(why.to_string()),
+        RaftError::APIError(ClientWriteError::LogEntryDiscarded(why)) => {
+            CommandError::Unknown(why.to_string())
+        }
         RaftError::Fatal(fatal) => CommandError::Unknown(fatal.to_string()),
     }
 }
 
 /// Overrides every openraft setting whose default is wrong for this server, each with its reason.
 fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
-    // Raft's timers fire only at ticks, and a tick may come a little early or late. Shorten the interval by a fifth of
-    // a tick, so that a heartbeat is already due at an early tick, and need not wait for the next one.
+    // Raft's timers fire only at ticks, and a tick may come a little early or late. Shorten the
+    // interval by a fifth of a tick, so that a heartbeat is already due at an early tick, and need
+    // not wait for the next one.
     let heartbeat = timing.heartbeat_ms - crate::config::TICK.as_millis() as u64 / 5;
     let config = openraft::Config {
         cluster_name: format!("journal-{group}"),
         heartbeat_interval: heartbeat,
         election_timeout_min: timing.election_ms_min,
         election_timeout_max: timing.election_ms_max,
-        // Skip the heartbeat after recent replication, because replication also shows that the leader is alive.
+        // Skip the heartbeat after recent replication, because replication also shows that the
+        // leader is alive.
         heartbeat_min_interval: Some(heartbeat),
-        // A leader that has lost its quorum pauses its heartbeats for this long. Otherwise, in a partial partition, the
-        // followers that still hear this leader would never call an election. The pause must cover a follower's leader
-        // lease (the time in which it still trusts the leader), plus its election timeout, plus one tick to notice the
-        // timeout.
+        // A leader that has lost its quorum pauses its heartbeats for this long. Otherwise, in a
+        // partial partition, the followers that still hear this leader would never call an
+        // election. The pause must cover a follower's leader lease (the time in which it still
+        // trusts the leader), plus its election timeout, plus one tick to notice the timeout.
         quorum_loss_probe_interval: Some(timing.election_ms_max * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election. If it simply resumed its old term, it could serve reads that miss
-        // entries it had acknowledged before the restart.
+        // A restarted leader must win a new election. If it simply resumed its old term, it could
+        // serve reads that miss entries it had acknowledged before the restart.
         enable_leader_restore: Some(false),
         // Followers learn of entries at once, not at the end of openraft's event loop iteration.
         broadcast_submitted_on_append: Some(true),
@@ -619,25 +761,66 @@ mod tests {
 
     #[test]
     fn lag_is_measured_in_bytes_and_entries() {
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
-        let opened = journal_log::open(FaultDisk::new(7).mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, .. }) = opened else { panic!("an empty disk is not damaged") };
-        let entry = |at| LogEntry::new(LogId::new(1, at), Kind::Entry, vec![7; CAUGHT_UP_BYTES / 9]);
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let opened = journal_log::open(
+            FaultDisk::new(7).mount(),
+            Path::new("/1"),
+            ids,
+            Options::default(),
+        );
+        let Ok(Opened::Ready { log, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
+        let entry =
+            |at| LogEntry::new(LogId::new(1, at), Kind::Entry, vec![7; CAUGHT_UP_BYTES / 9]);
         log.append((0..10).map(entry).collect(), Box::new(|_| ()));
         let little = |from| is_lag_small(&log, from, 10);
-        assert_eq!([11, 10, 9, 2, 1].map(little), [true, true, true, true, false]);
+        assert_eq!(
+            [11, 10, 9, 2, 1].map(little),
+            [true, true, true, true, false]
+        );
         assert!(!is_lag_small(&log, 0, CAUGHT_UP_LAG + 1));
     }
 
     #[test]
     fn openraft_settings_with_unsuitable_defaults_are_set() {
-        let timing = Timing { heartbeat_ms: 200, election_ms_min: 500, election_ms_max: 1000 };
+        let timing = Timing {
+            heartbeat_ms: 200,
+            election_ms_min: 500,
+            election_ms_max: 1000,
+        };
         let config = config(1, timing).unwrap();
-        assert_eq!(config.enable_leader_restore, Some(false), "a restarted leader could serve stale reads");
-        assert_eq!(config.quorum_loss_probe_interval, Some(2500), "an old leader could block elections");
-        assert_eq!(config.enable_pre_vote, Some(true), "without it, a node that was cut off deposes the leader");
-        assert_eq!(config.broadcast_submitted_on_append, Some(true), "followers would receive entries late");
-        assert!(matches!(config.snapshot_policy, SnapshotPolicy::Never), "openraft would purge untrimmed entries");
-        assert!(config.heartbeat_interval < timing.heartbeat_ms, "a heartbeat could miss its tick");
+        assert_eq!(
+            config.enable_leader_restore,
+            Some(false),
+            "a restarted leader could serve stale reads"
+        );
+        assert_eq!(
+            config.quorum_loss_probe_interval,
+            Some(2500),
+            "an old leader could block elections"
+        );
+        assert_eq!(
+            config.enable_pre_vote,
+            Some(true),
+            "without it, a node that was cut off deposes the leader"
+        );
+        assert_eq!(
+            config.broadcast_submitted_on_append,
+            Some(true),
+            "followers would receive entries late"
+        );
+        assert!(
+            matches!(config.snapshot_policy, SnapshotPolicy::Never),
+            "openraft would purge untrimmed entries"
+        );
+        assert!(
+            config.heartbeat_interval < timing.heartbeat_ms,
+            "a heartbeat could miss its tick"
+        );
     }
 }

@@ -1,9 +1,11 @@
-//! The outgoing side of openraft's network. Replication is pipelined on a peer's bulk connection, with a window for
-//! flow control. Snapshots use that connection, too. All other calls use the peer's control streams.
+//! The outgoing side of openraft's network. Replication is pipelined on a peer's bulk connection,
+//! with a window for flow control. Snapshots use that connection, too. All other calls use the
+//! peer's control streams.
 //!
-//! Quarantine: if a follower's log holds less than the follower acknowledged to this leader, the follower has lost
-//! entries. Those entries may have been committed because of its acknowledgement. This leader then logs an error,
-//! quarantines the follower, and never sends to it again, because further replication would hide the loss.
+//! Quarantine: if a follower's log holds less than the follower acknowledged to this leader, the
+//! follower has lost entries. Those entries may have been committed because of its acknowledgement.
+//! This leader then logs an error, quarantines the follower, and never sends to it again, because
+//! further replication would hide the loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
+    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
@@ -37,13 +39,14 @@ use super::types::{self, TypeConfig, Vote};
 use crate::state::Member;
 use journal_log::{self, Log};
 
-/// A stream with requests in flight is closed after this long without a reply. openraft itself would wait for ever. The
-/// same timeout applies to opening a stream.
+/// A stream with requests in flight is closed after this long without a reply. openraft itself
+/// would wait for ever. The same timeout applies to opening a stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The connections to the other members of one group. openraft creates each [`Link`] once per leadership, and keeps it
-/// when the member's address changes. So a link looks up its connection here at every call.
+/// The connections to the other members of one group. openraft creates each [`Link`] once per
+/// leadership, and keeps it when the member's address changes. So a link looks up its connection
+/// here at every call.
 #[derive(Default)]
 pub struct MemberConnections(Mutex<BTreeMap<u64, Arc<Peer>>>);
 
@@ -54,7 +57,11 @@ impl MemberConnections {
     }
 
     fn to(&self, node: u64) -> Arc<Peer> {
-        self.0.lock().get(&node).expect("the address is set before a link is made").clone()
+        self.0
+            .lock()
+            .get(&node)
+            .expect("the address is set before a link is made")
+            .clone()
     }
 }
 
@@ -67,10 +74,10 @@ pub struct Network {
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
     pub(super) notices: Arc<Notices>,
-    /// The links send into this channel the id of every follower that has lost entries, so that the catalogue can
-    /// record it as quarantined. A report is dropped if the channel is full. That is harmless, because the membership
-    /// reconciler also reports [`Acknowledged::detected_losses`], again and again until the catalogue lists those
-    /// nodes.
+    /// The links send into this channel the id of every follower that has lost entries, so that the
+    /// catalogue can record it as quarantined. A report is dropped if the channel is full. That is
+    /// harmless, because the membership reconciler also reports [`Acknowledged::detected_losses`],
+    /// again and again until the catalogue lists those nodes.
     pub lost: mpsc::Sender<u64>,
 }
 
@@ -91,7 +98,8 @@ pub struct Link {
     notices: Arc<Notices>,
     lost: mpsc::Sender<u64>,
     forks: Arc<Forks>,
-    /// The last heartbeat has succeeded. So the follower has compared the histories, and has not restarted since.
+    /// The last heartbeat has succeeded. So the follower has compared the histories, and has not
+    /// restarted since.
     is_compared: bool,
     /// The result of [`Link::find_shared`], once the follower has answered.
     shared: Option<Option<types::LogId>>,
@@ -99,7 +107,8 @@ pub struct Link {
 
 impl Network {
     fn link(&self, target: u64, member: &Member, lane: Lane) -> Link {
-        self.connections.set(self.peers.get(target, &member.address));
+        self.connections
+            .set(self.peers.get(target, &member.address));
         Link {
             group: self.group,
             target,
@@ -154,13 +163,20 @@ impl RaftNetworkV2<TypeConfig> for Link {
             Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
             Err(StreamAppendError::Conflict(_)) => {
-                debug_assert!(prev.is_some(), "a request without a previous entry cannot conflict");
+                debug_assert!(
+                    prev.is_some(),
+                    "a request without a previous entry cannot conflict"
+                );
                 AppendEntriesResponse::Conflict
             }
         })
     }
 
-    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Rpc<AppendResults<'s>>>
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Rpc<AppendResults<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -178,19 +194,41 @@ impl RaftNetworkV2<TypeConfig> for Link {
         }
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.acknowledged.check_election(&rpc.vote, self.target).map_err(unreachable)?;
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Rpc<VoteResponse<TypeConfig>> {
+        self.acknowledged
+            .check_election(&rpc.vote, self.target)
+            .map_err(unreachable)?;
         let request = control_request::Kind::Vote(self.vote_out(&rpc));
-        match self.peer().control(request, VOTE_TIMEOUT).await.map_err(unreachable)? {
+        match self
+            .peer()
+            .control(request, VOTE_TIMEOUT)
+            .await
+            .map_err(unreachable)?
+        {
             control_reply::Kind::Vote(reply) => vote_reply_in(reply),
             _ => Err(unreachable("the reply to a vote is of another kind")),
         }
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.acknowledged.check_election(&rpc.vote, self.target).map_err(unreachable)?;
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Rpc<VoteResponse<TypeConfig>> {
+        self.acknowledged
+            .check_election(&rpc.vote, self.target)
+            .map_err(unreachable)?;
         let request = control_request::Kind::PreVote(self.vote_out(&rpc));
-        match self.peer().control(request, option.hard_ttl()).await.map_err(unreachable)? {
+        match self
+            .peer()
+            .control(request, option.hard_ttl())
+            .await
+            .map_err(unreachable)?
+        {
             control_reply::Kind::PreVote(reply) => vote_reply_in(reply),
             _ => Err(unreachable("the reply to a pre-vote is of another kind")),
         }
@@ -215,7 +253,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             histories: self.forks.for_entries(self.group),
         };
         let failed = |why: String| StreamingError::Unreachable(Unreachable::from_string(why));
-        self.refuse_quarantined().map_err(|error| failed(error.to_string()))?;
+        self.refuse_quarantined()
+            .map_err(|error| failed(error.to_string()))?;
         let peer = self.peer();
         let mut client = peer.bulk();
         let call = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.snapshot(peer.stamped(request)));
@@ -225,7 +264,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
             reply = call => reply,
         };
         let reply = reply.map_err(|_| failed("the snapshot was not answered in time".into()))?;
-        let reply = reply.map_err(|status| failed(status.to_string()))?.into_inner();
+        let reply = reply
+            .map_err(|status| failed(status.to_string()))?
+            .into_inner();
         let vote = types::vote_in(reply.vote).map_err(|error| failed(error.to_string()))?;
         Ok(SnapshotResponse::new(vote))
     }
@@ -241,7 +282,12 @@ impl RaftNetworkV2<TypeConfig> for Link {
             to: *req.to_node_id(),
             last: req.last_log_id().map(types::id_out),
         });
-        match self.peer().control(request, option.hard_ttl()).await.map_err(unreachable)? {
+        match self
+            .peer()
+            .control(request, option.hard_ttl())
+            .await
+            .map_err(unreachable)?
+        {
             control_reply::Kind::Transfer(reply) if reply.accepted => Ok(Ok(())),
             control_reply::Kind::Transfer(reply) => Err(unreachable(reply.why)),
             _ => Err(unreachable("the reply to a transfer is of another kind")),
@@ -271,10 +317,21 @@ impl Link {
         ttl: Duration,
     ) -> Rpc<StreamAppendResult<TypeConfig>> {
         self.refuse_quarantined()?;
-        let histories = if std::mem::take(&mut self.is_compared) { Vec::new() } else { self.forks.of(self.group) };
-        let request =
-            control_request::Kind::Heartbeat(peer::AppendEntries { histories, ..request_out(self.group, rpc) });
-        match self.peer().control(request, ttl).await.map_err(unreachable)? {
+        let histories = if std::mem::take(&mut self.is_compared) {
+            Vec::new()
+        } else {
+            self.forks.of(self.group)
+        };
+        let request = control_request::Kind::Heartbeat(peer::AppendEntries {
+            histories,
+            ..request_out(self.group, rpc)
+        });
+        match self
+            .peer()
+            .control(request, ttl)
+            .await
+            .map_err(unreachable)?
+        {
             control_reply::Kind::Heartbeat(reply) => {
                 self.is_compared = true;
                 self.reply_in(reply)
@@ -285,40 +342,54 @@ impl Link {
 
     /// Opens a replication stream and feeds it, at most [`PIPELINE`] requests ahead of the replies.
     ///
-    /// Nothing is sent before the follower has reported the end of its log, for two reasons. First, every request
-    /// resets the follower's election timer, so a leader that can send but not receive would block elections each time
-    /// it reopens the stream. Second, a follower that has lost entries must not be sent anything.
+    /// Nothing is sent before the follower has reported the end of its log, for two reasons. First,
+    /// every request resets the follower's election timer, so a leader that can send but not
+    /// receive would block elections each time it reopens the stream. Second, a follower that has
+    /// lost entries must not be sent anything.
     async fn replicate<'s, S>(&'s mut self, mut input: S) -> Rpc<AppendResults<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // Take a request before anything can fail. After a failure, openraft backs off by delaying the next request of
-        // `input`. So if this call failed without waiting for a request, openraft would retry it without a pause.
-        let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+        // Take a request before anything can fail. After a failure, openraft backs off by delaying
+        // the next request of `input`. So if this call failed without waiting for a request,
+        // openraft would retry it without a pause.
+        let Some(first) = input.next().await else {
+            return Ok(stream::empty().boxed());
+        };
         self.refuse_quarantined()?;
         if let Some(last) = self.skip_probe(&first).await {
             return Ok(stream::iter([Ok(Ok(Some(last)))]).boxed());
         }
-        let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
+        let window = Arc::new(Window {
+            free: Semaphore::new(0),
+            in_flight: AtomicUsize::new(0),
+        });
         let term = types::segment_vote(&first.vote).term;
         let prev = first.prev_log_id.as_ref().map(types::segment_id);
         let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
-        let requests = Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
+        let requests =
+            Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
         let mut forks = Some(self.forks.clone());
         let group = self.group;
         let requests = requests.map(move |request| match forks.take() {
-            Some(forks) => peer::AppendEntries { histories: forks.for_entries(group), ..request },
+            Some(forks) => peer::AppendEntries {
+                histories: forks.for_entries(group),
+                ..request
+            },
             None => request,
         });
-        // End `requests` explicitly when this replication stream is abandoned, because the connection keeps polling
-        // `requests` even if no task awaits the replies. Otherwise `requests` would live for ever, and consume requests
-        // that openraft provides for the next replication stream.
+        // End `requests` explicitly when this replication stream is abandoned, because the
+        // connection keeps polling `requests` even if no task awaits the replies. Otherwise
+        // `requests` would live for ever, and consume requests that openraft provides for the next
+        // replication stream.
         let given_up = CancellationToken::new();
         let requests = requests.take_until(given_up.clone().cancelled_owned());
         let given_up = given_up.drop_guard();
         let peer = self.peer();
         let mut request = peer.stamped(requests);
-        request.metadata_mut().insert("journal-group", self.group.into());
+        request
+            .metadata_mut()
+            .insert("journal-group", self.group.into());
         let mut client = peer.bulk();
         let opening = async {
             let mut replies = client.replicate(request).await?.into_inner();
@@ -327,57 +398,76 @@ impl Link {
         };
         let (replies, first_reply) = match tokio::time::timeout(IDLE_TIMEOUT, opening).await {
             Ok(opened) => opened.map_err(|status: tonic::Status| broken(&status))?,
-            Err(_) => return Err(unreachable("the replication stream cannot be opened in time")),
+            Err(_) => {
+                return Err(unreachable(
+                    "the replication stream cannot be opened in time",
+                ));
+            }
         };
         self.check_opening(first_reply)?;
         window.free.add_permits(PIPELINE);
         let state = (self, replies, window, announcer, Some(given_up));
-        let results = stream::unfold(state, |(link, mut replies, window, announcer, given_up)| async move {
-            // `given_up` is `None` if the previous result was a failure. The stream of results then ends here.
-            let given_up = given_up?;
-            let result = loop {
-                let waits = window.in_flight.load(Ordering::Relaxed) > 0;
-                match tokio::time::timeout(IDLE_TIMEOUT, replies.message()).await {
-                    Ok(Ok(Some(reply))) => {
-                        if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_))) {
-                            announcer.on_full();
+        let results = stream::unfold(
+            state,
+            |(link, mut replies, window, announcer, given_up)| async move {
+                // `given_up` is `None` if the previous result was a failure. The stream of results
+                // then ends here.
+                let given_up = given_up?;
+                let result = loop {
+                    let waits = window.in_flight.load(Ordering::Relaxed) > 0;
+                    match tokio::time::timeout(IDLE_TIMEOUT, replies.message()).await {
+                        Ok(Ok(Some(reply))) => {
+                            if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_)))
+                            {
+                                announcer.on_full();
+                            }
+                            let has_readers = reply.has_readers;
+                            let result = link.reply_in(reply);
+                            if let Ok(Ok(matched)) = &result {
+                                announcer
+                                    .on_reply(matched.as_ref().map(types::segment_id), has_readers);
+                            }
+                            break result;
                         }
-                        let has_readers = reply.has_readers;
-                        let result = link.reply_in(reply);
-                        if let Ok(Ok(matched)) = &result {
-                            announcer.on_reply(matched.as_ref().map(types::segment_id), has_readers);
+                        Ok(Ok(None)) => return None,
+                        Ok(Err(status)) => break Err(broken(&status)),
+                        Err(_) if !waits => continue,
+                        Err(_) => {
+                            break Err(unreachable(
+                                "the follower did not answer the entries in time",
+                            ));
                         }
-                        break result;
                     }
-                    Ok(Ok(None)) => return None,
-                    Ok(Err(status)) => break Err(broken(&status)),
-                    Err(_) if !waits => continue,
-                    Err(_) => break Err(unreachable("the follower did not answer the entries in time")),
-                }
-            };
-            window.in_flight.fetch_sub(1, Ordering::Relaxed);
-            let given_up = if matches!(result, Ok(Ok(_))) {
-                window.free.add_permits(1);
-                Some(given_up)
-            } else {
-                // End the request stream before openraft gets this result, because openraft may then purge the entries
-                // that the next request would read.
-                drop(given_up);
-                None
-            };
-            Some((result, (link, replies, window, announcer, given_up)))
-        });
+                };
+                window.in_flight.fetch_sub(1, Ordering::Relaxed);
+                let given_up = if matches!(result, Ok(Ok(_))) {
+                    window.free.add_permits(1);
+                    Some(given_up)
+                } else {
+                    // End the request stream before openraft gets this result, because openraft may
+                    // then purge the entries that the next request would read.
+                    drop(given_up);
+                    None
+                };
+                Some((result, (link, replies, window, announcer, given_up)))
+            },
+        );
         Ok(results.boxed())
     }
 
-    /// Returns the last entry of a request that need not be sent, because the follower has acknowledged it already.
+    /// Returns the last entry of a request that need not be sent, because the follower has
+    /// acknowledged it already.
     ///
-    /// A new leader of openraft finds the end of a follower's log by a binary search that begins in the middle of the log.
-    /// Each step would cost two round trips and a full request, and nothing is committed until the search has ended.
-    /// So the link asks the follower once, and then answers those steps itself.
+    /// A new leader of openraft finds the end of a follower's log by a binary search that begins in
+    /// the middle of the log. Each step would cost two round trips and a full request, and nothing
+    /// is committed until the search has ended. So the link asks the follower once, and then
+    /// answers those steps itself.
     ///
     /// Only entries of earlier terms are skipped, and their acknowledgement commits nothing.
-    async fn skip_probe(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> Option<types::LogId> {
+    async fn skip_probe(
+        &mut self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Option<types::LogId> {
         let last = request.entries.last()?.log_id;
         if types::segment_id(&last).term >= types::segment_vote(&request.vote).term {
             return None;
@@ -388,19 +478,34 @@ impl Link {
         (Some(last) <= self.shared?).then_some(last)
     }
 
-    /// The follower's last entry, if this leader has it too, and the follower has acknowledged it. The outer `None`
-    /// means that the follower has not answered.
+    /// The follower's last entry, if this leader has it too, and the follower has acknowledged it.
+    /// The outer `None` means that the follower has not answered.
     ///
-    /// The follower's report alone is not enough, because an earlier leader could still truncate its log. The
-    /// acknowledgement shows that it has accepted this leader's term.
+    /// The follower's report alone is not enough, because an earlier leader could still truncate
+    /// its log. The acknowledgement shows that it has accepted this leader's term.
     async fn find_shared(&mut self, vote: Vote) -> Option<Option<types::LogId>> {
-        let request = control_request::Kind::Confirm(peer::ConfirmRequest { group_id: self.group });
-        let Ok(control_reply::Kind::Confirm(reply)) = self.peer().control(request, IDLE_TIMEOUT).await else {
+        let request = control_request::Kind::Confirm(peer::ConfirmRequest {
+            group_id: self.group,
+        });
+        let Ok(control_reply::Kind::Confirm(reply)) =
+            self.peer().control(request, IDLE_TIMEOUT).await
+        else {
             return None;
         };
-        let own = reply.last.and_then(|last| self.log.log_id_at(last.position).filter(|own| own.term == last.term));
-        let Some(own) = own.map(types::log_id) else { return Some(None) };
-        let empty = AppendEntriesRequest { vote, prev_log_id: Some(own), entries: Vec::new(), leader_commit: None };
+        let own = reply.last.and_then(|last| {
+            self.log
+                .log_id_at(last.position)
+                .filter(|own| own.term == last.term)
+        });
+        let Some(own) = own.map(types::log_id) else {
+            return Some(None);
+        };
+        let empty = AppendEntriesRequest {
+            vote,
+            prev_log_id: Some(own),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
         let acknowledged = self.heartbeat(empty, IDLE_TIMEOUT).await;
         Some(matches!(acknowledged, Ok(Ok(Some(upto))) if upto == own).then_some(own))
     }
@@ -408,21 +513,36 @@ impl Link {
     /// Handles the first message of a stream, which reports the end of the follower's log.
     fn check_opening(&self, reply: Option<peer::AppendEntriesReply>) -> Rpc<()> {
         let its_term = reply.as_ref().map_or(0, |reply| reply.term);
-        let Some(append_entries_reply::Outcome::Opened(opened)) = reply.and_then(|reply| reply.outcome) else {
-            return Err(unreachable("the follower's first reply does not report the end of its log"));
+        let Some(append_entries_reply::Outcome::Opened(opened)) =
+            reply.and_then(|reply| reply.outcome)
+        else {
+            return Err(unreachable(
+                "the follower's first reply does not report the end of its log",
+            ));
         };
-        // If the follower is at a later term, do not check it for lost entries. A later leader may rightly have
-        // truncated what the follower acknowledged to this leader.
+        // If the follower is at a later term, do not check it for lost entries. A later leader may
+        // rightly have truncated what the follower acknowledged to this leader.
         if its_term > self.own_term() {
-            return Err(unreachable(format!("the follower is at the later term {its_term}")));
+            return Err(unreachable(format!(
+                "the follower is at the later term {its_term}"
+            )));
         }
-        let last = opened.last.map(|id| journal_log::LogId { term: id.term, position: id.position });
-        if self.has_lost(self.own_term(), last) { self.refuse_quarantined() } else { Ok(()) }
+        let last = opened.last.map(|id| journal_log::LogId {
+            term: id.term,
+            position: id.position,
+        });
+        if self.has_lost(self.own_term(), last) {
+            self.refuse_quarantined()
+        } else {
+            Ok(())
+        }
     }
 
     fn refuse_quarantined(&self) -> Rpc<()> {
         if self.acknowledged.is_quarantined(self.target) {
-            Err(unreachable("quarantined: it lost what it had acknowledged, and needs a new id"))
+            Err(unreachable(
+                "quarantined: it lost what it had acknowledged, and needs a new id",
+            ))
         } else {
             Ok(())
         }
@@ -456,22 +576,30 @@ impl Link {
     fn reply_in(&self, reply: peer::AppendEntriesReply) -> Rpc<StreamAppendResult<TypeConfig>> {
         use append_entries_reply::Outcome;
         let term = reply.term;
-        let outcome = reply.outcome.ok_or_else(|| unreachable("a reply without an outcome"))?;
+        let outcome = reply
+            .outcome
+            .ok_or_else(|| unreachable("a reply without an outcome"))?;
         Ok(match outcome {
             Outcome::Matched(matched) => {
                 let upto = types::maybe_id_in(matched.upto).map_err(unreachable)?;
                 if let Some(upto) = &upto {
-                    self.acknowledged.matched(self.target, term, types::segment_id(upto));
+                    self.acknowledged
+                        .matched(self.target, term, types::segment_id(upto));
                 }
                 Ok(upto)
             }
             Outcome::Conflict(conflict) => {
-                let at = conflict.at.ok_or_else(|| unreachable("a conflict without a position"))?;
+                let at = conflict
+                    .at
+                    .ok_or_else(|| unreachable("a conflict without a position"))?;
                 let at = types::segment_id(&types::id_in(at).map_err(unreachable)?);
-                let seen = journal_log::LogId { position: at.position.saturating_sub(1), ..at };
-                // The conflict shows that the follower lacks the entry `at`, so treat its log as ending just before
-                // `at`. If the follower had acknowledged that entry, it has lost entries. This holds for replies to
-                // heartbeats, too.
+                let seen = journal_log::LogId {
+                    position: at.position.saturating_sub(1),
+                    ..at
+                };
+                // The conflict shows that the follower lacks the entry `at`, so treat its log as
+                // ending just before `at`. If the follower had acknowledged that entry, it has lost
+                // entries. This holds for replies to heartbeats, too.
                 if self.has_lost(term, Some(seen)) {
                     self.refuse_quarantined()?;
                 }
@@ -481,9 +609,16 @@ impl Link {
                 let vote = types::vote_in(Some(vote)).map_err(unreachable)?;
                 Err(StreamAppendError::HigherVote(vote))
             }
-            Outcome::Full(full) => return Err(unreachable(format!("its disk is out of space: {}", full.space_level))),
+            Outcome::Full(full) => {
+                return Err(unreachable(format!(
+                    "its disk is out of space: {}",
+                    full.space_level
+                )));
+            }
             Outcome::Refused(why) => return Err(unreachable(why)),
-            Outcome::Opened(_) => return Err(unreachable("the follower sent a second opening reply")),
+            Outcome::Opened(_) => {
+                return Err(unreachable("the follower sent a second opening reply"));
+            }
         })
     }
 }
@@ -491,7 +626,11 @@ impl Link {
 fn vote_reply_in(reply: peer::VoteReply) -> Rpc<VoteResponse<TypeConfig>> {
     let vote = types::vote_in(reply.vote).map_err(unreachable)?;
     let last_log_id = types::maybe_id_in(reply.last).map_err(unreachable)?;
-    Ok(VoteResponse { vote, vote_granted: reply.granted, last_log_id })
+    Ok(VoteResponse {
+        vote,
+        vote_granted: reply.granted,
+        last_log_id,
+    })
 }
 
 #[cfg(test)]
@@ -508,12 +647,27 @@ mod tests {
 
     /// Creates the link from the leader of `term` to a follower.
     async fn link_to(follower: &FakePeer, term: u64) -> Link {
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
-        let opened = journal_log::open(FaultDisk::new(7).mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, writer, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let opened = journal_log::open(
+            FaultDisk::new(7).mount(),
+            Path::new("/1"),
+            ids,
+            Options::default(),
+        );
+        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
         journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
         let (done, saved) = tokio::sync::oneshot::channel();
-        let vote = journal_log::Vote { term, node: 1, committed: true };
+        let vote = journal_log::Vote {
+            term,
+            node: 1,
+            committed: true,
+        };
         log.save_vote(vote, Box::new(move |result| drop(done.send(result))));
         saved.await.unwrap().unwrap();
         let member = Member::separate("n2", follower.serve().await);
@@ -534,17 +688,30 @@ mod tests {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
         let becomes = async |count: fn(&FakePeer) -> usize, wanted| {
-            eventually("the count is reached", async || count(&follower) >= wanted).await.unwrap();
+            eventually("the count is reached", async || count(&follower) >= wanted)
+                .await
+                .unwrap();
             // Show that nothing more is sent.
             tokio::time::sleep(Duration::from_millis(100)).await;
-            assert_eq!(count(&follower), wanted, "the count must not exceed the wanted value");
+            assert_eq!(
+                count(&follower),
+                wanted,
+                "the count must not exceed the wanted value"
+            );
         };
         tokio::spawn(async move {
-            let _results = link.replicate(stream::iter((1..).map(request))).await.unwrap();
+            let _results = link
+                .replicate(stream::iter((1..).map(request)))
+                .await
+                .unwrap();
             std::future::pending::<()>().await
         });
         becomes(FakePeer::replication_streams, 1).await;
-        assert_eq!(follower.append_requests(), 0, "requests of an isolated leader would delay the election");
+        assert_eq!(
+            follower.append_requests(),
+            0,
+            "requests of an isolated leader would delay the election"
+        );
         follower.opening_permits.add_permits(1);
         becomes(FakePeer::append_requests, PIPELINE).await;
     }
@@ -561,24 +728,35 @@ mod tests {
                 request(position)
             })
         };
-        let ends = async |what: &str| eventually(what, async || Arc::strong_count(&asked) == 1).await.unwrap();
+        let ends = async |what: &str| {
+            eventually(what, async || Arc::strong_count(&asked) == 1)
+                .await
+                .unwrap()
+        };
 
         follower.opening_permits.add_permits(2);
         // The follower reports a later term, so opening the stream fails.
-        follower.promise(peer::ConfirmReply { term: 2, last: None });
+        follower.promise(peer::ConfirmReply {
+            term: 2,
+            last: None,
+        });
         assert!(link.replicate(requests()).await.is_err());
         ends("the requests must end if the stream cannot be opened").await;
 
         follower.promise(peer::ConfirmReply::default());
         let results = link.replicate(requests()).await.unwrap();
-        eventually("the window is full", async || follower.append_requests() >= PIPELINE).await.unwrap();
+        eventually("the window is full", async || {
+            follower.append_requests() >= PIPELINE
+        })
+        .await
+        .unwrap();
         drop(results);
         ends("the requests must end even if the window is full").await;
     }
 
-    /// When a replication stream fails, it must stop reading requests at once, because openraft may then purge the
-    /// entries that the next request would read. It would be too late to stop when openraft drops the stream of
-    /// results.
+    /// When a replication stream fails, it must stop reading requests at once, because openraft may
+    /// then purge the entries that the next request would read. It would be too late to stop when
+    /// openraft drops the stream of results.
     #[tokio::test]
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();
@@ -593,9 +771,16 @@ mod tests {
             })
         };
         let mut results = link.replicate(requests).await.unwrap();
-        eventually("the window is full", async || follower.append_requests() >= PIPELINE).await.unwrap();
+        eventually("the window is full", async || {
+            follower.append_requests() >= PIPELINE
+        })
+        .await
+        .unwrap();
         tokio::time::pause();
-        assert!(matches!(results.next().await, Some(Err(_))), "no node answers");
+        assert!(
+            matches!(results.next().await, Some(Err(_))),
+            "no node answers"
+        );
         tokio::time::resume();
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(read.load(Ordering::Relaxed), PIPELINE);
@@ -607,31 +792,54 @@ mod tests {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
         follower.opening_permits.add_permits(1);
-        let mut results = link.replicate(stream::iter((1..).map(request))).await.unwrap();
-        eventually("a request arrives", async || follower.append_requests() > 0).await.unwrap();
+        let mut results = link
+            .replicate(stream::iter((1..).map(request)))
+            .await
+            .unwrap();
+        eventually("a request arrives", async || follower.append_requests() > 0)
+            .await
+            .unwrap();
         // The connection stays open, but no reply comes. Paused time skips the wait.
         tokio::time::pause();
         let result = tokio::time::timeout(2 * IDLE_TIMEOUT, results.next()).await;
-        assert!(matches!(result.expect("the stream must time out"), Some(Err(_))));
+        assert!(matches!(
+            result.expect("the stream must time out"),
+            Some(Err(_))
+        ));
     }
 
     #[tokio::test]
     async fn a_new_leader_sends_no_entry_that_a_follower_has_acknowledged() {
-        let vote = types::vote(journal_log::Vote { term: 3, node: 1, committed: true });
+        let vote = types::vote(journal_log::Vote {
+            term: 3,
+            node: 1,
+            committed: true,
+        });
         // In the second case, the follower's last entry is another one than the leader's.
         for (term, skipped) in [(1, 8), (2, 0)] {
             let follower = FakePeer::default();
             let mut link = link_to(&follower, 3).await;
-            let entry = |position| journal_log::LogEntry::new(LogId::new(1, position), journal_log::Kind::Entry, "x");
-            link.log.append((0..10).map(entry).collect(), Box::new(drop));
-            follower.promise(peer::ConfirmReply { term: 3, last: Some(peer::LogId { term, position: 7 }) });
+            let entry = |position| {
+                journal_log::LogEntry::new(LogId::new(1, position), journal_log::Kind::Entry, "x")
+            };
+            link.log
+                .append((0..10).map(entry).collect(), Box::new(drop));
+            follower.promise(peer::ConfirmReply {
+                term: 3,
+                last: Some(peer::LogId { term, position: 7 }),
+            });
             follower.opening_permits.add_permits(10);
             for position in 0..10 {
-                let probe = AppendEntriesRequest { vote, ..request(position) };
+                let probe = AppendEntriesRequest {
+                    vote,
+                    ..request(position)
+                };
                 let mut results = link.replicate(stream::iter([probe])).await.unwrap();
                 if position < skipped {
                     let last = types::log_id(LogId::new(1, position));
-                    assert!(matches!(results.next().await, Some(Ok(Ok(Some(upto)))) if upto == last));
+                    assert!(
+                        matches!(results.next().await, Some(Ok(Ok(Some(upto)))) if upto == last)
+                    );
                 }
             }
             assert_eq!(follower.replication_streams() as u64, 10 - skipped);
@@ -644,11 +852,20 @@ mod tests {
         let mut link = link_to(&follower, 5).await;
         link.acknowledged.matched(2, 5, LogId::new(5, 100));
         let acknowledged = link.acknowledged.clone();
-        let shown = peer::LogId { term: 4, position: 89 };
+        let shown = peer::LogId {
+            term: 4,
+            position: 89,
+        };
         for (term, lost) in [(6, false), (5, true)] {
-            follower.promise(peer::ConfirmReply { term, last: Some(shown) });
+            follower.promise(peer::ConfirmReply {
+                term,
+                last: Some(shown),
+            });
             follower.opening_permits.add_permits(1);
-            let opened = link.replicate(stream::iter((1..).map(request))).await.map(drop);
+            let opened = link
+                .replicate(stream::iter((1..).map(request)))
+                .await
+                .map(drop);
             assert!(opened.is_err(), "in term {term}");
             assert_eq!(acknowledged.is_quarantined(2), lost, "in term {term}");
         }

@@ -1,21 +1,26 @@
-//! Notices: a follower delivers an entry as soon as it and the leader have both synced it (ADR 37). With three voters
-//! such an entry is committed, and the follower knows that one round trip before openraft would tell it.
+//! Notices: a follower delivers an entry as soon as it and the leader have both synced it (ADR 37).
+//! With three voters such an entry is committed, and the follower knows that one round trip before
+//! openraft would tell it.
 //!
-//! The leader announces its syncs in notices on the replication stream ([`Announcer`]), and the follower evaluates
-//! Raft's commit rule ([`Delivery`]). The rule has three parts, and each prevents a loss:
+//! The leader announces its syncs in notices on the replication stream ([`Announcer`]), and the
+//! follower evaluates Raft's commit rule ([`Delivery`]). The rule has three parts, and each
+//! prevents a loss:
 //!
-//! - **Both have synced the entry.** Otherwise one may crash, and then vote for a node that lacks the entry.
-//! - **The entry is of the leader's term.** A majority does not protect an entry of an earlier term: a node whose log
-//!   ends in a later term can still be elected, and overwrites it.
-//! - **The two are a majority of every configuration.** This excludes learners, five voters, and a leader that does not
-//!   vote.
+//! - **Both have synced the entry.** Otherwise one may crash, and then vote for a node that lacks
+//!   the entry.
+//! - **The entry is of the leader's term.** A majority does not protect an entry of an earlier
+//!   term: a node whose log ends in a later term can still be elected, and overwrites it.
+//! - **The two are a majority of every configuration.** This excludes learners, five voters, and a
+//!   leader that does not vote.
 //!
-//! So a follower's tail may be above the leader's. No tail check may return less than a reader has seen, and none may
-//! return an uncommitted position. Therefore the leader records each notice before it sends it, and a tail check waits
-//! until what was announced is committed ([`Notices::settled`]).
+//! So a follower's tail may be above the leader's. No tail check may return less than a reader has
+//! seen, and none may return an uncommitted position. Therefore the leader records each notice
+//! before it sends it, and a tail check waits until what was announced is committed
+//! ([`Notices::settled`]).
 //!
-//! openraft and the commit hints on disk know nothing of this. A notice must never become openraft's `leader_commit`,
-//! because openraft would commit entries that the follower has accepted but not synced.
+//! openraft and the commit hints on disk know nothing of this. A notice must never become
+//! openraft's `leader_commit`, because openraft would commit entries that the follower has accepted
+//! but not synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -35,7 +40,8 @@ pub(super) struct Notices {
     synced: watch::Sender<Option<LogId>>,
     /// The last membership that this process has appended to its log.
     membership: Mutex<Option<LogId>>,
-    /// Set once Raft runs. Never set for the catalogue, whose callers wait for applied entries and gain nothing.
+    /// Set once Raft runs. Never set for the catalogue, whose callers wait for applied entries and
+    /// gain nothing.
     metrics: OnceLock<ServerMetrics>,
     /// Wakes its receivers only when an announcement is withdrawn.
     announced: watch::Sender<Announced>,
@@ -51,7 +57,13 @@ struct Announced {
 
 impl Announced {
     fn highest(&self, term: u64) -> Option<LogId> {
-        self.open.values().chain([&self.ended]).flatten().copied().filter(|id| id.term == term).max()
+        self.open
+            .values()
+            .chain([&self.ended])
+            .flatten()
+            .copied()
+            .filter(|id| id.term == term)
+            .max()
     }
 }
 
@@ -80,12 +92,14 @@ impl Notices {
         tail_after(self.announced.borrow().highest(term))
     }
 
-    /// Waits until every position below `announced_tail` is committed here, or is known to be delivered nowhere.
+    /// Waits until every position below `announced_tail` is committed here, or is known to be
+    /// delivered nowhere.
     pub async fn settled(&self, term: u64, announced_tail: u64, progress: &ProgressTracker) {
         let mut progress = progress.watch();
         let mut announced = self.announced.subscribe();
         loop {
-            let needed = announced_tail.min(tail_after(announced.borrow_and_update().highest(term)));
+            let needed =
+                announced_tail.min(tail_after(announced.borrow_and_update().highest(term)));
             if progress.borrow_and_update().tail >= needed {
                 return;
             }
@@ -97,9 +111,12 @@ impl Notices {
         }
     }
 
-    /// Whether this node leads `term`, and is a majority together with `follower` for every entry that it has synced.
+    /// Whether this node leads `term`, and is a majority together with `follower` for every entry
+    /// that it has synced.
     fn commits_with(&self, follower: u64, term: u64) -> bool {
-        let Some(metrics) = self.metrics.get() else { return false };
+        let Some(metrics) = self.metrics.get() else {
+            return false;
+        };
         let appended = self.membership.lock().filter(|at| at.term == term);
         let metrics = metrics.borrow_watched();
         let vote = types::segment_vote(&metrics.vote);
@@ -127,7 +144,8 @@ pub(super) struct Announcer {
     begins_after: Option<LogId>,
     /// The last entry of the requests that were sent.
     sent: watch::Sender<Option<LogId>>,
-    /// As the follower's last reply says. Notices cost a message each, so only a follower with readers gets them.
+    /// As the follower's last reply says. Notices cost a message each, so only a follower with
+    /// readers gets them.
     has_readers: watch::Sender<bool>,
     replies: Mutex<Replies>,
 }
@@ -139,37 +157,59 @@ struct Replies {
 }
 
 impl Announcer {
-    pub fn new(notices: Arc<Notices>, follower: u64, term: u64, begins_after: Option<LogId>) -> Arc<Announcer> {
+    pub fn new(
+        notices: Arc<Notices>,
+        follower: u64,
+        term: u64,
+        begins_after: Option<LogId>,
+    ) -> Arc<Announcer> {
         let mut stream = 0;
         notices.announced.send_if_modified(|announced| {
-            stream = announced.open.last_key_value().map_or(0, |(last, _)| last + 1);
+            stream = announced
+                .open
+                .last_key_value()
+                .map_or(0, |(last, _)| last + 1);
             announced.open.insert(stream, None);
             false
         });
         let sent = Default::default();
         let has_readers = Default::default();
         let replies = Default::default();
-        Arc::new(Announcer { notices, stream, follower, term, begins_after, sent, has_readers, replies })
+        Arc::new(Announcer {
+            notices,
+            stream,
+            follower,
+            term,
+            begins_after,
+            sent,
+            has_readers,
+            replies,
+        })
     }
 
     pub fn on_sent(&self, last: Option<LogId>) {
-        self.sent.send_if_modified(|sent| std::mem::replace(sent, last) != last);
+        self.sent
+            .send_if_modified(|sent| std::mem::replace(sent, last) != last);
     }
 
     pub fn on_reply(&self, matched: Option<LogId>, has_readers: bool) {
         let mut replies = self.replies.lock();
         replies.matched = replies.matched.max(matched);
-        self.has_readers.send_if_modified(|had| std::mem::replace(had, has_readers) != has_readers);
+        self.has_readers
+            .send_if_modified(|had| std::mem::replace(had, has_readers) != has_readers);
     }
 
-    /// The follower has refused entries for lack of space. It has answered all earlier requests and reads no later
-    /// ones, so it delivers nothing above what it has acknowledged. Withdraws the rest, which may never be committed:
-    /// reads must go on while disks are full.
+    /// The follower has refused entries for lack of space. It has answered all earlier requests and
+    /// reads no later ones, so it delivers nothing above what it has acknowledged. Withdraws the
+    /// rest, which may never be committed: reads must go on while disks are full.
     pub fn on_full(&self) {
         let mut replies = self.replies.lock();
         replies.is_full = true;
         self.notices.announced.send_modify(|announced| {
-            announced.open.entry(self.stream).and_modify(|last| *last = (*last).min(replies.matched));
+            announced
+                .open
+                .entry(self.stream)
+                .and_modify(|last| *last = (*last).min(replies.matched));
         });
     }
 
@@ -179,7 +219,13 @@ impl Announcer {
     }
 
     fn last_announced(&self) -> Option<LogId> {
-        self.notices.announced.borrow().open.get(&self.stream).copied().flatten()
+        self.notices
+            .announced
+            .borrow()
+            .open
+            .get(&self.stream)
+            .copied()
+            .flatten()
     }
 
     /// Waits for the next notice, and records it as announced.
@@ -191,7 +237,11 @@ impl Announcer {
             drop(has_readers.wait_for(|has_readers| *has_readers).await);
             let own = *synced.borrow_and_update();
             let theirs = *sent.borrow_and_update();
-            let both = if is_planted!(Unsynced) { theirs } else { own.min(theirs) };
+            let both = if is_planted!(Unsynced) {
+                theirs
+            } else {
+                own.min(theirs)
+            };
             if let Some(notice) = both.filter(|both| self.announce(*both)) {
                 return notice;
             }
@@ -203,9 +253,10 @@ impl Announcer {
         }
     }
 
-    /// Whether the follower has synced an entry of this stream, and refused none. A full follower gets one new stream
-    /// after the other. If each carried a notice, one would sooner or later break before the refusal arrives. Its
-    /// notice could never be withdrawn, and reads would wait until there is space.
+    /// Whether the follower has synced an entry of this stream, and refused none. A full follower
+    /// gets one new stream after the other. If each carried a notice, one would sooner or later
+    /// break before the refusal arrives. Its notice could never be withdrawn, and reads would wait
+    /// until there is space.
     fn takes_entries(&self, replies: &Replies) -> bool {
         !replies.is_full && replies.matched > self.begins_after
     }
@@ -219,10 +270,17 @@ impl Announcer {
         if is_due {
             self.notices.announced.send_if_modified(|announced| {
                 let before = announced.open.insert(self.stream, Some(notice));
-                // Only this announcer changes the record of its stream, and only under the lock on `replies`.
-                assert!(before.is_some_and(|before| before < Some(notice)), "notice {notice:?} after {before:?}");
+                // Only this announcer changes the record of its stream, and only under the lock on
+                // `replies`.
+                assert!(
+                    before.is_some_and(|before| before < Some(notice)),
+                    "notice {notice:?} after {before:?}"
+                );
                 // This compares two local records, so it holds whatever the follower has replied.
-                assert!(announced.highest(notice.term) >= Some(notice), "a tail check would miss {notice:?}");
+                assert!(
+                    announced.highest(notice.term) >= Some(notice),
+                    "a tail check would miss {notice:?}"
+                );
                 false
             });
         }
@@ -235,8 +293,13 @@ impl Drop for Announcer {
     fn drop(&mut self) {
         self.notices.announced.send_if_modified(|announced| {
             let last = announced.open.remove(&self.stream);
-            // `new` gave this announcer a number that no open stream had, and only this line removes it.
-            assert!(last.is_some(), "the notices of stream {} were forgotten", self.stream);
+            // `new` gave this announcer a number that no open stream had, and only this line
+            // removes it.
+            assert!(
+                last.is_some(),
+                "the notices of stream {} were forgotten",
+                self.stream
+            );
             announced.ended = announced.ended.max(last.flatten());
             false
         });
@@ -256,8 +319,9 @@ pub(super) struct Delivery {
 #[derive(Default)]
 struct Known {
     notice: Option<LogId>,
-    /// This node's last `Matched` reply, which is exactly what the leader would count. The end of the log on disk is
-    /// not: it may hold entries of another leader, or entries that are about to be truncated.
+    /// This node's last `Matched` reply, which is exactly what the leader would count. The end of
+    /// the log on disk is not: it may hold entries of another leader, or entries that are about to
+    /// be truncated.
     matched: Option<LogId>,
     /// The term of the leader that got this reply.
     term: u64,
@@ -265,7 +329,10 @@ struct Known {
 
 impl Delivery {
     pub fn new(progress: Arc<ProgressTracker>) -> Arc<Delivery> {
-        Arc::new(Delivery { progress, known: Mutex::default() })
+        Arc::new(Delivery {
+            progress,
+            known: Mutex::default(),
+        })
     }
 
     pub fn on_notice(&self, notice: LogId) {
@@ -279,7 +346,11 @@ impl Delivery {
     fn update(&self, change: impl FnOnce(&mut Known)) {
         let mut known = self.known.lock();
         change(&mut known);
-        if let Some(both) = known.notice.min(known.matched).filter(|both| is_of_term(*both, known.term)) {
+        if let Some(both) = known
+            .notice
+            .min(known.matched)
+            .filter(|both| is_of_term(*both, known.term))
+        {
             self.progress.committed(both);
         }
     }
@@ -298,7 +369,11 @@ mod tests {
         delivery.on_notice(LogId::new(3, 10));
         assert_eq!(progress.get().tail, 1, "the follower has synced nothing");
         delivery.on_matched(3, Some(LogId::new(1, 7)));
-        assert_eq!(progress.get().tail, 1, "the follower holds only entries of an earlier term");
+        assert_eq!(
+            progress.get().tail,
+            1,
+            "the follower holds only entries of an earlier term"
+        );
         delivery.on_matched(3, Some(LogId::new(3, 9)));
         assert_eq!(progress.get().tail, 10);
         delivery.on_matched(3, Some(LogId::new(3, 12)));
@@ -308,7 +383,10 @@ mod tests {
     /// A stream of term 3 that has announced `position`.
     fn announced(notices: &Arc<Notices>, position: u64) -> Arc<Announcer> {
         let announcer = Announcer::new(notices.clone(), 2, 3, Some(LogId::new(3, 4)));
-        notices.announced.send_modify(|it| it.open.extend([(announcer.stream, Some(LogId::new(3, position)))]));
+        notices.announced.send_modify(|it| {
+            it.open
+                .extend([(announcer.stream, Some(LogId::new(3, position)))])
+        });
         announcer
     }
 
@@ -318,12 +396,18 @@ mod tests {
         let progress = ProgressTracker::new(1);
         drop(announced(&notices, 7));
         let full = announced(&notices, 9);
-        assert_eq!((notices.announced_tail(3), notices.announced_tail(4)), (10, 0));
+        assert_eq!(
+            (notices.announced_tail(3), notices.announced_tail(4)),
+            (10, 0)
+        );
         let mut check = Box::pin(notices.settled(3, 10, &progress));
         progress.committed(LogId::new(3, 5));
         full.on_reply(Some(LogId::new(3, 5)), true);
         full.on_full();
-        assert!((&mut check).now_or_never().is_none(), "the broken stream may have delivered position 7");
+        assert!(
+            (&mut check).now_or_never().is_none(),
+            "the broken stream may have delivered position 7"
+        );
         progress.committed(LogId::new(3, 7));
         assert!(check.now_or_never().is_some());
     }

@@ -1,11 +1,12 @@
 //! The outcomes of one append stream, in the order in which its entries arrived.
 //!
-//! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) by calling the entry's
-//! `Responder`. Slots are nearly always settled in order. The stream's task takes consecutive equal outcomes as one
-//! run, and answers each run with one message.
+//! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) by
+//! calling the entry's `Responder`. Slots are nearly always settled in order. The stream's task
+//! takes consecutive equal outcomes as one run, and answers each run with one message.
 //!
-//! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never changes; a settled
-//! slot holds no resources of the node, even if the stream never takes its outcome.
+//! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never
+//! changes; a settled slot holds no resources of the node, even if the stream never takes its
+//! outcome.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -32,7 +33,8 @@ pub enum Outcomes {
     Unknown { count: u64, why: String },
 }
 
-/// Resources of the node that several entries share. They are released when the last of these entries has its outcome.
+/// Resources of the node that several entries share. They are released when the last of these
+/// entries has its outcome.
 pub type EntryResources = Arc<dyn Debug + Send + Sync>;
 
 #[derive(Debug, Default)]
@@ -60,8 +62,15 @@ struct Slot {
 
 #[derive(Debug)]
 enum Outcome {
-    /// No outcome yet. Setting one replaces this variant, which drops the entry's share of the resources.
-    Open(#[expect(dead_code, reason = "held only so that dropping it releases the resources")] EntryResources),
+    /// No outcome yet. Setting one replaces this variant, which drops the entry's share of the
+    /// resources.
+    Open(
+        #[expect(
+            dead_code,
+            reason = "held only so that dropping it releases the resources"
+        )]
+        EntryResources,
+    ),
     At(u64),
     Settled(Settled),
 }
@@ -71,12 +80,15 @@ impl AppendOutcomes {
     pub fn issue(&self, bytes: usize, resources: EntryResources) -> u64 {
         let mut slots = self.slots.lock();
         slots.bytes += bytes;
-        slots.pending.push_back(Slot { bytes, outcome: Outcome::Open(resources) });
+        slots.pending.push_back(Slot {
+            bytes,
+            outcome: Outcome::Open(resources),
+        });
         slots.base + slots.pending.len() as u64 - 1
     }
 
-    /// The total size of the entries whose outcomes `take` has not returned yet. The stream limits this number
-    /// (backpressure), which also bounds the memory of the waiting answers.
+    /// The total size of the entries whose outcomes `take` has not returned yet. The stream limits
+    /// this number (backpressure), which also bounds the memory of the waiting answers.
     pub fn unanswered_bytes(&self) -> usize {
         self.slots.lock().bytes
     }
@@ -91,12 +103,16 @@ impl AppendOutcomes {
 
     fn set(&self, slot: u64, outcome: Outcome) {
         let mut slots = self.slots.lock();
-        let Some(index) = slot.checked_sub(slots.base) else { return };
-        let Some(slot) = slots.pending.get_mut(index as usize) else { return };
+        let Some(index) = slot.checked_sub(slots.base) else {
+            return;
+        };
+        let Some(slot) = slots.pending.get_mut(index as usize) else {
+            return;
+        };
         if matches!(slot.outcome, Outcome::Open(_)) {
             slot.outcome = outcome;
-            // Wake the stream's task only for the front slot, because answers go out in order, so a later slot has to
-            // wait for the front anyway.
+            // Wake the stream's task only for the front slot, because answers go out in order, so a
+            // later slot has to wait for the front anyway.
             if index == 0 {
                 slots.settled = Some(Instant::now());
                 drop(slots);
@@ -122,8 +138,8 @@ impl AppendOutcomes {
         self.slots.lock().pending.is_empty()
     }
 
-    /// When the slot at the front of the queue was last settled. That is when the latest outcomes became ready for
-    /// `take`, whether or not they have been taken since.
+    /// When the slot at the front of the queue was last settled. That is when the latest outcomes
+    /// became ready for `take`, whether or not they have been taken since.
     pub fn settled(&self) -> Option<Instant> {
         self.slots.lock().settled
     }
@@ -145,24 +161,35 @@ impl AppendOutcomes {
             slots.base += 1;
             slots.bytes -= slot.bytes;
             match (slot.outcome, runs.last_mut()) {
-                (Outcome::At(position), Some(Outcomes::Committed { last, .. })) if *last + 1 == position => {
+                (Outcome::At(position), Some(Outcomes::Committed { last, .. }))
+                    if *last + 1 == position =>
+                {
                     *last = position;
                 }
                 (Outcome::At(position), _) => {
-                    runs.push(Outcomes::Committed { first: position, last: position });
+                    runs.push(Outcomes::Committed {
+                        first: position,
+                        last: position,
+                    });
                 }
-                (Outcome::Settled(Settled::Rejected(why)), Some(Outcomes::Rejected { count, why: seen }))
-                    if why == *seen =>
-                {
+                (
+                    Outcome::Settled(Settled::Rejected(why)),
+                    Some(Outcomes::Rejected { count, why: seen }),
+                ) if why == *seen => {
                     *count += 1;
                 }
-                (Outcome::Settled(Settled::Rejected(why)), _) => runs.push(Outcomes::Rejected { count: 1, why }),
-                (Outcome::Settled(Settled::Unknown(why)), Some(Outcomes::Unknown { count, why: seen }))
-                    if why == *seen =>
-                {
+                (Outcome::Settled(Settled::Rejected(why)), _) => {
+                    runs.push(Outcomes::Rejected { count: 1, why })
+                }
+                (
+                    Outcome::Settled(Settled::Unknown(why)),
+                    Some(Outcomes::Unknown { count, why: seen }),
+                ) if why == *seen => {
                     *count += 1;
                 }
-                (Outcome::Settled(Settled::Unknown(why)), _) => runs.push(Outcomes::Unknown { count: 1, why }),
+                (Outcome::Settled(Settled::Unknown(why)), _) => {
+                    runs.push(Outcomes::Unknown { count: 1, why })
+                }
                 (Outcome::Open(_), _) => unreachable!("open slots end the loop"),
             }
         }
@@ -192,7 +219,13 @@ mod tests {
         assert_eq!(outcomes.take(), [Outcomes::Committed { first: 7, last: 9 }]);
         assert_eq!(outcomes.unanswered_bytes(), 10);
         outcomes.settle(3, Settled::Rejected(refusal::no_quorum()));
-        assert_eq!(outcomes.take(), [Outcomes::Rejected { count: 1, why: refusal::no_quorum() }]);
+        assert_eq!(
+            outcomes.take(),
+            [Outcomes::Rejected {
+                count: 1,
+                why: refusal::no_quorum()
+            }]
+        );
         assert!(outcomes.is_empty());
     }
 
@@ -203,7 +236,10 @@ mod tests {
             outcomes.issue(1, nothing());
             outcomes.committed(slot as u64, position);
         }
-        let runs = [Outcomes::Committed { first: 5, last: 6 }, Outcomes::Committed { first: 9, last: 9 }];
+        let runs = [
+            Outcomes::Committed { first: 5, last: 6 },
+            Outcomes::Committed { first: 9, last: 9 },
+        ];
         assert_eq!(outcomes.take(), runs);
     }
 
@@ -215,8 +251,14 @@ mod tests {
         outcomes.committed(0, 3);
         outcomes.settle_open(&Settled::Unknown("gone".into()));
         outcomes.committed(1, 4);
-        let unknown = Outcomes::Unknown { count: 1, why: "gone".into() };
-        assert_eq!(outcomes.take(), [Outcomes::Committed { first: 3, last: 3 }, unknown]);
+        let unknown = Outcomes::Unknown {
+            count: 1,
+            why: "gone".into(),
+        };
+        assert_eq!(
+            outcomes.take(),
+            [Outcomes::Committed { first: 3, last: 3 }, unknown]
+        );
     }
 
     #[test]
@@ -228,11 +270,22 @@ mod tests {
             outcomes.issue(10, held.clone());
         }
         outcomes.committed(1, 4);
-        assert_eq!(Arc::strong_count(&first), 2, "one of the two is not decided");
+        assert_eq!(
+            Arc::strong_count(&first),
+            2,
+            "one of the two is not decided"
+        );
         outcomes.committed(0, 3);
-        assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 2));
+        assert_eq!(
+            (Arc::strong_count(&first), Arc::strong_count(&second)),
+            (1, 2)
+        );
         outcomes.settle_open(&Settled::Unknown("gone".into()));
         assert_eq!(Arc::strong_count(&second), 1);
-        assert_eq!(outcomes.unanswered_bytes(), 30, "answers must count until they are taken");
+        assert_eq!(
+            outcomes.unanswered_bytes(),
+            30,
+            "answers must count until they are taken"
+        );
     }
 }

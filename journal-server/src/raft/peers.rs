@@ -1,6 +1,7 @@
-//! The connections to the other nodes. All groups share two connections per peer: one for bulk traffic and one for
-//! control messages. The control connection carries two long-lived streams: one for votes, and one for all other
-//! control messages. Without these streams, openraft would open a stream for every heartbeat.
+//! The connections to the other nodes. All groups share two connections per peer: one for bulk
+//! traffic and one for control messages. The control connection carries two long-lived streams: one
+//! for votes, and one for all other control messages. Without these streams, openraft would open a
+//! stream for every heartbeat.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -39,31 +40,40 @@ pub struct SenderIdentity {
 
 impl SenderIdentity {
     fn to(self, node: u64) -> Handshake {
-        Handshake { cluster: self.cluster, from: self.node, to: NodeId(node), level: self.level }
+        Handshake {
+            cluster: self.cluster,
+            from: self.node,
+            to: NodeId(node),
+            level: self.level,
+        }
     }
 }
 
-/// Limits the calls that wait for one control stream of a peer. The limit is high because the Raft timers of all groups
-/// fire at the same tick, so all groups send their heartbeats at once.
+/// Limits the calls that wait for one control stream of a peer. The limit is high because the Raft
+/// timers of all groups fire at the same tick, so all groups send their heartbeats at once.
 const CONTROL_QUEUE: usize = 1024;
-/// Limits how long opening a control stream may take. After a timeout, the next call tries to open the stream again.
+/// Limits how long opening a control stream may take. After a timeout, the next call tries to open
+/// the stream again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limits the size of a message between nodes, in bytes. Messages carry entries, so the largest entry must fit,
-/// together with the message's other fields.
+/// Limits the size of a message between nodes, in bytes. Messages carry entries, so the largest
+/// entry must fit, together with the message's other fields.
 pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 
 /// How long a slow answer is remembered.
 const SLOW_ANSWER_WINDOW: Duration = Duration::from_secs(60);
 
-/// The recent answers of all peers to calls that need no disk: when each came, and how long it took. An answer is kept
-/// only while all later ones were faster, so the first is the slowest.
+/// The recent answers of all peers to calls that need no disk: when each came, and how long it
+/// took. An answer is kept only while all later ones were faster, so the first is the slowest.
 #[derive(Default)]
 struct SlowestAnswer(Mutex<VecDeque<(Instant, Duration)>>);
 
 impl SlowestAnswer {
     fn get(&self) -> Duration {
         let answers = self.0.lock();
-        answers.iter().find(|(at, _)| at.elapsed() < SLOW_ANSWER_WINDOW).map_or(Duration::ZERO, |(_, took)| *took)
+        answers
+            .iter()
+            .find(|(at, _)| at.elapsed() < SLOW_ANSWER_WINDOW)
+            .map_or(Duration::ZERO, |(_, took)| *took)
     }
 
     fn note(&self, took: Duration) {
@@ -89,9 +99,10 @@ pub struct Peer {
     address: String,
     bulk: Channel,
     control: mpsc::Sender<ControlCall>,
-    /// Votes have a stream of their own, so that they cannot delay heartbeats. The peer answers a vote only after
-    /// writing it to disk, and handles only a limited number of calls per stream at a time. So on a shared stream,
-    /// votes that wait for a slow disk could reach that limit, and block the heartbeats.
+    /// Votes have a stream of their own, so that they cannot delay heartbeats. The peer answers a
+    /// vote only after writing it to disk, and handles only a limited number of calls per stream at
+    /// a time. So on a shared stream, votes that wait for a slow disk could reach that limit, and
+    /// block the heartbeats.
     votes: mpsc::Sender<ControlCall>,
     sender_identity: SenderIdentity,
 }
@@ -119,7 +130,8 @@ impl Peers {
         self.slowest.get()
     }
 
-    /// Reports that a control stream from some peer has ended, as it does at once when that peer's process ends.
+    /// Reports that a control stream from some peer has ended, as it does at once when that peer's
+    /// process ends.
     pub fn on_broken(&self) {
         self.broken.send_replace(());
     }
@@ -150,7 +162,12 @@ impl Peers {
         let handshake = self.sender_identity.to(node);
         let control_stream = || {
             let (control, calls) = mpsc::channel(CONTROL_QUEUE);
-            let task = ControlTask { channel: channel.clone(), handshake, calls, slowest: self.slowest.clone() };
+            let task = ControlTask {
+                channel: channel.clone(),
+                handshake,
+                calls,
+                slowest: self.slowest.clone(),
+            };
             self.dial.spawn(Box::pin(task.run()));
             control
         };
@@ -192,25 +209,40 @@ impl Peer {
     }
 
     /// One call on a control stream.
-    pub async fn control(&self, kind: control_request::Kind, timeout: Duration) -> Result<control_reply::Kind, String> {
-        let is_vote = matches!(kind, control_request::Kind::Vote(_) | control_request::Kind::PreVote(_));
+    pub async fn control(
+        &self,
+        kind: control_request::Kind,
+        timeout: Duration,
+    ) -> Result<control_reply::Kind, String> {
+        let is_vote = matches!(
+            kind,
+            control_request::Kind::Vote(_) | control_request::Kind::PreVote(_)
+        );
         let stream = if is_vote { &self.votes } else { &self.control };
         let call = async {
             let (reply, answer) = oneshot::channel();
             let task_ended = |_| "the control stream's task is gone".to_owned();
-            stream.send(ControlCall { kind, reply }).await.map_err(|_| task_ended(()))?;
+            stream
+                .send(ControlCall { kind, reply })
+                .await
+                .map_err(|_| task_ended(()))?;
             answer.await.map_err(|_| task_ended(()))?
         };
         match tokio::time::timeout(timeout, call).await {
             Ok(Ok(control_reply::Kind::Failed(why))) => Err(why),
             Ok(answer) => answer,
-            Err(_) => Err(format!("no answer from {} within {timeout:?}", self.address)),
+            Err(_) => Err(format!(
+                "no answer from {} within {timeout:?}",
+                self.address
+            )),
         }
     }
 }
 
 fn client(channel: Channel) -> PeerClient<Channel> {
-    PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+    PeerClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
@@ -219,8 +251,8 @@ fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
     request
 }
 
-/// Owns one control stream of a peer. The first call opens the stream, and after a failure the next call reopens it.
-/// The task ends when its `Peer` is dropped.
+/// Owns one control stream of a peer. The first call opens the stream, and after a failure the next
+/// call reopens it. The task ends when its `Peer` is dropped.
 struct ControlTask {
     channel: Channel,
     handshake: Handshake,
@@ -239,8 +271,8 @@ impl ControlTask {
             for (_, reply) in std::mem::take(&mut waiting) {
                 answer(reply, Err(why.clone()));
             }
-            // Calls that queued up while the stream could not be opened are stale. They fail, so that their callers can
-            // continue.
+            // Calls that queued up while the stream could not be opened are stale. They fail, so
+            // that their callers can continue.
             while let Ok(call) = self.calls.try_recv() {
                 answer(call.reply, Err(why.clone()));
             }
@@ -253,13 +285,16 @@ impl ControlTask {
         first: ControlCall,
         waiting: &mut BTreeMap<u64, oneshot::Sender<Result<control_reply::Kind, String>>>,
     ) -> Result<(), String> {
-        // This channel is as large as the queue of calls, because all calls may come at once: at a tick every group
-        // sends its heartbeat.
+        // This channel is as large as the queue of calls, because all calls may come at once: at a
+        // tick every group sends its heartbeat.
         let (out, requests) = mpsc::channel::<ControlRequest>(CONTROL_QUEUE);
         let mut number = 1u64;
         waiting.insert(number, first.reply);
         // The queue is new, so it has room for one request.
-        let _ = out.try_send(ControlRequest { number, kind: Some(first.kind) });
+        let _ = out.try_send(ControlRequest {
+            number,
+            kind: Some(first.kind),
+        });
         let mut client = client(self.channel.clone());
         let open = client.control(stamped(self.handshake, ReceiverStream::new(requests)));
         let mut replies = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
@@ -267,8 +302,8 @@ impl ControlTask {
             Ok(Err(status)) => return Err(format!("{}: {}", status.code(), status.message())),
             Err(_) => return Err("the control stream cannot be opened in time".to_owned()),
         };
-        // One call at a time is timed, even if its caller gives up. The time for opening the stream does not count,
-        // because a peer that is starting says nothing about the load.
+        // One call at a time is timed, even if its caller gives up. The time for opening the stream
+        // does not count, because a peer that is starting says nothing about the load.
         let mut timed: Option<(u64, Instant)> = None;
         loop {
             tokio::select! {
@@ -337,10 +372,20 @@ mod tests {
         let peers = fake_peer::peers();
         for _ in 0..10 {
             let send_heartbeat = async |group_id| {
-                let heartbeat = peer::AppendEntries { group_id, ..peer::AppendEntries::default() };
+                let heartbeat = peer::AppendEntries {
+                    group_id,
+                    ..peer::AppendEntries::default()
+                };
                 let peer = peers.get(2, &address);
-                let sent = peer.control(control_request::Kind::Heartbeat(heartbeat), Duration::from_secs(5)).await;
-                let Ok(control_reply::Kind::Heartbeat(reply)) = sent else { panic!("{sent:?}") };
+                let sent = peer
+                    .control(
+                        control_request::Kind::Heartbeat(heartbeat),
+                        Duration::from_secs(5),
+                    )
+                    .await;
+                let Ok(control_reply::Kind::Heartbeat(reply)) = sent else {
+                    panic!("{sent:?}")
+                };
                 assert_eq!(reply.term, group_id, "the answer to another call");
             };
             join_all((1..=500).map(send_heartbeat)).await;
@@ -354,10 +399,19 @@ mod tests {
         let address = other.serve().await;
         let peer = fake_peer::peers().get(2, &address);
         let heartbeat = control_request::Kind::Heartbeat(peer::AppendEntries::default());
-        peer.control(heartbeat, Duration::from_secs(5)).await.unwrap();
+        peer.control(heartbeat, Duration::from_secs(5))
+            .await
+            .unwrap();
         for vote in [control_request::Kind::Vote, control_request::Kind::PreVote] {
-            let refused = peer.control(vote(peer::VoteRequest::default()), Duration::from_secs(5)).await;
-            assert!(refused.as_ref().is_err_and(|why| why.contains("not implemented")), "{refused:?}");
+            let refused = peer
+                .control(vote(peer::VoteRequest::default()), Duration::from_secs(5))
+                .await;
+            assert!(
+                refused
+                    .as_ref()
+                    .is_err_and(|why| why.contains("not implemented")),
+                "{refused:?}"
+            );
         }
         assert_eq!(other.control_streams(), 2);
     }

@@ -1,7 +1,7 @@
 //! The progress of one group on this node: the high watermarks that readers follow.
 //!
-//! Only Raft's log storage (on commit), a leader's notices (`notices.rs`) and the state machine (on apply and trim)
-//! advance them. They never decrease.
+//! Only Raft's log storage (on commit), a leader's notices (`notices.rs`) and the state machine (on
+//! apply and trim) advance them. They never decrease.
 
 use tokio::sync::watch;
 
@@ -42,8 +42,15 @@ pub struct ProgressTracker {
 
 impl ProgressTracker {
     pub fn new(start: u64) -> Self {
-        let watermarks = watch::Sender::new(Progress { tail: start, start, ..Progress::default() });
-        ProgressTracker { watermarks, terms: Terms::default() }
+        let watermarks = watch::Sender::new(Progress {
+            tail: start,
+            start,
+            ..Progress::default()
+        });
+        ProgressTracker {
+            watermarks,
+            terms: Terms::default(),
+        }
     }
 
     pub fn get(&self) -> Progress {
@@ -64,8 +71,8 @@ impl ProgressTracker {
         });
     }
 
-    /// Records the applied position and the state there. Wakes readers only if the state or the term has changed,
-    /// because readers wait for commits and not for applied entries.
+    /// Records the applied position and the state there. Wakes readers only if the state or the
+    /// term has changed, because readers wait for commits and not for applied entries.
     pub fn applied(&self, last: LogId, state: &GroupState) {
         self.watermarks.send_if_modified(|progress| {
             progress.applied = progress.applied.max(last.position + 1);

@@ -1,6 +1,6 @@
-//! Reads a group's log for Raft and for tail streams. A read that reaches a hole (damaged entries) waits until the hole
-//! is repaired. A read that fails with an I/O error is retried with backoff, because returning the error would stop the
-//! replica.
+//! Reads a group's log for Raft and for tail streams. A read that reaches a hole (damaged entries)
+//! waits until the hole is repaired. A read that fails with an I/O error is retried with backoff,
+//! because returning the error would stop the replica.
 
 use std::io;
 use std::time::Duration;
@@ -11,11 +11,19 @@ use tokio::time::Instant;
 use crate::process::offload::Offload;
 use journal_log::{Error, Log, LogEntry};
 
-/// How long a read waits for a hole to be filled, or for the disk to answer again, before it fails and the group stops.
+/// How long a read waits for a hole to be filled, or for the disk to answer again, before it fails
+/// and the group stops.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads entries of `[from, to)`, up to `max_bytes`. The first entry is returned even if it is larger.
-pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
+/// Reads entries of `[from, to)`, up to `max_bytes`. The first entry is returned even if it is
+/// larger.
+pub async fn read(
+    log: &Log,
+    offload: Offload,
+    from: u64,
+    to: u64,
+    max_bytes: usize,
+) -> io::Result<Vec<LogEntry>> {
     if let Some(entries) = log.read_cached(from, to, max_bytes) {
         return Ok(entries);
     }
@@ -25,20 +33,30 @@ pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: us
     loop {
         holes.mark_unchanged();
         let reader = log.clone();
-        match offload.run(move || Ok(reader.read_blocking(from, to, max_bytes))).await? {
+        match offload
+            .run(move || Ok(reader.read_blocking(from, to, max_bytes)))
+            .await?
+        {
             Err(Error::Damaged { hole }) => {
                 let filled = async {
-                    // If the hole was filled meanwhile, do not wait, because no further change may come.
-                    let still =
-                        log.holes().iter().any(|open| (open.segment, open.offset) == (hole.segment, hole.offset));
+                    // If the hole was filled meanwhile, do not wait, because no further change may
+                    // come.
+                    let still = log
+                        .holes()
+                        .iter()
+                        .any(|open| (open.segment, open.offset) == (hole.segment, hole.offset));
                     !still || holes.changed().await.is_ok()
                 };
-                if !tokio::time::timeout_at(deadline, filled).await.unwrap_or(false) {
+                if !tokio::time::timeout_at(deadline, filled)
+                    .await
+                    .unwrap_or(false)
+                {
                     return Err(Error::Damaged { hole }.into());
                 }
             }
-            // Reads can fail for a moment while a storage path fails over or a volume is reattached. `Invalid` is
-            // retried, too, because the read may have seen bytes from before a repair.
+            // Reads can fail for a moment while a storage path fails over or a volume is
+            // reattached. `Invalid` is retried, too, because the read may have seen bytes from
+            // before a repair.
             Err(error @ (Error::Io { .. } | Error::Invalid { .. })) => {
                 let pause = backoff.next_delay();
                 if Instant::now() + pause >= deadline {

@@ -1,8 +1,9 @@
-//! Records the outcome of a proposed entry in its append stream as soon as openraft commits the entry.
+//! Records the outcome of a proposed entry in its append stream as soon as openraft commits the
+//! entry.
 //!
-//! The responder does not wait until the entry is applied, because that would cost another channel hop, and the outcome
-//! of an ordinary entry is already final at its commit. If openraft stops without an answer, the outcome becomes
-//! `Unknown` when the responder is dropped.
+//! The responder does not wait until the entry is applied, because that would cost another channel
+//! hop, and the outcome of an ordinary entry is already final at its commit. If openraft stops
+//! without an answer, the outcome becomes `Unknown` when the responder is dropped.
 
 use std::sync::Arc;
 
@@ -22,7 +23,11 @@ pub struct Responder<T> {
 
 impl Responder<WriteResult> {
     pub(super) fn new(outcomes: Arc<AppendOutcomes>, slot: u64) -> Self {
-        Responder { outcomes: Some(outcomes), slot, settle: settled }
+        Responder {
+            outcomes: Some(outcomes),
+            slot,
+            settle: settled,
+        }
     }
 }
 
@@ -34,10 +39,14 @@ impl<T: Send + 'static> responder::Responder<TypeConfig, T> for Responder<T> {
     }
 
     fn on_complete(mut self, result: T) {
-        let Some(outcomes) = self.outcomes.take() else { return };
-        // The entry was not reported as committed, because otherwise `on_commit` would have taken `self.outcomes`.
+        let Some(outcomes) = self.outcomes.take() else {
+            return;
+        };
+        // The entry was not reported as committed, because otherwise `on_commit` would have taken
+        // `self.outcomes`.
         let outcome = (self.settle)(result);
-        let unknown = || Settled::Unknown("the entry was applied, but its commit was not reported".into());
+        let unknown =
+            || Settled::Unknown("the entry was applied, but its commit was not reported".into());
         outcomes.settle(self.slot, outcome.unwrap_or_else(unknown));
     }
 }
@@ -45,24 +54,32 @@ impl<T: Send + 'static> responder::Responder<TypeConfig, T> for Responder<T> {
 impl<T> Drop for Responder<T> {
     fn drop(&mut self) {
         if let Some(outcomes) = self.outcomes.take() {
-            outcomes.settle(self.slot, Settled::Unknown("this node stopped before the outcome was known".into()));
+            outcomes.settle(
+                self.slot,
+                Settled::Unknown("this node stopped before the outcome was known".into()),
+            );
         }
     }
 }
 
-/// The outcome of an entry for which openraft returned an error; `None` if there was no error. Only `ForwardToLeader`
-/// gives `Rejected`, because it means that openraft refused the entry before writing it to the log. Every other error
-/// gives `Unknown`.
+/// The outcome of an entry for which openraft returned an error; `None` if there was no error. Only
+/// `ForwardToLeader` gives `Rejected`, because it means that openraft refused the entry before
+/// writing it to the log. Every other error gives `Unknown`.
 fn settled(result: WriteResult) -> Option<Settled> {
     match result {
         Ok(_) => None,
-        Err(ClientWriteError::ForwardToLeader(forward)) => Some(Settled::Rejected(forwarded(&forward))),
+        Err(ClientWriteError::ForwardToLeader(forward)) => {
+            Some(Settled::Rejected(forwarded(&forward)))
+        }
         Err(other) => Some(Settled::Unknown(other.to_string())),
     }
 }
 
 pub(super) fn forwarded(forward: &ForwardToLeader<TypeConfig>) -> Refusal {
-    let leader = forward.leader_node.as_ref().map(|member| member.address.clone());
+    let leader = forward
+        .leader_node
+        .as_ref()
+        .map(|member| member.address.clone());
     match forward.reason {
         ForwardReason::NotLeader => refusal::not_leader(leader),
         ForwardReason::LeadershipTransfer => refusal::moved(leader),

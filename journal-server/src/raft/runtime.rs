@@ -1,9 +1,10 @@
 //! openraft's runtime: tokio, with randomness that a simulation can seed, and with sleeps that suit
 //! many groups in one process.
 //!
-//! Election timeouts are the only randomness of openraft. They are drawn from a thread-local generator that is seeded
-//! once: from the operating system in production, and from the simulation's seed in a simulation. The simulation runs
-//! every node on one thread, so one seed decides everything.
+//! Election timeouts are the only randomness of openraft. They are drawn from a thread-local
+//! generator that is seeded once: from the operating system in production, and from the
+//! simulation's seed in a simulation. The simulation runs every node on one thread, so one seed
+//! decides everything.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -25,37 +26,47 @@ thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes all randomness of Raft on this thread a function of `seed`. Also turns off `on_grid`, which makes all Raft
-/// ticks on a thread coincide. Many simulated nodes share the thread, and they must tick independently, as separate
-/// processes do.
+/// Makes all randomness of Raft on this thread a function of `seed`. Also turns off `on_grid`,
+/// which makes all Raft ticks on a thread coincide. Many simulated nodes share the thread, and they
+/// must tick independently, as separate processes do.
 pub fn seed_thread(seed: u64) {
     SEED.set(Some(seed));
     IS_SEEDED.set(true);
     GRID.set(Grid::Off);
 }
 
-/// A random number for the first entry of a term. It comes from the operating system, because a machine that returns to
-/// a snapshot of its memory would repeat the numbers of a generator. A simulation gets it from its seed.
+/// A random number for the first entry of a term. It comes from the operating system, because a
+/// machine that returns to a snapshot of its memory would repeat the numbers of a generator. A
+/// simulation gets it from its seed.
 pub(super) fn nonce() -> u64 {
-    let from_system = if IS_SEEDED.get() { None } else { rand::rngs::OsRng.try_next_u64().ok() };
+    let from_system = if IS_SEEDED.get() {
+        None
+    } else {
+        rand::rngs::OsRng.try_next_u64().ok()
+    };
     from_system.unwrap_or_else(next_seed)
 }
 
 /// One step of SplitMix64: advances the thread's seed and returns a pseudo-random number.
 pub(super) fn next_seed() -> u64 {
-    let seed = SEED.get().unwrap_or_else(rand::random).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let seed = SEED
+        .get()
+        .unwrap_or_else(rand::random)
+        .wrapping_add(0x9e37_79b9_7f4a_7c15);
     SEED.set(Some(seed));
     let z = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
 }
 
-/// How long a candidate waits for a vote. The timeout is long because a vote is written to disk before it is granted,
-/// and all disks may be slow at the same time. A late vote still counts until the candidate begins its next campaign.
-/// With slow disks, that campaign begins late too, because it needs a majority of pre-votes, and a node answers a
-/// pre-vote only after it has finished writing its vote.
+/// How long a candidate waits for a vote. The timeout is long because a vote is written to disk
+/// before it is granted, and all disks may be slow at the same time. A late vote still counts until
+/// the candidate begins its next campaign. With slow disks, that campaign begins late too, because
+/// it needs a majority of pre-votes, and a node answers a pre-vote only after it has finished
+/// writing its vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by `on_grid`.
+/// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by
+/// `on_grid`.
 const TICK_MIN: Duration = Duration::from_millis(2);
 /// A sleep that is shorter than this yields a few times before it uses a timer (see `Sleep`).
 const BRIEF: Duration = Duration::from_micros(10);
@@ -71,9 +82,10 @@ thread_local! {
     static GRID: Cell<Grid> = const { Cell::new(Grid::Unset) };
 }
 
-/// Rounds `deadline` up to a grid of instants that are `TICK` apart. Without the grid, every group would tick at its
-/// own random phase. With it the ticks coincide, so a process with many groups wakes once for all of them, and sends
-/// their heartbeats in one write. The grid begins at its first use, so that different nodes tick at different moments.
+/// Rounds `deadline` up to a grid of instants that are `TICK` apart. Without the grid, every group
+/// would tick at its own random phase. With it the ticks coincide, so a process with many groups
+/// wakes once for all of them, and sends their heartbeats in one write. The grid begins at its
+/// first use, so that different nodes tick at different moments.
 fn on_grid(deadline: Instant) -> Instant {
     let began = match GRID.get() {
         Grid::Off => return deadline,
@@ -88,12 +100,12 @@ fn on_grid(deadline: Instant) -> Instant {
     began + Duration::from_micros(since.next_multiple_of(TICK.as_micros() as u64))
 }
 
-/// A sleep that always lasts until its deadline. If it ended early, a caller that computes its next deadline from the
-/// clock would spin.
+/// A sleep that always lasts until its deadline. If it ended early, a caller that computes its next
+/// deadline from the clock would spin.
 ///
-/// A very short sleep first yields a few times, and uses a timer only if its deadline has still not passed. It avoids
-/// the timer because openraft sleeps for a microsecond between two completed disk writes, and a timer would stretch
-/// that sleep to a millisecond.
+/// A very short sleep first yields a few times, and uses a timer only if its deadline has still not
+/// passed. It avoids the timer because openraft sleeps for a microsecond between two completed disk
+/// writes, and a timer would stretch that sleep to a millisecond.
 #[derive(Debug)]
 pub enum Sleep {
     Timer(Pin<Box<tokio::time::Sleep>>),
@@ -108,9 +120,10 @@ impl Future for Sleep {
             match &mut *self {
                 Sleep::Timer(sleep) => return sleep.as_mut().poll(cx),
                 Sleep::Brief { until, .. } if *until <= Instant::now() => return Poll::Ready(()),
-                Sleep::Brief { until, yields_left: 0 } => {
-                    *self = Sleep::Timer(Box::pin(tokio::time::sleep_until(*until)))
-                }
+                Sleep::Brief {
+                    until,
+                    yields_left: 0,
+                } => *self = Sleep::Timer(Box::pin(tokio::time::sleep_until(*until))),
                 Sleep::Brief { yields_left, .. } => {
                     *yields_left -= 1;
                     cx.waker().wake_by_ref();
@@ -151,10 +164,14 @@ impl AsyncRuntime for Runtime {
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         // openraft's instant does not expose the tokio instant inside it.
-        let wait = openraft::Instant::saturating_duration_since(&deadline, openraft::Instant::now());
+        let wait =
+            openraft::Instant::saturating_duration_since(&deadline, openraft::Instant::now());
         let deadline = Instant::now() + wait;
         if wait < BRIEF {
-            Sleep::Brief { until: deadline, yields_left: 16 }
+            Sleep::Brief {
+                until: deadline,
+                yields_left: 16,
+            }
         } else if wait < TICK_MIN {
             Sleep::Timer(Box::pin(tokio::time::sleep_until(deadline)))
         } else {
@@ -162,16 +179,23 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    /// openraft wraps its calls to other nodes in this timeout, and would wait for a vote only for the shortest
-    /// election timeout. Storage that is slower than that would prevent every election. So this function raises every
-    /// timeout to at least `VOTE_TIMEOUT`, the longest that any call needs. The module `network` applies its own
-    /// timeout to each kind of call. (openraft also uses this timeout to wait for its core task after that task has
-    /// stopped, but that wait ends at once, so the longer timeout does no harm.)
-    fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+    /// openraft wraps its calls to other nodes in this timeout, and would wait for a vote only for
+    /// the shortest election timeout. Storage that is slower than that would prevent every
+    /// election. So this function raises every timeout to at least `VOTE_TIMEOUT`, the longest that
+    /// any call needs. The module `network` applies its own timeout to each kind of call. (openraft
+    /// also uses this timeout to wait for its core task after that task has stopped, but that wait
+    /// ends at once, so the longer timeout does no harm.)
+    fn timeout<R, F: Future<Output = R> + Send>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration.max(VOTE_TIMEOUT), future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+    fn timeout_at<R, F: Future<Output = R> + Send>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout_at(deadline, future)
     }
 
@@ -203,11 +227,14 @@ mod tests {
 
     type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
-    /// If a sleep ended early, the task that drives Raft's ticks would ask for the same deadline again and again, until
-    /// the clock reached it. A simulated clock does not advance while a task runs, so that task would spin for ever.
+    /// If a sleep ended early, the task that drives Raft's ticks would ask for the same deadline
+    /// again and again, until the clock reached it. A simulated clock does not advance while a task
+    /// runs, so that task would spin for ever.
     #[tokio::test(start_paused = true)]
     async fn no_sleep_ends_before_its_deadline() {
-        for wait in [0, 1, 9, 10, 500, 999, 1_000, 1_999, 2_000, 19_999, 20_000, 100_000] {
+        for wait in [
+            0, 1, 9, 10, 500, 999, 1_000, 1_999, 2_000, 19_999, 20_000, 100_000,
+        ] {
             let deadline = TokioInstant::now() + Duration::from_micros(wait);
             Runtime::sleep_until(deadline).await;
             assert!(TokioInstant::now() >= deadline, "{wait} us");

@@ -1,18 +1,22 @@
-//! Fast failover: the followers elect a new leader as soon as a majority of them suspects the old one (ADR 41).
+//! Fast failover: the followers elect a new leader as soon as a majority of them suspects the old
+//! one (ADR 41).
 //!
-//! openraft's own timers wait for the leader's lease and then for an election timeout, about two seconds in all. They
-//! keep running, and take over whenever this module does nothing.
+//! openraft's own timers wait for the leader's lease and then for an election timeout, about two
+//! seconds in all. They keep running, and take over whenever this module does nothing.
 //!
-//! 1. **Suspect.** A follower asks its leader whether it still leads: at once if a peer's connection has broken, and
-//!    otherwise after a heartbeat is overdue. It suspects the leader if the answer is no, or if two calls in a row get
-//!    no answer. The second call keeps a pause of the follower itself from counting. The leader's next request ends the
-//!    suspicion.
-//! 2. **Poll.** The follower asks the other voters whether they suspect the leader of the same term.
-//! 3. **Elect.** If a majority does, the best of these voters begins an election in which votes ignore the lease.
+//! 1. **Suspect.** A follower asks its leader whether it still leads: at once if a peer's
+//!    connection has broken, and otherwise after a heartbeat is overdue. It suspects the leader if
+//!    the answer is no, or if two calls in a row get no answer. The second call keeps a pause of
+//!    the follower itself from counting. The leader's next request ends the suspicion.
+//! 2. **Poll.** The follower asks the other voters whether they suspect the leader of the same
+//!    term.
+//! 3. **Elect.** If a majority does, the best of these voters begins an election in which votes
+//!    ignore the lease.
 //!
-//! Safety depends on none of this. Raft is safe whenever an election begins, votes follow their usual rules, and no
-//! read relies on a lease (`confirm.rs`). So a wrong suspicion costs one election, and nothing else. The poll protects
-//! availability: no minority deposes a leader that a majority hears.
+//! Safety depends on none of this. Raft is safe whenever an election begins, votes follow their
+//! usual rules, and no read relies on a lease (`confirm.rs`). So a wrong suspicion costs one
+//! election, and nothing else. The poll protects availability: no minority deposes a leader that a
+//! majority hears.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,15 +32,17 @@ use super::{Replica, ReplicaStatus, Role};
 
 /// The time from one poll to the next. It is short, because it adds to every failover.
 const POLL_EVERY: Duration = Duration::from_millis(10);
-/// Limits the elections that one node begins for one suspicion. A second one follows only a split vote.
+/// Limits the elections that one node begins for one suspicion. A second one follows only a split
+/// vote.
 const CAMPAIGNS_MAX: usize = 3;
-/// Requests that arrive this soon after a suspicion do not end it, because a killed leader's last requests may still
-/// have been in a socket.
+/// Requests that arrive this soon after a suspicion do not end it, because a killed leader's last
+/// requests may still have been in a socket.
 const STRAGGLERS: Duration = Duration::from_millis(20);
 /// A group counts as in use for this long after an entry.
 const IN_USE_FOR: Duration = Duration::from_secs(60);
 
-/// When a group's log last grew within one term. The entry with which a leader begins its term does not count.
+/// When a group's log last grew within one term. The entry with which a leader begins its term does
+/// not count.
 #[derive(Default)]
 struct Usage {
     last: Option<(u64, u64)>,
@@ -46,30 +52,51 @@ struct Usage {
 impl Usage {
     /// Notes the term and the position of the log's last entry.
     fn note(&mut self, last: Option<(u64, u64)>) {
-        if self.last.zip(last).is_some_and(|(before, now)| now.0 == before.0 && now.1 > before.1) {
+        if self
+            .last
+            .zip(last)
+            .is_some_and(|(before, now)| now.0 == before.0 && now.1 > before.1)
+        {
             self.grown = Some(Instant::now());
         }
         self.last = last;
     }
 
-    /// How long an election waits. Each election costs some syncs, so a hundred at once would delay those that clients
-    /// wait for. The idle groups therefore take turns, within half a timeout, and in the same order on every node.
+    /// How long an election waits. Each election costs some syncs, so a hundred at once would delay
+    /// those that clients wait for. The idle groups therefore take turns, within half a timeout,
+    /// and in the same order on every node.
     fn delay(&self, group: u64, election_timeout: Duration) -> Duration {
         let is_in_use = self.grown.is_some_and(|at| at.elapsed() < IN_USE_FOR);
-        if is_in_use { Duration::ZERO } else { election_timeout / 200 * (group % 100) as u32 }
+        if is_in_use {
+            Duration::ZERO
+        } else {
+            election_timeout / 200 * (group % 100) as u32
+        }
     }
 }
 
 impl Replica {
-    /// This node's answer to a poll. A node with a higher `reluctance` leads only if it has the longest log.
+    /// This node's answer to a poll. A node with a higher `reluctance` leads only if it has the
+    /// longest log.
     pub fn poll(&self, reluctance: u32) -> PollReply {
-        let vote = self.log.vote().map(|it| peer::Vote { term: it.term, node_id: it.node, committed: it.committed });
+        let vote = self.log.vote().map(|it| peer::Vote {
+            term: it.term,
+            node_id: it.node,
+            committed: it.committed,
+        });
         let is_led_anew = |term: &u64| vote.is_some_and(|vote| vote.committed && vote.term > *term);
         PollReply {
             vote,
             leads: self.status().role == Role::Leader,
-            suspected_term: self.contact.suspected_term().filter(|term| !is_led_anew(term)).unwrap_or(0),
-            last: self.log.last().map(|id| peer::LogId { term: id.term, position: id.position }),
+            suspected_term: self
+                .contact
+                .suspected_term()
+                .filter(|term| !is_led_anew(term))
+                .unwrap_or(0),
+            last: self.log.last().map(|id| peer::LogId {
+                term: id.term,
+                position: id.position,
+            }),
             reluctance,
         }
     }
@@ -84,7 +111,12 @@ impl Replica {
         let mut usage = Usage::default();
         loop {
             usage.note(self.log.last().map(|id| (id.term, id.position)));
-            let due = |checked: Instant| self.contact.heard().map_or(checked, |(_, at)| at.max(checked)) + overdue;
+            let due = |checked: Instant| {
+                self.contact
+                    .heard()
+                    .map_or(checked, |(_, at)| at.max(checked))
+                    + overdue
+            };
             let is_broken = tokio::select! {
                 biased;
                 runs = changes.changed() => {
@@ -108,11 +140,18 @@ impl Replica {
             if let Some((term, leader)) = self.leader_to_check(&status)
                 && (whim.is_some() || self.is_gone(&status, term, leader).await)
             {
-                self.contact.suspect(term, Instant::now() + whim.unwrap_or(STRAGGLERS));
+                self.contact
+                    .suspect(term, Instant::now() + whim.unwrap_or(STRAGGLERS));
                 let delay = usage.delay(self.group, self.election_timeout);
                 if !delay.is_zero() {
-                    // An idle group notices a silence up to a heartbeat sooner, because it was heard less recently.
-                    sleep(if is_broken { delay } else { delay + self.heartbeat }).await;
+                    // An idle group notices a silence up to a heartbeat sooner, because it was
+                    // heard less recently.
+                    sleep(if is_broken {
+                        delay
+                    } else {
+                        delay + self.heartbeat
+                    })
+                    .await;
                 }
                 self.elect(term, leader, &reluctance).await;
             }
@@ -120,16 +159,24 @@ impl Replica {
         }
     }
 
-    /// The term and the id of the leader, unless it is suspected already, or this node has no vote. The leader must have
-    /// contacted this process, because a node that has just started may not know yet that it is quarantined or forked.
+    /// The term and the id of the leader, unless it is suspected already, or this node has no vote.
+    /// The leader must have contacted this process, because a node that has just started may not
+    /// know yet that it is quarantined or forked.
     fn leader_to_check(&self, status: &ReplicaStatus) -> Option<(u64, u64)> {
         let (vote, (heard_term, _)) = self.log.vote().zip(self.contact.heard())?;
-        let is_followed = vote.committed && vote.term == heard_term && self.contact.suspected_term().is_none();
+        let is_followed =
+            vote.committed && vote.term == heard_term && self.contact.suspected_term().is_none();
         (is_followed && self.voters(status).contains(&self.node)).then_some((vote.term, vote.node))
     }
 
     pub(super) fn voters(&self, status: &ReplicaStatus) -> BTreeSet<u64> {
-        status.configs.iter().flatten().copied().filter(|node| !self.acknowledged.is_quarantined(*node)).collect()
+        status
+            .configs
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|node| !self.acknowledged.is_quarantined(*node))
+            .collect()
     }
 
     async fn is_gone(&self, status: &ReplicaStatus, term: u64, leader: u64) -> bool {
@@ -139,7 +186,11 @@ impl Replica {
             if let Some(reply) = self.ask(status, leader).await {
                 return !reply.leads && reply.vote.is_none_or(|vote| vote.term <= term);
             }
-            if self.contact.heard().is_some_and(|(_, at)| at > asked + STRAGGLERS) {
+            if self
+                .contact
+                .heard()
+                .is_some_and(|(_, at)| at > asked + STRAGGLERS)
+            {
                 return false;
             }
             // Let a broken connection be discarded, so that the second call opens a new one.
@@ -155,17 +206,40 @@ impl Replica {
         while Instant::now() < until && campaigns.len() < CAMPAIGNS_MAX {
             let status = &self.status();
             let next = Instant::now() + POLL_EVERY;
-            let others = self.voters(status).into_iter().filter(|node| ![self.node, leader].contains(node));
-            let replies = join_all(others.map(|node| async move { Some((node, self.ask(status, node).await?)) })).await;
+            let others = self
+                .voters(status)
+                .into_iter()
+                .filter(|node| ![self.node, leader].contains(node));
+            let replies = join_all(
+                others.map(|node| async move { Some((node, self.ask(status, node).await?)) }),
+            )
+            .await;
             let own = self.poll(reluctance());
-            let Some(vote) = own.vote.filter(|_| own.suspected_term == term) else { return };
-            let replies = replies.into_iter().flatten().chain([(self.node, own)]).collect();
-            if should_campaign(self.node, term, &status.configs, &replies) && !campaigns.contains(&vote) {
+            let Some(vote) = own.vote.filter(|_| own.suspected_term == term) else {
+                return;
+            };
+            let replies = replies
+                .into_iter()
+                .flatten()
+                .chain([(self.node, own)])
+                .collect();
+            if should_campaign(self.node, term, &status.configs, &replies)
+                && !campaigns.contains(&vote)
+            {
                 campaigns.push(vote);
-                tracing::info!(journal = self.log.name(), term, "a majority suspects the leader: calling an election");
-                // openraft ignores the call if the vote has changed. Only the candidate may make this call, because it
-                // also turns the caller's lease off for the rest of the term (`traps.rs`).
-                let from = journal_log::Vote { term: vote.term, node: vote.node_id, committed: vote.committed };
+                tracing::info!(
+                    journal = self.log.name(),
+                    term,
+                    "a majority suspects the leader: calling an election"
+                );
+                // openraft ignores the call if the vote has changed. Only the candidate may make
+                // this call, because it also turns the caller's lease off for the rest of the term
+                // (`traps.rs`).
+                let from = journal_log::Vote {
+                    term: vote.term,
+                    node: vote.node_id,
+                    committed: vote.committed,
+                };
                 let transfer = TransferLeaderRequest::new(types::vote(from), self.node, None);
                 drop(self.raft.handle_transfer_leader(transfer).await);
             }
@@ -174,44 +248,85 @@ impl Replica {
     }
 
     pub(super) async fn ask(&self, status: &ReplicaStatus, node: u64) -> Option<PollReply> {
-        let request = control_request::Kind::Poll(peer::PollRequest { group_id: self.group });
+        let request = control_request::Kind::Poll(peer::PollRequest {
+            group_id: self.group,
+        });
         let peer = self.peers.get(node, &status.nodes.get(&node)?.address);
-        match peer.control(request, patience(self.peers.slowest_answer(), self.election_timeout)).await {
+        match peer
+            .control(
+                request,
+                patience(self.peers.slowest_answer(), self.election_timeout),
+            )
+            .await
+        {
             Ok(control_reply::Kind::Poll(reply)) => Some(reply),
             Ok(_) | Err(_) => None,
         }
     }
 }
 
-/// How long a node waits for an answer, given the slowest answer of the last minute. A busy machine is not a dead one,
-/// so the wait grows with that time, until only the timers are left.
+/// How long a node waits for an answer, given the slowest answer of the last minute. A busy machine
+/// is not a dead one, so the wait grows with that time, until only the timers are left.
 ///
-/// This is also the rate limit. A leader that was suspected for its silence, and then answers after all, has taken two
-/// of the shortest waits. So silence deposes a leader that still runs at most once a minute.
+/// This is also the rate limit. A leader that was suspected for its silence, and then answers after
+/// all, has taken two of the shortest waits. So silence deposes a leader that still runs at most
+/// once a minute.
 fn patience(slowest: Duration, election_timeout: Duration) -> Duration {
     let shortest = election_timeout / 8;
-    if slowest >= 2 * shortest { election_timeout } else { shortest.max(2 * slowest) }
+    if slowest >= 2 * shortest {
+        election_timeout
+    } else {
+        shortest.max(2 * slowest)
+    }
 }
 
 /// Whether the node `own` begins an election. `replies` includes its own.
 ///
-/// Every voter that polls the same replies chooses the same node. The longest log comes first, because the others would
-/// get no vote from its node. Next comes a node that campaigns already, so that no second candidate splits the vote.
-fn should_campaign(own: u64, term: u64, configs: &[BTreeSet<u64>], replies: &BTreeMap<u64, PollReply>) -> bool {
+/// Every voter that polls the same replies chooses the same node. The longest log comes first,
+/// because the others would get no vote from its node. Next comes a node that campaigns already, so
+/// that no second candidate splits the vote.
+fn should_campaign(
+    own: u64,
+    term: u64,
+    configs: &[BTreeSet<u64>],
+    replies: &BTreeMap<u64, PollReply>,
+) -> bool {
     let vote = |reply: &PollReply| reply.vote.unwrap_or_default();
-    let agreeing = || replies.iter().filter(|(_, reply)| reply.suspected_term == term);
+    let agreeing = || {
+        replies
+            .iter()
+            .filter(|(_, reply)| reply.suspected_term == term)
+    };
     let has_majority = is_majority(configs, &agreeing().map(|(node, _)| *node).collect());
-    let has_leader = replies.values().map(vote).any(|vote| vote.committed && vote.term > term);
+    let has_leader = replies
+        .values()
+        .map(vote)
+        .any(|vote| vote.committed && vote.term > term);
     if has_leader || !(has_majority || is_planted!(MinorityElects)) {
         return false;
     }
-    let campaign = |node: u64, reply: &PollReply| Some(vote(reply)).filter(|it| it.node_id == node).map(|it| it.term);
+    let campaign = |node: u64, reply: &PollReply| {
+        Some(vote(reply))
+            .filter(|it| it.node_id == node)
+            .map(|it| it.term)
+    };
     let best = agreeing().max_by_key(|&(&node, reply)| {
-        (reply.last.map(|id| (id.term, id.position)), campaign(node, reply), Reverse((reply.reluctance, node)))
+        (
+            reply.last.map(|id| (id.term, id.position)),
+            campaign(node, reply),
+            Reverse((reply.reluctance, node)),
+        )
     });
-    let Some((_, reply)) = best.filter(|(node, _)| **node == own) else { return false };
-    // A campaign is repeated only if another candidate has taken a vote that it may need. A slow disk is no reason.
-    let is_split = |own_term| agreeing().map(|(_, it)| vote(it)).any(|it| it.term >= own_term && it.node_id != own);
+    let Some((_, reply)) = best.filter(|(node, _)| **node == own) else {
+        return false;
+    };
+    // A campaign is repeated only if another candidate has taken a vote that it may need. A slow
+    // disk is no reason.
+    let is_split = |own_term| {
+        agreeing()
+            .map(|(_, it)| vote(it))
+            .any(|it| it.term >= own_term && it.node_id != own)
+    };
     campaign(own, reply).is_none_or(is_split)
 }
 
@@ -225,23 +340,44 @@ mod tests {
     /// The reply of a voter that suspects node 9, and whose log ends at this position.
     fn suspects(position: u64) -> PollReply {
         PollReply {
-            vote: Some(peer::Vote { term: TERM, node_id: 9, committed: true }),
+            vote: Some(peer::Vote {
+                term: TERM,
+                node_id: 9,
+                committed: true,
+            }),
             leads: false,
             suspected_term: TERM,
-            last: Some(peer::LogId { term: TERM, position }),
+            last: Some(peer::LogId {
+                term: TERM,
+                position,
+            }),
             reluctance: 0,
         }
     }
 
     fn voted(term: u64, node_id: u64, reply: PollReply) -> PollReply {
-        PollReply { vote: Some(peer::Vote { term, node_id, committed: false }), ..reply }
+        PollReply {
+            vote: Some(peer::Vote {
+                term,
+                node_id,
+                committed: false,
+            }),
+            ..reply
+        }
     }
 
     /// The nodes that campaign, if the nodes 1, 2 and so on give these replies.
     fn candidates(configs: &[&[u64]], replies: &[PollReply]) -> Vec<u64> {
-        let configs: Vec<BTreeSet<u64>> = configs.iter().map(|it| it.iter().copied().collect()).collect();
+        let configs: Vec<BTreeSet<u64>> = configs
+            .iter()
+            .map(|it| it.iter().copied().collect())
+            .collect();
         let replies: BTreeMap<u64, PollReply> = (1..).zip(replies.iter().copied()).collect();
-        replies.keys().copied().filter(|node| should_campaign(*node, TERM, &configs, &replies)).collect()
+        replies
+            .keys()
+            .copied()
+            .filter(|node| should_campaign(*node, TERM, &configs, &replies))
+            .collect()
     }
 
     const THREE: &[&[u64]] = &[&[1, 2, 9]];
@@ -251,15 +387,34 @@ mod tests {
         let both = [suspects(10), suspects(10)];
         assert_eq!(candidates(THREE, &both), [1]);
         for suspected_term in [0, TERM - 1, TERM + 1] {
-            assert_eq!(candidates(THREE, &[suspects(10), PollReply { suspected_term, ..suspects(10) }]), [0; 0]);
+            assert_eq!(
+                candidates(
+                    THREE,
+                    &[
+                        suspects(10),
+                        PollReply {
+                            suspected_term,
+                            ..suspects(10)
+                        }
+                    ]
+                ),
+                [0; 0]
+            );
         }
-        assert_eq!(candidates(&[&[1, 3, 9]], &both), [0; 0], "node 2 is a learner");
+        assert_eq!(
+            candidates(&[&[1, 3, 9]], &both),
+            [0; 0],
+            "node 2 is a learner"
+        );
         assert_eq!(candidates(&[&[1, 2, 9], &[1, 3, 9]], &both), [0; 0]);
     }
 
     #[test]
     fn a_reluctant_node_campaigns_only_with_the_longest_log() {
-        let reluctant = |position| PollReply { reluctance: 1, ..suspects(position) };
+        let reluctant = |position| PollReply {
+            reluctance: 1,
+            ..suspects(position)
+        };
         assert_eq!(candidates(THREE, &[reluctant(10), suspects(10)]), [2]);
         assert_eq!(candidates(THREE, &[reluctant(11), suspects(10)]), [1]);
     }
@@ -267,17 +422,48 @@ mod tests {
     #[test]
     fn a_campaign_is_repeated_only_after_a_split_vote() {
         let campaigns = |node, position| voted(TERM + 1, node, suspects(position));
-        assert_eq!(candidates(THREE, &[suspects(10), campaigns(2, 10)]), [0; 0], "the vote is on its way");
-        assert_eq!(candidates(THREE, &[campaigns(2, 10), campaigns(2, 10)]), [0; 0], "the vote is being written");
-        assert_eq!(candidates(THREE, &[suspects(11), campaigns(2, 10)]), [1], "node 1 has got one more entry");
-        assert_eq!(candidates(THREE, &[campaigns(1, 11), campaigns(2, 10)]), [1]);
-        assert_eq!(candidates(THREE, &[voted(TERM + 2, 1, suspects(11)), campaigns(2, 10)]), [0; 0]);
+        assert_eq!(
+            candidates(THREE, &[suspects(10), campaigns(2, 10)]),
+            [0; 0],
+            "the vote is on its way"
+        );
+        assert_eq!(
+            candidates(THREE, &[campaigns(2, 10), campaigns(2, 10)]),
+            [0; 0],
+            "the vote is being written"
+        );
+        assert_eq!(
+            candidates(THREE, &[suspects(11), campaigns(2, 10)]),
+            [1],
+            "node 1 has got one more entry"
+        );
+        assert_eq!(
+            candidates(THREE, &[campaigns(1, 11), campaigns(2, 10)]),
+            [1]
+        );
+        assert_eq!(
+            candidates(THREE, &[voted(TERM + 2, 1, suspects(11)), campaigns(2, 10)]),
+            [0; 0]
+        );
     }
 
     #[test]
     fn no_node_campaigns_against_a_new_leader() {
-        let vote = Some(peer::Vote { term: TERM + 1, node_id: 4, committed: true });
-        let replies = [suspects(10), suspects(10), suspects(10), PollReply { vote, suspected_term: 0, ..suspects(10) }];
+        let vote = Some(peer::Vote {
+            term: TERM + 1,
+            node_id: 4,
+            committed: true,
+        });
+        let replies = [
+            suspects(10),
+            suspects(10),
+            suspects(10),
+            PollReply {
+                vote,
+                suspected_term: 0,
+                ..suspects(10)
+            },
+        ];
         assert_eq!(candidates(&[&[1, 2, 3, 4, 9]], &replies), [0; 0]);
     }
 
@@ -287,14 +473,21 @@ mod tests {
         let timeout = Duration::from_secs(1);
         usage.note(Some((TERM, 10)));
         usage.note(Some((TERM + 1, 11)));
-        assert_eq!([0, 1, 99, 100].map(|group| usage.delay(group, timeout).as_millis()), [0, 5, 495, 0]);
+        assert_eq!(
+            [0, 1, 99, 100].map(|group| usage.delay(group, timeout).as_millis()),
+            [0, 5, 495, 0]
+        );
         usage.note(Some((TERM + 1, 12)));
         assert_eq!(usage.delay(99, timeout), Duration::ZERO);
     }
 
     #[test]
     fn slow_answers_leave_the_failover_to_the_timers() {
-        let wait = |slowest| patience(Duration::from_millis(slowest), Duration::from_secs(1)).as_millis();
-        assert_eq!([0, 60, 100, 249, 250, 5000].map(wait), [125, 125, 200, 498, 1000, 1000]);
+        let wait =
+            |slowest| patience(Duration::from_millis(slowest), Duration::from_secs(1)).as_millis();
+        assert_eq!(
+            [0, 60, 100, 249, 250, 5000].map(wait),
+            [125, 125, 200, 498, 1000, 1000]
+        );
     }
 }

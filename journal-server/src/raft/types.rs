@@ -1,5 +1,5 @@
-//! openraft's type parameters, and the conversions between openraft's types and those of the log (disk) and of the
-//! peers' messages (wire).
+//! openraft's type parameters, and the conversions between openraft's types and those of the log
+//! (disk) and of the peers' messages (wire).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,7 +17,8 @@ use super::runtime::{Runtime, nonce};
 use crate::state::{Member, Outcome, member_in, member_out};
 use journal_log::{self, Kind, Stamp, WriterTable};
 
-/// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at most one leader.
+/// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at
+/// most one leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -49,8 +50,10 @@ pub(super) type Vote = alias::VoteOf<TypeConfig>;
 pub(super) type Entry = alias::EntryOf<TypeConfig>;
 pub(super) type Membership = openraft::Membership<u64, Member>;
 pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
-pub(super) type WriteResult =
-    Result<openraft::raft::ClientWriteResponse<TypeConfig>, openraft::errors::ClientWriteError<TypeConfig>>;
+pub(super) type WriteResult = Result<
+    openraft::raft::ClientWriteResponse<TypeConfig>,
+    openraft::errors::ClientWriteError<TypeConfig>,
+>;
 
 /// The payload of an entry that is not a membership.
 #[derive(Clone, PartialEq, Eq)]
@@ -91,42 +94,83 @@ fn leader_of(term: u64) -> CommittedLeaderId {
 }
 
 pub(super) fn segment_id(id: &LogId) -> journal_log::LogId {
-    journal_log::LogId { term: **id.committed_leader_id(), position: id.index() }
+    journal_log::LogId {
+        term: **id.committed_leader_id(),
+        position: id.index(),
+    }
 }
 
 pub(super) fn vote(vote: journal_log::Vote) -> Vote {
-    if vote.committed { Vote::new_committed(vote.term, vote.node) } else { Vote::new(vote.term, vote.node) }
+    if vote.committed {
+        Vote::new_committed(vote.term, vote.node)
+    } else {
+        Vote::new(vote.term, vote.node)
+    }
 }
 
 pub(super) fn segment_vote(vote: &Vote) -> journal_log::Vote {
     let leader = vote.leader_id();
-    journal_log::Vote { term: leader.term, node: leader.voted_for, committed: vote.is_committed() }
+    journal_log::Vote {
+        term: leader.term,
+        node: leader.voted_for,
+        committed: vote.is_committed(),
+    }
 }
 
 pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
     let id = segment_id(&entry.log_id);
     match entry.payload {
-        // Only a new leader has such a payload, once: `entry` never returns it. The body is the nonce of its term.
-        EntryPayload::Blank => journal_log::LogEntry::new(id, Kind::Blank, nonce().to_le_bytes().to_vec()),
-        EntryPayload::Normal(Data { kind, crc, stamp, body }) => journal_log::LogEntry { id, kind, crc, stamp, body },
-        EntryPayload::Membership(membership) => {
-            journal_log::LogEntry::new(id, Kind::Membership, membership_out(&membership).encode_to_vec())
+        // Only a new leader has such a payload, once: `entry` never returns it. The body is the
+        // nonce of its term.
+        EntryPayload::Blank => {
+            journal_log::LogEntry::new(id, Kind::Blank, nonce().to_le_bytes().to_vec())
         }
+        EntryPayload::Normal(Data {
+            kind,
+            crc,
+            stamp,
+            body,
+        }) => journal_log::LogEntry {
+            id,
+            kind,
+            crc,
+            stamp,
+            body,
+        },
+        EntryPayload::Membership(membership) => journal_log::LogEntry::new(
+            id,
+            Kind::Membership,
+            membership_out(&membership).encode_to_vec(),
+        ),
     }
 }
 
 pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
     let payload = match entry.kind {
         Kind::Blank | Kind::Entry | Kind::Urgent | Kind::Control => {
-            let journal_log::LogEntry { kind, crc, stamp, body, .. } = entry;
-            EntryPayload::Normal(Data { kind, crc, stamp, body })
+            let journal_log::LogEntry {
+                kind,
+                crc,
+                stamp,
+                body,
+                ..
+            } = entry;
+            EntryPayload::Normal(Data {
+                kind,
+                crc,
+                stamp,
+                body,
+            })
         }
         Kind::Membership => {
             let wire = peer::Membership::decode(entry.body).map_err(io::Error::other)?;
             EntryPayload::Membership(membership_in(wire).map_err(io::Error::other)?)
         }
     };
-    Ok(Entry { log_id: log_id(entry.id), payload })
+    Ok(Entry {
+        log_id: log_id(entry.id),
+        payload,
+    })
 }
 
 // ---- wire ----------------------------------------------------------------------------------
@@ -142,15 +186,22 @@ pub(super) fn malformed(what: impl Into<String>) -> Malformed {
 
 pub(super) fn id_out(id: &LogId) -> peer::LogId {
     let id = segment_id(id);
-    peer::LogId { term: id.term, position: id.position }
+    peer::LogId {
+        term: id.term,
+        position: id.position,
+    }
 }
 
-/// Terms and positions from a peer must be below this limit. It is half of the highest number that the log can store,
-/// so that an accepted term or position still has room to grow.
+/// Terms and positions from a peer must be below this limit. It is half of the highest number that
+/// the log can store, so that an accepted term or position still has room to grow.
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
-    if number < NUMBERS_END { Ok(number) } else { Err(malformed(format!("{what} {number} is impossibly high"))) }
+    if number < NUMBERS_END {
+        Ok(number)
+    } else {
+        Err(malformed(format!("{what} {number} is impossibly high")))
+    }
 }
 
 pub(super) fn id_in(id: peer::LogId) -> Result<LogId, Malformed> {
@@ -165,17 +216,25 @@ pub(super) fn maybe_id_in(id: Option<peer::LogId>) -> Result<Option<LogId>, Malf
 
 pub(super) fn vote_out(from: &Vote) -> peer::Vote {
     let vote = segment_vote(from);
-    peer::Vote { term: vote.term, node_id: vote.node, committed: vote.committed }
+    peer::Vote {
+        term: vote.term,
+        node_id: vote.node,
+        committed: vote.committed,
+    }
 }
 
 pub(super) fn vote_in(from: Option<peer::Vote>) -> Result<Vote, Malformed> {
     let from = from.ok_or_else(|| malformed("the vote is missing"))?;
     let term = number_in("term", from.term)?;
-    Ok(vote(journal_log::Vote { term, node: from.node_id, committed: from.committed }))
+    Ok(vote(journal_log::Vote {
+        term,
+        node: from.node_id,
+        committed: from.committed,
+    }))
 }
 
-/// Converts an entry for the wire. Adds the name of its writer (the client that appended it) to `writers`, the table of
-/// names for the message that will carry the entry.
+/// Converts an entry for the wire. Adds the name of its writer (the client that appended it) to
+/// `writers`, the table of names for the message that will carry the entry.
 pub fn log_entry_out(entry: journal_log::LogEntry, writers: &mut WriterTable) -> peer::LogEntry {
     peer::LogEntry {
         position: entry.id.position,
@@ -190,22 +249,41 @@ pub fn log_entry_out(entry: journal_log::LogEntry, writers: &mut WriterTable) ->
 
 /// The writer names that a message carries.
 pub fn writers_out(writers: &WriterTable) -> Vec<String> {
-    writers.names().iter().map(|name| name.to_string()).collect()
+    writers
+        .names()
+        .iter()
+        .map(|name| name.to_string())
+        .collect()
 }
 
-/// Converts an entry from the wire. Also verifies its checksum, because an entry that was damaged on the wire must not
-/// reach the disk.
-pub fn log_entry_in(from: peer::LogEntry, writers: &WriterTable) -> Result<journal_log::LogEntry, Malformed> {
-    let id = segment_id(&id_in(peer::LogId { term: from.term, position: from.position })?);
+/// Converts an entry from the wire. Also verifies its checksum, because an entry that was damaged
+/// on the wire must not reach the disk.
+pub fn log_entry_in(
+    from: peer::LogEntry,
+    writers: &WriterTable,
+) -> Result<journal_log::LogEntry, Malformed> {
+    let id = segment_id(&id_in(peer::LogId {
+        term: from.term,
+        position: from.position,
+    })?);
     let kind = u8::try_from(from.kind).ok().and_then(Kind::from_u8);
     let kind = kind.ok_or_else(|| malformed(format!("unknown entry kind {}", from.kind)))?;
     let writer = writers.writer(from.writer);
-    let writer = writer.ok_or_else(|| malformed(format!("the entry at {id} has an invalid writer index")))?;
+    let writer = writer
+        .ok_or_else(|| malformed(format!("the entry at {id} has an invalid writer index")))?;
     if crc32fast::hash(&from.body) != from.crc {
-        return Err(malformed(format!("the entry at {id} does not match its checksum")));
+        return Err(malformed(format!(
+            "the entry at {id} does not match its checksum"
+        )));
     }
     let stamp = Stamp::new(from.time_ms, writer);
-    Ok(journal_log::LogEntry { id, kind, crc: from.crc, stamp, body: from.body })
+    Ok(journal_log::LogEntry {
+        id,
+        kind,
+        crc: from.crc,
+        stamp,
+        body: from.body,
+    })
 }
 
 pub(super) fn entry_out(from: Entry, writers: &mut WriterTable) -> peer::LogEntry {
@@ -217,7 +295,9 @@ pub(super) fn entry_in(from: peer::LogEntry, writers: &WriterTable) -> Result<En
 }
 
 pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
-    let config = |set: &BTreeSet<u64>| peer::VoterSet { node_ids: set.iter().copied().collect() };
+    let config = |set: &BTreeSet<u64>| peer::VoterSet {
+        node_ids: set.iter().copied().collect(),
+    };
     let member = |(node, member): (&u64, &Member)| member_out(*node, member);
     peer::Membership {
         configs: membership.get_joint_config().iter().map(config).collect(),
@@ -226,18 +306,26 @@ pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
 }
 
 pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, Malformed> {
-    let configs = from.configs.into_iter().map(|set| set.node_ids.into_iter().collect()).collect();
+    let configs = from
+        .configs
+        .into_iter()
+        .map(|set| set.node_ids.into_iter().collect())
+        .collect();
     let nodes: BTreeMap<u64, Member> = from.members.into_iter().map(member_in).collect();
     Membership::new(configs, nodes).map_err(|error| malformed(error.to_string()))
 }
 
 /// Follows openraft's role, vote and membership.
-pub type ServerMetrics =
-    openraft::type_config::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+pub type ServerMetrics = openraft::type_config::alias::WatchReceiverOf<
+    TypeConfig,
+    openraft::metrics::RaftServerMetrics<TypeConfig>,
+>;
 
 /// Whether `nodes` are a majority of every configuration that is in force.
 pub fn is_majority(configs: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
-    configs.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+    configs
+        .iter()
+        .all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 
 #[cfg(test)]
@@ -248,14 +336,29 @@ mod tests {
     fn a_term_or_position_that_is_too_high_is_refused() {
         let far = [1 << 61, 1 << 62, u64::MAX];
         for number in far {
-            assert!(vote_in(Some(peer::Vote { term: number, node_id: 1, committed: false })).is_err());
+            assert!(
+                vote_in(Some(peer::Vote {
+                    term: number,
+                    node_id: 1,
+                    committed: false
+                }))
+                .is_err()
+            );
             for (term, position) in [(number, 7), (7, number)] {
                 assert!(id_in(peer::LogId { term, position }).is_err());
-                let entry = peer::LogEntry { position, term, kind: Kind::Blank as u32, ..Default::default() };
+                let entry = peer::LogEntry {
+                    position,
+                    term,
+                    kind: Kind::Blank as u32,
+                    ..Default::default()
+                };
                 assert!(entry_in(entry, &WriterTable::default()).is_err());
             }
         }
-        let near = peer::LogId { term: (1 << 61) - 1, position: (1 << 61) - 1 };
+        let near = peer::LogId {
+            term: (1 << 61) - 1,
+            position: (1 << 61) - 1,
+        };
         assert_eq!(id_out(&id_in(near).unwrap()), near);
     }
 }

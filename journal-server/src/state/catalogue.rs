@@ -1,15 +1,16 @@
-//! The catalogue is the state of the group `system`. It records which journals exist, which nodes are members, and
-//! which change of members is under way.
+//! The catalogue is the state of the group `system`. It records which journals exist, which nodes
+//! are members, and which change of members is under way.
 //!
-//! The catalogue holds the *desired* state. The leader of each group runs the membership reconciler until the group has
-//! the catalogue's members, and then reports [`Command::ChangeReconciled`]. Because the change is recorded before any
-//! group acts on it, a new leader can continue the change.
+//! The catalogue holds the *desired* state. The leader of each group runs the membership reconciler
+//! until the group has the catalogue's members, and then reports [`Command::ChangeReconciled`].
+//! Because the change is recorded before any group acts on it, a new leader can continue the
+//! change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Checkpoint, Command, ExchangeStep, FilledFrom, Member, MemberChange, Outcome, Refused, Retention, Stage,
-    Superseded, TrimPolicy, stem,
+    Checkpoint, Command, ExchangeStep, FilledFrom, Member, MemberChange, Outcome, Refused,
+    Retention, Stage, Superseded, TrimPolicy, stem,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,16 +23,16 @@ pub struct Catalogue {
     pub changed_at: u64,
     /// The latest steps of automatic exchange, the newest last.
     pub steps: Vec<ExchangeStep>,
-    /// Nodes that are quarantined because they lost entries that they had acknowledged. They stay in this set until
-    /// they are removed from the cluster.
+    /// Nodes that are quarantined because they lost entries that they had acknowledged. They stay
+    /// in this set until they are removed from the cluster.
     pub quarantined: BTreeSet<u64>,
-    /// Former members that every group has removed. A removed node may never receive the entries that record its
-    /// removal, so it asks other nodes whether it is listed here.
+    /// Former members that every group has removed. A removed node may never receive the entries
+    /// that record its removal, so it asks other nodes whether it is listed here.
     pub removed: BTreeSet<u64>,
     /// The first readable position of `system` itself.
     pub start: u64,
-    /// The feature level in force: every member supports it, and no command of a higher level is proposed. It never
-    /// decreases.
+    /// The feature level in force: every member supports it, and no command of a higher level is
+    /// proposed. It never decreases.
     pub level: u32,
     pub superseded: Superseded,
 }
@@ -44,28 +45,31 @@ pub struct JournalRecord {
     pub policy: TrimPolicy,
     /// The quota on each node's disk, in bytes. With 0, only the disk limits the journal.
     pub quota_bytes: u64,
-    /// Only a journal with the policy `Free` has a limit. A policy never changes, and adapters refuse that one. So no
-    /// limit can ever delete entries of an adapters' journal.
+    /// Only a journal with the policy `Free` has a limit. A policy never changes, and adapters
+    /// refuse that one. So no limit can ever delete entries of an adapters' journal.
     pub retention: Retention,
-    /// The first voters (founders) of the journal's Raft group. Each of them initialises the group with this set.
+    /// The first voters (founders) of the journal's Raft group. Each of them initialises the group
+    /// with this set.
     pub voters: BTreeMap<u64, Member>,
-    /// A random number drawn by the node that created the journal. A restored journal keeps the lineage of the journal
-    /// that it continues.
+    /// A random number drawn by the node that created the journal. A restored journal keeps the
+    /// lineage of the journal that it continues.
     pub lineage: u64,
-    /// 0 for a journal that was created or imported. For a restore, a time in milliseconds since 1970.
+    /// 0 for a journal that was created or imported. For a restore, a time in milliseconds
+    /// since 1970.
     pub generation: u64,
     /// The other lineages that this journal stands in for.
     pub replaces: Vec<u64>,
     pub filled_from: Option<FilledFrom>,
-    /// The position at which the log begins. In a create command, 0 selects the default, which is 1.
+    /// The position at which the log begins. In a create command, 0 selects the default, which
+    /// is 1.
     pub first: u64,
-    /// The parent journal. This journal has the parent's access rules, and is deleted with the parent. 0 if there is no
-    /// parent.
+    /// The parent journal. This journal has the parent's access rules, and is deleted with the
+    /// parent. 0 if there is no parent.
     pub parent: u64,
     /// Set only for a journal that holds the pieces of a checkpoint.
     pub checkpoint: Option<Checkpoint>,
-    /// The entries below this position may be trimmed, because a checkpoint replaces them. 0 if no entry may be trimmed
-    /// yet.
+    /// The entries below this position may be trimmed, because a checkpoint replaces them. 0 if no
+    /// entry may be trimmed yet.
     pub covered: u64,
 }
 
@@ -79,7 +83,11 @@ pub struct MemberRecord {
 
 impl MemberRecord {
     pub fn new(member: Member, voter: bool) -> MemberRecord {
-        MemberRecord { member, voter, zone: String::new() }
+        MemberRecord {
+            member,
+            voter,
+            zone: String::new(),
+        }
     }
 }
 
@@ -90,9 +98,9 @@ pub struct PendingChange {
     pub what: MemberChange,
     /// The groups that have not completed the change yet. Group 0 is `system`.
     pub groups: BTreeSet<u64>,
-    /// Nodes that this change removes. If it took the place of an unfinished change (see `may_displace`), the set also
-    /// has the nodes that the earlier change was removing. Until this change ends, these nodes still vote in some
-    /// groups, and may lead.
+    /// Nodes that this change removes. If it took the place of an unfinished change (see
+    /// `may_displace`), the set also has the nodes that the earlier change was removing. Until this
+    /// change ends, these nodes still vote in some groups, and may lead.
     pub leaving: BTreeSet<u64>,
 }
 
@@ -113,43 +121,58 @@ impl Default for Catalogue {
     }
 }
 
-/// The first position of a new journal must be below this limit. A journal that began higher could grow beyond the
-/// highest position that a log accepts. In practice, no journal reaches the limit by appending.
+/// The first position of a new journal must be below this limit. A journal that began higher could
+/// grow beyond the highest position that a log accepts. In practice, no journal reaches the limit
+/// by appending.
 const FIRST_END: u64 = 1 << 60;
 
 impl Catalogue {
-    /// The journal name that access rules are matched against. For a child journal, this is the name of its parent.
+    /// The journal name that access rules are matched against. For a child journal, this is the
+    /// name of its parent.
     pub fn name_for_rules(&self, id: u64) -> Option<&str> {
         let record = self.journals.get(&id)?;
         Some(&self.journals.get(&record.parent).unwrap_or(record).name)
     }
 
-    /// The journal of this name. Checkpoints and fillings are not found, because clients address them by id only.
+    /// The journal of this name. Checkpoints and fillings are not found, because clients address
+    /// them by id only.
     pub fn by_name(&self, name: &str) -> Option<(u64, &JournalRecord)> {
-        self.listed_as(name).filter(|(_, record)| record.stage != Stage::Filling)
+        self.listed_as(name)
+            .filter(|(_, record)| record.stage != Stage::Filling)
     }
 
     /// Like `by_name`, but also finds a filling, so that an operator can delete it.
     pub fn listed_as(&self, name: &str) -> Option<(u64, &JournalRecord)> {
-        let mut journals = self.journals.iter().filter(|(_, record)| record.checkpoint.is_none());
-        journals.find(|(id, record)| record.listed_name(**id) == name).map(|(id, record)| (*id, record))
+        let mut journals = self
+            .journals
+            .iter()
+            .filter(|(_, record)| record.checkpoint.is_none());
+        journals
+            .find(|(id, record)| record.listed_name(**id) == name)
+            .map(|(id, record)| (*id, record))
     }
 
-    /// The members that the catalogue lists as voters. This includes a node whose promotion is still under way.
+    /// The members that the catalogue lists as voters. This includes a node whose promotion is
+    /// still under way.
     fn voters(&self) -> impl Iterator<Item = (u64, &Member)> {
-        self.members.iter().filter(|(_, record)| record.voter).map(|(node, record)| (*node, &record.member))
+        self.members
+            .iter()
+            .filter(|(_, record)| record.voter)
+            .map(|(node, record)| (*node, &record.member))
     }
 
-    /// The voter set of a journal created now. A node that is being promoted is left out, because it may not be
-    /// reachable yet. That node becomes a voter of the new group in the usual way, once it answers and holds the whole
-    /// log.
+    /// The voter set of a journal created now. A node that is being promoted is left out, because
+    /// it may not be reachable yet. That node becomes a voter of the new group in the usual way,
+    /// once it answers and holds the whole log.
     pub fn founders(&self) -> BTreeMap<u64, Member> {
         let promoted = match self.change.as_ref().map(|change| &change.what) {
             Some(MemberChange::Promote { node }) => Some(*node),
             _ => None,
         };
         let founders = self.voters().filter(|(node, _)| Some(*node) != promoted);
-        founders.map(|(node, member)| (node, member.clone())).collect()
+        founders
+            .map(|(node, member)| (node, member.clone()))
+            .collect()
     }
 
     pub(super) fn apply(&mut self, position: u64, command: &Command) -> Outcome {
@@ -157,14 +180,25 @@ impl Catalogue {
             Command::Found { members } => self.found(members),
             Command::CreateJournal(record) => self.create(position, record),
             Command::DeleteJournal { id } => self.delete(*id),
-            Command::BeginFilling { record, holder } => self.begin_filling(position, record, *holder),
-            Command::Publish { id, holder, superseded } => self.publish(*id, *holder, superseded),
+            Command::BeginFilling { record, holder } => {
+                self.begin_filling(position, record, *holder)
+            }
+            Command::Publish {
+                id,
+                holder,
+                superseded,
+            } => self.publish(*id, *holder, superseded),
             Command::AbandonFilling { id } => self.abandon_filling(*id),
-            Command::Close => Outcome::Refused(Refused::Invalid("the catalogue cannot be closed".into())),
+            Command::Close => {
+                Outcome::Refused(Refused::Invalid("the catalogue cannot be closed".into()))
+            }
             Command::SetQuota { id, quota_bytes } => match self.journals.get_mut(id) {
                 Some(record) => {
                     record.quota_bytes = *quota_bytes;
-                    Outcome::Journal { id: *id, created: false }
+                    Outcome::Journal {
+                        id: *id,
+                        created: false,
+                    }
                 }
                 None => Outcome::Refused(Refused::NoSuchJournal),
             },
@@ -173,7 +207,11 @@ impl Catalogue {
                 Ok(()) => Outcome::ChangeRecorded { id: position },
                 Err(refused) => Outcome::Refused(refused),
             },
-            Command::AutomaticChange { change, after, step } => match self.take_step(position, change, *after, step) {
+            Command::AutomaticChange {
+                change,
+                after,
+                step,
+            } => match self.take_step(position, change, *after, step) {
                 Ok(()) => Outcome::ChangeRecorded { id: position },
                 Err(refused) => Outcome::Refused(refused),
             },
@@ -184,7 +222,10 @@ impl Catalogue {
                 }
                 Outcome::Done
             }
-            Command::ChangeReconciled { change_id, group_id } => {
+            Command::ChangeReconciled {
+                change_id,
+                group_id,
+            } => {
                 self.reconciled(*change_id, *group_id);
                 Outcome::Done
             }
@@ -214,7 +255,10 @@ impl Catalogue {
     fn found(&mut self, members: &BTreeMap<u64, Member>) -> Outcome {
         if self.members.is_empty() {
             let record = |member: &Member| MemberRecord::new(member.clone(), true);
-            self.members = members.iter().map(|(node, member)| (*node, record(member))).collect();
+            self.members = members
+                .iter()
+                .map(|(node, member)| (*node, record(member)))
+                .collect();
         }
         Outcome::Done
     }
@@ -239,24 +283,35 @@ impl Catalogue {
     pub(super) fn add_named(&mut self, position: u64, new: &JournalRecord) -> Outcome {
         let invalid = |why: &str| Outcome::Refused(Refused::Invalid(why.to_owned()));
         if stem(&new.name) != new.name {
-            return invalid("names that end in `.closed-` or `.filling-` and a number are reserved");
+            return invalid(
+                "names that end in `.closed-` or `.filling-` and a number are reserved",
+            );
         }
         match self.journals.get(&new.parent) {
             None if new.parent > 0 => return Outcome::Refused(Refused::NoSuchJournal),
-            Some(parent) if parent.parent > 0 => return invalid("the parent journal has a parent itself"),
+            Some(parent) if parent.parent > 0 => {
+                return invalid("the parent journal has a parent itself");
+            }
             _ => {}
         }
         if new.first >= FIRST_END {
             return invalid("the first position of the journal is too high");
         }
-        self.add(position, JournalRecord { first: new.first.max(1), ..new.clone() })
+        self.add(
+            position,
+            JournalRecord {
+                first: new.first.max(1),
+                ..new.clone()
+            },
+        )
     }
 
     /// Adds a journal whose id is `position`.
     pub(super) fn add(&mut self, position: u64, new: JournalRecord) -> Outcome {
-        // The proposer took `new.voters` from an earlier state of the catalogue, so the set may be out of date. Without
-        // this check, the new group could consist of former members. It could even have no voters, if the cluster was
-        // just formed and its members were not recorded yet.
+        // The proposer took `new.voters` from an earlier state of the catalogue, so the set may be
+        // out of date. Without this check, the new group could consist of former members. It could
+        // even have no voters, if the cluster was just formed and its members were not recorded
+        // yet.
         if new.voters.is_empty() || new.voters != self.founders() {
             return Outcome::Refused(Refused::OtherMembers);
         }
@@ -264,16 +319,23 @@ impl Catalogue {
         if let Some(change) = &mut self.change {
             change.groups.insert(position);
         }
-        Outcome::Journal { id: position, created: true }
+        Outcome::Journal {
+            id: position,
+            created: true,
+        }
     }
 
     fn set_retention(&mut self, id: u64, retention: Retention) -> Outcome {
-        let Some(record) = self.journals.get_mut(&id) else { return Outcome::Refused(Refused::NoSuchJournal) };
+        let Some(record) = self.journals.get_mut(&id) else {
+            return Outcome::Refused(Refused::NoSuchJournal);
+        };
         if let Err(refused) = check_retention(record.policy, retention) {
             return Outcome::Refused(refused);
         }
         if record.stage != Stage::Published {
-            return Outcome::Refused(Refused::Invalid("a filling or a replaced journal cannot have a limit".into()));
+            return Outcome::Refused(Refused::Invalid(
+                "a filling or a replaced journal cannot have a limit".into(),
+            ));
         }
         record.retention = retention;
         Outcome::Done
@@ -290,7 +352,9 @@ impl Catalogue {
 
     /// Removes journals. A change of members that is under way does not wait for them any more.
     pub(super) fn remove(&mut self, is_removed: impl Fn(u64, &JournalRecord) -> bool) {
-        let removed = self.journals.extract_if(.., |id, record| is_removed(*id, record));
+        let removed = self
+            .journals
+            .extract_if(.., |id, record| is_removed(*id, record));
         for (id, _) in removed.collect::<Vec<_>>() {
             if let Some(change) = &self.change {
                 self.reconciled(change.id, id);
@@ -321,10 +385,15 @@ impl Catalogue {
                 if self.members.contains_key(node) {
                     return invalid("that node is a member already");
                 }
-                if self.members.values().any(|record| record.member.name == member.name) {
+                if self
+                    .members
+                    .values()
+                    .any(|record| record.member.name == member.name)
+                {
                     return invalid("a member of that name exists; replace or remove it");
                 }
-                self.members.insert(*node, MemberRecord::new(member.clone(), false));
+                self.members
+                    .insert(*node, MemberRecord::new(member.clone(), false));
                 self.removed.remove(node);
             }
             MemberChange::Promote { node } => match self.members.get_mut(node) {
@@ -342,9 +411,13 @@ impl Catalogue {
                 if record.voter && self.voters().count() == 1 {
                     return invalid("that node is the last voter");
                 }
-                // An operator who removes the new voter of an unfinished exchange may still take it for a spare. So the
-                // old voter gets its vote back, and the number of voters stays the same.
-                if let Some(PendingChange { what: MemberChange::Exchange { old, .. }, .. }) = &self.change
+                // An operator who removes the new voter of an unfinished exchange may still take it
+                // for a spare. So the old voter gets its vote back, and the number of voters stays
+                // the same.
+                if let Some(PendingChange {
+                    what: MemberChange::Exchange { old, .. },
+                    ..
+                }) = &self.change
                     && let Some(old) = self.members.get_mut(old)
                 {
                     old.voter = true;
@@ -369,28 +442,49 @@ impl Catalogue {
                 leaving.insert(*old);
                 leaving.remove(new);
                 self.removed.remove(new);
-                self.members.insert(*new, MemberRecord { member: member.clone(), voter, zone });
+                self.members.insert(
+                    *new,
+                    MemberRecord {
+                        member: member.clone(),
+                        voter,
+                        zone,
+                    },
+                );
             }
             MemberChange::SetAddress { node, member } => match self.members.get_mut(node) {
                 Some(record) => record.member = member.clone(),
                 None => return invalid("that node is not a member"),
             },
-            MemberChange::Exchange { .. } => return invalid("only the cluster itself makes a voter a spare"),
+            MemberChange::Exchange { .. } => {
+                return invalid("only the cluster itself makes a voter a spare");
+            }
         }
         self.begin_change(position, what, leaving);
         Ok(())
     }
 
     /// Makes every group follow `members`, which the entry at `position` has changed.
-    pub(super) fn begin_change(&mut self, position: u64, what: MemberChange, leaving: BTreeSet<u64>) {
+    pub(super) fn begin_change(
+        &mut self,
+        position: u64,
+        what: MemberChange,
+        leaving: BTreeSet<u64>,
+    ) {
         self.await_no_member();
         let groups = self.journals.keys().copied().chain([0]).collect();
-        self.change = Some(PendingChange { id: position, what, groups, leaving });
+        self.change = Some(PendingChange {
+            id: position,
+            what,
+            groups,
+            leaving,
+        });
         self.changed_at = position;
     }
 
     fn reconciled(&mut self, change_id: u64, group_id: u64) {
-        let Some(change) = &mut self.change else { return };
+        let Some(change) = &mut self.change else {
+            return;
+        };
         if change.id != change_id {
             return;
         }
@@ -413,14 +507,17 @@ fn check_retention(policy: TrimPolicy, retention: Retention) -> Result<(), Refus
     Err(Refused::Invalid(why.to_owned()))
 }
 
-/// Whether `change` may take the place of `pending`, the change that is under way. An operator may remove or replace a
-/// node that `pending` waits for, or change that node's address, because `pending` would never end if the node is dead.
-/// A promotion or an exchange waits for its new voter. A removal waits for a majority of the remaining
-/// voters, so it may be waiting for any node. So may a change of an address, which must stay correctable. Displacing a
-/// change is safe because the membership reconciler brings a group to the catalogue's members from any state.
+/// Whether `change` may take the place of `pending`, the change that is under way. An operator may
+/// remove or replace a node that `pending` waits for, or change that node's address, because
+/// `pending` would never end if the node is dead. A promotion or an exchange waits for its new
+/// voter. A removal waits for a majority of the remaining voters, so it may be waiting for any
+/// node. So may a change of an address, which must stay correctable. Displacing a change is safe
+/// because the membership reconciler brings a group to the catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
     use MemberChange::{AddLearner, Exchange, Promote, Remove, Replace, SetAddress};
-    let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) = change else {
+    let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) =
+        change
+    else {
         return false;
     };
     match pending {
@@ -447,17 +544,42 @@ mod tests {
 
     fn create(catalogue: &mut Catalogue, position: u64, name: &str) -> Outcome {
         let voters = catalogue.founders();
-        let record = JournalRecord { name: name.into(), voters, ..JournalRecord::default() };
+        let record = JournalRecord {
+            name: name.into(),
+            voters,
+            ..JournalRecord::default()
+        };
         catalogue.apply(position, &Command::CreateJournal(record))
     }
 
     #[test]
     fn create_is_idempotent_and_a_deleted_name_gets_a_new_id() {
         let mut catalogue = three();
-        assert_eq!(create(&mut catalogue, 5, "a"), Outcome::Journal { id: 5, created: true });
-        assert_eq!(create(&mut catalogue, 6, "a"), Outcome::Journal { id: 5, created: false });
-        assert_eq!(catalogue.apply(7, &Command::DeleteJournal { id: 5 }), Outcome::Done);
-        assert_eq!(create(&mut catalogue, 8, "a"), Outcome::Journal { id: 8, created: true });
+        assert_eq!(
+            create(&mut catalogue, 5, "a"),
+            Outcome::Journal {
+                id: 5,
+                created: true
+            }
+        );
+        assert_eq!(
+            create(&mut catalogue, 6, "a"),
+            Outcome::Journal {
+                id: 5,
+                created: false
+            }
+        );
+        assert_eq!(
+            catalogue.apply(7, &Command::DeleteJournal { id: 5 }),
+            Outcome::Done
+        );
+        assert_eq!(
+            create(&mut catalogue, 8, "a"),
+            Outcome::Journal {
+                id: 8,
+                created: true
+            }
+        );
     }
 
     #[test]
@@ -466,86 +588,207 @@ mod tests {
         create(&mut catalogue, 5, "a");
         create(&mut catalogue, 6, "b");
         let child = |catalogue: &Catalogue, name: &str, parent| {
-            let record =
-                JournalRecord { name: name.into(), voters: catalogue.founders(), parent, ..Default::default() };
+            let record = JournalRecord {
+                name: name.into(),
+                voters: catalogue.founders(),
+                parent,
+                ..Default::default()
+            };
             Command::CreateJournal(record)
         };
         let of_a = child(&catalogue, "x", 5);
         let of_none = child(&catalogue, "y", 4);
         let of_child = child(&catalogue, "z", 7);
-        assert_eq!(catalogue.apply(7, &of_a), Outcome::Journal { id: 7, created: true });
-        assert_eq!(catalogue.apply(8, &of_none), Outcome::Refused(Refused::NoSuchJournal));
-        assert!(matches!(catalogue.apply(9, &of_child), Outcome::Refused(Refused::Invalid(_))));
-        assert_eq!([5, 6, 7, 8].map(|id| catalogue.name_for_rules(id)), [Some("a"), Some("b"), Some("a"), None]);
-        catalogue.apply(10, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        assert_eq!(catalogue.apply(11, &Command::DeleteJournal { id: 5 }), Outcome::Done);
+        assert_eq!(
+            catalogue.apply(7, &of_a),
+            Outcome::Journal {
+                id: 7,
+                created: true
+            }
+        );
+        assert_eq!(
+            catalogue.apply(8, &of_none),
+            Outcome::Refused(Refused::NoSuchJournal)
+        );
+        assert!(matches!(
+            catalogue.apply(9, &of_child),
+            Outcome::Refused(Refused::Invalid(_))
+        ));
+        assert_eq!(
+            [5, 6, 7, 8].map(|id| catalogue.name_for_rules(id)),
+            [Some("a"), Some("b"), Some("a"), None]
+        );
+        catalogue.apply(
+            10,
+            &Command::ChangeMembers(MemberChange::AddLearner {
+                node: 4,
+                member: member("d"),
+            }),
+        );
+        assert_eq!(
+            catalogue.apply(11, &Command::DeleteJournal { id: 5 }),
+            Outcome::Done
+        );
         assert_eq!(catalogue.journals.keys().collect::<Vec<_>>(), [&6]);
-        assert_eq!(catalogue.change.unwrap().groups, [0, 6].into(), "a change must not wait for a deleted journal");
+        assert_eq!(
+            catalogue.change.unwrap().groups,
+            [0, 6].into(),
+            "a change must not wait for a deleted journal"
+        );
     }
 
     #[test]
     fn create_finds_an_existing_journal_by_name() {
         let mut catalogue = three();
         let at = |catalogue: &Catalogue, first| {
-            let record = JournalRecord { name: "a".into(), voters: catalogue.founders(), first, ..Default::default() };
+            let record = JournalRecord {
+                name: "a".into(),
+                voters: catalogue.founders(),
+                first,
+                ..Default::default()
+            };
             Command::CreateJournal(record)
         };
         let anywhere = at(&catalogue, 0);
         let here = at(&catalogue, 70);
         let there = at(&catalogue, 71);
-        assert_eq!(catalogue.apply(5, &here), Outcome::Journal { id: 5, created: true });
+        assert_eq!(
+            catalogue.apply(5, &here),
+            Outcome::Journal {
+                id: 5,
+                created: true
+            }
+        );
         for same in [anywhere, here] {
-            assert_eq!(catalogue.apply(6, &same), Outcome::Journal { id: 5, created: false });
+            assert_eq!(
+                catalogue.apply(6, &same),
+                Outcome::Journal {
+                    id: 5,
+                    created: false
+                }
+            );
         }
-        assert_eq!(catalogue.apply(7, &there), Outcome::Refused(Refused::Exists));
-        let nowhere = JournalRecord { name: "b".into(), first: u64::MAX, ..Default::default() };
-        assert!(matches!(catalogue.apply(8, &Command::CreateJournal(nowhere)), Outcome::Refused(Refused::Invalid(_))));
+        assert_eq!(
+            catalogue.apply(7, &there),
+            Outcome::Refused(Refused::Exists)
+        );
+        let nowhere = JournalRecord {
+            name: "b".into(),
+            first: u64::MAX,
+            ..Default::default()
+        };
+        assert!(matches!(
+            catalogue.apply(8, &Command::CreateJournal(nowhere)),
+            Outcome::Refused(Refused::Invalid(_))
+        ));
     }
 
     #[test]
     fn a_checkpointed_journal_never_gets_a_limit() {
         let mut catalogue = three();
-        let retention = Retention { age_seconds: 60, bytes: 0 };
+        let retention = Retention {
+            age_seconds: 60,
+            bytes: 0,
+        };
         let voters = catalogue.founders();
         let policy = TrimPolicy::Checkpointed;
-        let plain = JournalRecord { name: "k".into(), voters, policy, ..JournalRecord::default() };
-        let limited = JournalRecord { retention, ..plain.clone() };
+        let plain = JournalRecord {
+            name: "k".into(),
+            voters,
+            policy,
+            ..JournalRecord::default()
+        };
+        let limited = JournalRecord {
+            retention,
+            ..plain.clone()
+        };
         let is_refused = |outcome| matches!(outcome, Outcome::Refused(Refused::Invalid(_)));
-        assert!(is_refused(catalogue.apply(4, &Command::CreateJournal(limited.clone()))));
+        assert!(is_refused(
+            catalogue.apply(4, &Command::CreateJournal(limited.clone()))
+        ));
         catalogue.apply(5, &Command::CreateJournal(plain));
-        assert!(is_refused(catalogue.apply(6, &Command::SetRetention { id: 5, retention })));
-        catalogue.apply(7, &Command::BeginFilling { record: limited, holder: 5 });
-        catalogue.apply(8, &Command::Publish { id: 7, holder: 5, superseded: Superseded::default() });
+        assert!(is_refused(
+            catalogue.apply(6, &Command::SetRetention { id: 5, retention })
+        ));
+        catalogue.apply(
+            7,
+            &Command::BeginFilling {
+                record: limited,
+                holder: 5,
+            },
+        );
+        catalogue.apply(
+            8,
+            &Command::Publish {
+                id: 7,
+                holder: 5,
+                superseded: Superseded::default(),
+            },
+        );
         assert_eq!(catalogue.holder("k"), 7);
-        assert!(catalogue.journals.values().all(|record| !record.retention.has_limit()));
+        assert!(
+            catalogue
+                .journals
+                .values()
+                .all(|record| !record.retention.has_limit())
+        );
     }
 
     #[test]
     fn create_is_refused_until_the_members_are_recorded() {
         let mut catalogue = Catalogue::default();
-        assert_eq!(create(&mut catalogue, 1, "early"), Outcome::Refused(Refused::OtherMembers));
-        let asked =
-            |voters| Command::CreateJournal(JournalRecord { name: "late".into(), voters, ..JournalRecord::default() });
+        assert_eq!(
+            create(&mut catalogue, 1, "early"),
+            Outcome::Refused(Refused::OtherMembers)
+        );
+        let asked = |voters| {
+            Command::CreateJournal(JournalRecord {
+                name: "late".into(),
+                voters,
+                ..JournalRecord::default()
+            })
+        };
         let early = asked(catalogue.founders());
         let mut catalogue = three();
-        assert_eq!(catalogue.apply(2, &early), Outcome::Refused(Refused::OtherMembers));
+        assert_eq!(
+            catalogue.apply(2, &early),
+            Outcome::Refused(Refused::OtherMembers)
+        );
         assert!(catalogue.journals.is_empty());
         let again = asked(catalogue.founders());
-        assert_eq!(catalogue.apply(3, &again), Outcome::Journal { id: 3, created: true });
+        assert_eq!(
+            catalogue.apply(3, &again),
+            Outcome::Journal {
+                id: 3,
+                created: true
+            }
+        );
     }
 
     #[test]
     fn a_change_ends_when_the_last_group_has_completed_it() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
-        let add = Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") });
+        let add = Command::ChangeMembers(MemberChange::AddLearner {
+            node: 4,
+            member: member("d"),
+        });
         assert_eq!(catalogue.apply(6, &add), Outcome::ChangeRecorded { id: 6 });
         let other = Command::ChangeMembers(MemberChange::Remove { node: 1 });
-        assert_eq!(catalogue.apply(7, &other), Outcome::Refused(Refused::ChangeUnderWay(6)));
+        assert_eq!(
+            catalogue.apply(7, &other),
+            Outcome::Refused(Refused::ChangeUnderWay(6))
+        );
         create(&mut catalogue, 8, "b");
         for group_id in [0, 5, 8] {
             assert!(catalogue.change.is_some());
-            catalogue.apply(9, &Command::ChangeReconciled { change_id: 6, group_id });
+            catalogue.apply(
+                9,
+                &Command::ChangeReconciled {
+                    change_id: 6,
+                    group_id,
+                },
+            );
         }
         assert_eq!(catalogue.change, None);
     }
@@ -554,57 +797,170 @@ mod tests {
     fn a_new_journal_does_not_wait_for_a_member_change() {
         let mut catalogue = three();
         let founders = |catalogue: &Catalogue| catalogue.founders().into_keys().collect::<Vec<_>>();
-        catalogue.apply(5, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
-        catalogue.apply(7, &Command::ChangeMembers(MemberChange::Promote { node: 4 }));
+        catalogue.apply(
+            5,
+            &Command::ChangeMembers(MemberChange::AddLearner {
+                node: 4,
+                member: member("d"),
+            }),
+        );
+        catalogue.apply(
+            6,
+            &Command::ChangeReconciled {
+                change_id: 5,
+                group_id: 0,
+            },
+        );
+        catalogue.apply(
+            7,
+            &Command::ChangeMembers(MemberChange::Promote { node: 4 }),
+        );
         assert_eq!(founders(&catalogue), [1, 2, 3]);
-        assert_eq!(create(&mut catalogue, 8, "a"), Outcome::Journal { id: 8, created: true });
-        catalogue.apply(9, &Command::ChangeReconciled { change_id: 7, group_id: 0 });
-        assert_eq!(founders(&catalogue), [1, 2, 3], "journal 8 has not completed the promotion yet");
-        catalogue.apply(10, &Command::ChangeReconciled { change_id: 7, group_id: 8 });
+        assert_eq!(
+            create(&mut catalogue, 8, "a"),
+            Outcome::Journal {
+                id: 8,
+                created: true
+            }
+        );
+        catalogue.apply(
+            9,
+            &Command::ChangeReconciled {
+                change_id: 7,
+                group_id: 0,
+            },
+        );
+        assert_eq!(
+            founders(&catalogue),
+            [1, 2, 3],
+            "journal 8 has not completed the promotion yet"
+        );
+        catalogue.apply(
+            10,
+            &Command::ChangeReconciled {
+                change_id: 7,
+                group_id: 8,
+            },
+        );
         assert_eq!(founders(&catalogue), [1, 2, 3, 4]);
     }
 
     #[test]
     fn removing_the_new_voter_cancels_its_change() {
         let mut catalogue = three();
-        catalogue.apply(5, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
-        catalogue.apply(7, &Command::ChangeMembers(MemberChange::Promote { node: 4 }));
+        catalogue.apply(
+            5,
+            &Command::ChangeMembers(MemberChange::AddLearner {
+                node: 4,
+                member: member("d"),
+            }),
+        );
+        catalogue.apply(
+            6,
+            &Command::ChangeReconciled {
+                change_id: 5,
+                group_id: 0,
+            },
+        );
+        catalogue.apply(
+            7,
+            &Command::ChangeMembers(MemberChange::Promote { node: 4 }),
+        );
         let remove = |node| Command::ChangeMembers(MemberChange::Remove { node });
-        assert_eq!(catalogue.apply(8, &remove(1)), Outcome::Refused(Refused::ChangeUnderWay(7)));
-        assert_eq!(catalogue.apply(9, &remove(4)), Outcome::ChangeRecorded { id: 9 });
+        assert_eq!(
+            catalogue.apply(8, &remove(1)),
+            Outcome::Refused(Refused::ChangeUnderWay(7))
+        );
+        assert_eq!(
+            catalogue.apply(9, &remove(4)),
+            Outcome::ChangeRecorded { id: 9 }
+        );
         assert!(!catalogue.members.contains_key(&4));
     }
 
     #[test]
     fn a_pending_voter_change_can_be_cancelled() {
         let mut catalogue = three();
-        catalogue.apply(5, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
-        catalogue.apply(7, &Command::ChangeMembers(MemberChange::Promote { node: 4 }));
-        let moved = Command::ChangeMembers(MemberChange::SetAddress { node: 4, member: member("e") });
-        assert_eq!(catalogue.apply(8, &moved), Outcome::ChangeRecorded { id: 8 });
-        assert_eq!(catalogue.founders().into_keys().collect::<Vec<_>>(), [1, 2, 3]);
+        catalogue.apply(
+            5,
+            &Command::ChangeMembers(MemberChange::AddLearner {
+                node: 4,
+                member: member("d"),
+            }),
+        );
+        catalogue.apply(
+            6,
+            &Command::ChangeReconciled {
+                change_id: 5,
+                group_id: 0,
+            },
+        );
+        catalogue.apply(
+            7,
+            &Command::ChangeMembers(MemberChange::Promote { node: 4 }),
+        );
+        let moved = Command::ChangeMembers(MemberChange::SetAddress {
+            node: 4,
+            member: member("e"),
+        });
+        assert_eq!(
+            catalogue.apply(8, &moved),
+            Outcome::ChangeRecorded { id: 8 }
+        );
+        assert_eq!(
+            catalogue.founders().into_keys().collect::<Vec<_>>(),
+            [1, 2, 3]
+        );
         let remove = Command::ChangeMembers(MemberChange::Remove { node: 4 });
-        assert_eq!(catalogue.apply(9, &remove), Outcome::ChangeRecorded { id: 9 });
+        assert_eq!(
+            catalogue.apply(9, &remove),
+            Outcome::ChangeRecorded { id: 9 }
+        );
     }
 
     #[test]
     fn a_new_voter_that_dies_while_joining_can_be_replaced() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
-        let replace = |old, new, name| MemberChange::Replace { old, new, member: member(name) };
+        let replace = |old, new, name| MemberChange::Replace {
+            old,
+            new,
+            member: member(name),
+        };
         catalogue.apply(6, &Command::ChangeMembers(replace(2, 9, "b2")));
-        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 5 });
+        catalogue.apply(
+            7,
+            &Command::ChangeReconciled {
+                change_id: 6,
+                group_id: 5,
+            },
+        );
         let other = Command::ChangeMembers(replace(3, 8, "c2"));
-        assert_eq!(catalogue.apply(8, &other), Outcome::Refused(Refused::ChangeUnderWay(6)));
+        assert_eq!(
+            catalogue.apply(8, &other),
+            Outcome::Refused(Refused::ChangeUnderWay(6))
+        );
         let again = Command::ChangeMembers(replace(9, 10, "b3"));
-        assert_eq!(catalogue.apply(9, &again), Outcome::ChangeRecorded { id: 9 });
-        assert_eq!(catalogue.founders().into_keys().collect::<Vec<_>>(), [1, 3, 10]);
-        assert!(!catalogue.removed.contains(&2), "it still votes in `system`");
+        assert_eq!(
+            catalogue.apply(9, &again),
+            Outcome::ChangeRecorded { id: 9 }
+        );
+        assert_eq!(
+            catalogue.founders().into_keys().collect::<Vec<_>>(),
+            [1, 3, 10]
+        );
+        assert!(
+            !catalogue.removed.contains(&2),
+            "it still votes in `system`"
+        );
         for group_id in [0, 5] {
-            catalogue.apply(10, &Command::ChangeReconciled { change_id: 9, group_id });
+            catalogue.apply(
+                10,
+                &Command::ChangeReconciled {
+                    change_id: 9,
+                    group_id,
+                },
+            );
         }
         assert!(catalogue.removed.contains(&2) && catalogue.removed.contains(&9));
     }
@@ -612,10 +968,25 @@ mod tests {
     #[test]
     fn replacing_a_voter_can_be_reverted() {
         let mut catalogue = three();
-        let replace = |old, new, name| Command::ChangeMembers(MemberChange::Replace { old, new, member: member(name) });
+        let replace = |old, new, name| {
+            Command::ChangeMembers(MemberChange::Replace {
+                old,
+                new,
+                member: member(name),
+            })
+        };
         catalogue.apply(5, &replace(2, 9, "b2"));
-        assert_eq!(catalogue.apply(6, &replace(9, 2, "b")), Outcome::ChangeRecorded { id: 6 });
-        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
+        assert_eq!(
+            catalogue.apply(6, &replace(9, 2, "b")),
+            Outcome::ChangeRecorded { id: 6 }
+        );
+        catalogue.apply(
+            7,
+            &Command::ChangeReconciled {
+                change_id: 6,
+                group_id: 0,
+            },
+        );
         assert_eq!(catalogue.members, three().members);
         assert_eq!(catalogue.removed, [9].into());
     }
@@ -624,28 +995,63 @@ mod tests {
     fn a_replaced_quarantined_node_is_forgotten() {
         let mut catalogue = three();
         catalogue.apply(5, &Command::Quarantine { node: 2 });
-        let replace = MemberChange::Replace { old: 2, new: 9, member: member("b2") };
+        let replace = MemberChange::Replace {
+            old: 2,
+            new: 9,
+            member: member("b2"),
+        };
         catalogue.apply(6, &Command::ChangeMembers(replace));
         assert!(catalogue.quarantined.contains(&2));
-        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
+        catalogue.apply(
+            7,
+            &Command::ChangeReconciled {
+                change_id: 6,
+                group_id: 0,
+            },
+        );
         assert!(catalogue.quarantined.is_empty());
-        assert_eq!(catalogue.founders().into_keys().collect::<Vec<_>>(), [1, 3, 9]);
+        assert_eq!(
+            catalogue.founders().into_keys().collect::<Vec<_>>(),
+            [1, 3, 9]
+        );
     }
 
     #[test]
     fn a_node_has_left_when_every_group_removed_it() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
-        let replace = MemberChange::Replace { old: 2, new: 9, member: member("b2") };
+        let replace = MemberChange::Replace {
+            old: 2,
+            new: 9,
+            member: member("b2"),
+        };
         catalogue.apply(6, &Command::ChangeMembers(replace));
-        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 5 });
-        assert!(!catalogue.removed.contains(&2), "it still votes in `system`");
-        catalogue.apply(8, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
+        catalogue.apply(
+            7,
+            &Command::ChangeReconciled {
+                change_id: 6,
+                group_id: 5,
+            },
+        );
+        assert!(
+            !catalogue.removed.contains(&2),
+            "it still votes in `system`"
+        );
+        catalogue.apply(
+            8,
+            &Command::ChangeReconciled {
+                change_id: 6,
+                group_id: 0,
+            },
+        );
         assert!(catalogue.removed.contains(&2));
         assert!(!catalogue.removed.contains(&9) && !catalogue.removed.contains(&1));
         assert!(!catalogue.removed.contains(&77), "it was never a member");
 
-        let back = MemberChange::AddLearner { node: 2, member: member("b") };
+        let back = MemberChange::AddLearner {
+            node: 2,
+            member: member("b"),
+        };
         catalogue.apply(9, &Command::ChangeMembers(back));
         assert!(!catalogue.removed.contains(&2));
     }
@@ -655,31 +1061,66 @@ mod tests {
         let mut catalogue = three();
         let remove = |node| Command::ChangeMembers(MemberChange::Remove { node });
         catalogue.apply(5, &remove(3));
-        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
+        catalogue.apply(
+            6,
+            &Command::ChangeReconciled {
+                change_id: 5,
+                group_id: 0,
+            },
+        );
         catalogue.apply(7, &remove(2));
         assert_eq!(catalogue.removed, [3].into());
-        catalogue.apply(8, &Command::ChangeReconciled { change_id: 7, group_id: 0 });
+        catalogue.apply(
+            8,
+            &Command::ChangeReconciled {
+                change_id: 7,
+                group_id: 0,
+            },
+        );
         assert_eq!(catalogue.removed, [2, 3].into());
     }
 
     #[test]
     fn the_level_rises_only_if_all_present_members_know_it() {
         let mut catalogue = three();
-        let raise = |level, members: [u64; 3]| Command::RaiseLevel { level, members: members.into() };
-        assert_eq!(catalogue.apply(5, &raise(2, [1, 2, 4])), Outcome::Refused(Refused::OtherMembers));
+        let raise = |level, members: [u64; 3]| Command::RaiseLevel {
+            level,
+            members: members.into(),
+        };
+        assert_eq!(
+            catalogue.apply(5, &raise(2, [1, 2, 4])),
+            Outcome::Refused(Refused::OtherMembers)
+        );
         assert_eq!(catalogue.level, 1);
         assert_eq!(catalogue.apply(6, &raise(3, [1, 2, 3])), Outcome::Done);
         assert_eq!(catalogue.apply(7, &raise(2, [1, 2, 3])), Outcome::Done);
         assert_eq!(catalogue.level, 3);
-        catalogue.apply(8, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        assert_eq!(catalogue.apply(9, &raise(4, [1, 2, 3])), Outcome::Refused(Refused::OtherMembers));
+        catalogue.apply(
+            8,
+            &Command::ChangeMembers(MemberChange::AddLearner {
+                node: 4,
+                member: member("d"),
+            }),
+        );
+        assert_eq!(
+            catalogue.apply(9, &raise(4, [1, 2, 3])),
+            Outcome::Refused(Refused::OtherMembers)
+        );
     }
 
     #[test]
     fn the_last_voter_cannot_be_removed() {
         let mut catalogue = Catalogue::default();
-        catalogue.apply(1, &Command::Found { members: [(1, member("a"))].into() });
+        catalogue.apply(
+            1,
+            &Command::Found {
+                members: [(1, member("a"))].into(),
+            },
+        );
         let remove = Command::ChangeMembers(MemberChange::Remove { node: 1 });
-        assert!(matches!(catalogue.apply(2, &remove), Outcome::Refused(Refused::Invalid(_))));
+        assert!(matches!(
+            catalogue.apply(2, &remove),
+            Outcome::Refused(Refused::Invalid(_))
+        ));
     }
 }

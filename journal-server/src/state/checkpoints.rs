@@ -1,16 +1,17 @@
-//! Checkpoints in the catalogue: which ones a journal has, which of them are kept, and how far they allow the journal
-//! to be trimmed.
+//! Checkpoints in the catalogue: which ones a journal has, which of them are kept, and how far they
+//! allow the journal to be trimmed.
 //!
-//! A checkpoint is a journal of its own, a child of the journal that it belongs to. So replication, repair and changes
-//! of members treat a checkpoint like any other journal, and deleting a checkpoint frees its disk space at once. The
-//! catalogue alone decides which checkpoints exist. Beginning one is a compare-and-set: a writer must name the
-//! unfinished checkpoint that it replaces. The replaced checkpoint is deleted, so its writer cannot continue.
-//! No client can trim or delete a checkpoint.
+//! A checkpoint is a journal of its own, a child of the journal that it belongs to. So replication,
+//! repair and changes of members treat a checkpoint like any other journal, and deleting a
+//! checkpoint frees its disk space at once. The catalogue alone decides which checkpoints exist.
+//! Beginning one is a compare-and-set: a writer must name the unfinished checkpoint that it
+//! replaces. The replaced checkpoint is deleted, so its writer cannot continue. No client can trim
+//! or delete a checkpoint.
 //!
-//! The two newest registered checkpoints are kept, and the journal is trimmed only up to the older one. This lets a
-//! reader verify the newer one: the reader loads the older checkpoint, replays the journal up to the newer one, and
-//! compares the two states. As an exception, only the newest checkpoint is kept while writes are refused for lack of
-//! disk space.
+//! The two newest registered checkpoints are kept, and the journal is trimmed only up to the older
+//! one. This lets a reader verify the newer one: the reader loads the older checkpoint, replays the
+//! journal up to the newer one, and compares the two states. As an exception, only the newest
+//! checkpoint is kept while writes are refused for lack of disk space.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ pub struct Registered {
     /// The end of the checkpoint's own journal: the pieces are the entries below this position.
     pub end: u64,
     pub bytes: u64,
-    /// The content hash. The catalogue only stores it; the programs that read checkpoints compare it.
+    /// The content hash. The catalogue only stores it; the programs that read checkpoints compare
+    /// it.
     pub hash: [u8; 16],
     /// Milliseconds since 1970, by the clock of the node that proposed it.
     pub time_ms: u64,
@@ -51,35 +53,55 @@ pub struct BeginCheckpoint {
     /// The unfinished checkpoint that the new one replaces, or 0 if there is none.
     pub replaces: u64,
     pub bytes_max: u64,
-    /// The first voters of the checkpoint's own journal. As for every new journal, only they initialise its Raft group.
+    /// The first voters of the checkpoint's own journal. As for every new journal, only they
+    /// initialise its Raft group.
     pub voters: BTreeMap<u64, Member>,
     pub lineage: u64,
     pub time_ms: u64,
 }
 
 impl Catalogue {
-    /// The checkpoints of a journal, each with its id: first the registered ones, by position, then the unfinished one.
+    /// The checkpoints of a journal, each with its id: first the registered ones, by position, then
+    /// the unfinished one.
     pub fn checkpoints(&self, journal: u64) -> impl Iterator<Item = (u64, &Checkpoint)> {
-        // A checkpoint is a child of `journal`. It was created later and so has a higher id, which lets the search
-        // begin at `journal`.
-        let children = self.journals.range(journal..).filter(move |(_, record)| record.parent == journal);
+        // A checkpoint is a child of `journal`. It was created later and so has a higher id, which
+        // lets the search begin at `journal`.
+        let children = self
+            .journals
+            .range(journal..)
+            .filter(move |(_, record)| record.parent == journal);
         children.filter_map(|(id, record)| Some((*id, record.checkpoint.as_ref()?)))
     }
 
-    /// The position below which a journal may be trimmed, and the id of the checkpoint that replaces the trimmed
-    /// entries.
+    /// The position below which a journal may be trimmed, and the id of the checkpoint that
+    /// replaces the trimmed entries.
     pub fn trim_point(&self, journal: u64) -> Option<(u64, u64)> {
         let covered = self.journals.get(&journal)?.covered;
-        let covers = |it: &Checkpoint| it.registered.is_some_and(|registered| registered.position == covered);
-        self.checkpoints(journal).find(|(_, it)| covers(it)).map(|(id, _)| (covered, id))
+        let covers = |it: &Checkpoint| {
+            it.registered
+                .is_some_and(|registered| registered.position == covered)
+        };
+        self.checkpoints(journal)
+            .find(|(_, it)| covers(it))
+            .map(|(id, _)| (covered, id))
     }
 
-    /// The journals that could be trimmed further if only their newest registered checkpoint were kept.
+    /// The journals that could be trimmed further if only their newest registered checkpoint were
+    /// kept.
     pub fn trimmable_further(&self) -> Vec<u64> {
-        let registered = |journal| self.checkpoints(journal).filter_map(|(_, it)| it.registered);
+        let registered = |journal| {
+            self.checkpoints(journal)
+                .filter_map(|(_, it)| it.registered)
+        };
         let newest = |journal| registered(journal).last().map_or(0, |it| it.position);
-        let journals = self.journals.iter().filter(|(_, record)| record.parent == 0 && record.stage != Stage::Replaced);
-        journals.filter(|(id, record)| newest(**id) > record.covered).map(|(id, _)| *id).collect()
+        let journals = self
+            .journals
+            .iter()
+            .filter(|(_, record)| record.parent == 0 && record.stage != Stage::Replaced);
+        journals
+            .filter(|(id, record)| newest(**id) > record.covered)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     pub(super) fn begin_checkpoint(&mut self, position: u64, begin: &BeginCheckpoint) -> Outcome {
@@ -93,7 +115,9 @@ impl Catalogue {
             let why = "a journal that belongs to another one has no checkpoints";
             return Outcome::Refused(Refused::Invalid(why.to_owned()));
         }
-        let unfinished = self.checkpoints(begin.journal).find(|(_, it)| it.registered.is_none());
+        let unfinished = self
+            .checkpoints(begin.journal)
+            .find(|(_, it)| it.registered.is_none());
         let unfinished = unfinished.map_or(0, |(id, _)| id);
         if unfinished != begin.replaces {
             return Outcome::Refused(Refused::OtherCheckpoint(unfinished));
@@ -105,7 +129,11 @@ impl Catalogue {
             lineage: begin.lineage,
             first: 1,
             parent: begin.journal,
-            checkpoint: Some(Checkpoint { bytes_max: begin.bytes_max, begun_ms: begin.time_ms, registered: None }),
+            checkpoint: Some(Checkpoint {
+                bytes_max: begin.bytes_max,
+                begun_ms: begin.time_ms,
+                registered: None,
+            }),
             ..JournalRecord::default()
         };
         let outcome = self.add(position, record);
@@ -118,13 +146,19 @@ impl Catalogue {
     /// Idempotent by id: a repeated request changes nothing.
     pub(super) fn finish_checkpoint(&mut self, id: u64, registered: &Registered) -> Outcome {
         let record = self.journals.get(&id);
-        let Some((parent, checkpoint)) = record.and_then(|it| Some((it.parent, it.checkpoint.as_ref()?))) else {
+        let Some((parent, checkpoint)) =
+            record.and_then(|it| Some((it.parent, it.checkpoint.as_ref()?)))
+        else {
             return Outcome::Refused(Refused::NoSuchJournal);
         };
         if checkpoint.registered.is_some() {
             return Outcome::Done;
         }
-        let newest = self.checkpoints(parent).filter_map(|(_, it)| it.registered).last().map_or(0, |it| it.position);
+        let newest = self
+            .checkpoints(parent)
+            .filter_map(|(_, it)| it.registered)
+            .last()
+            .map_or(0, |it| it.position);
         if registered.position <= newest {
             let why = format!(
                 "a checkpoint at position {} covers no more than the last one, at {newest}",
@@ -132,21 +166,36 @@ impl Catalogue {
             );
             return Outcome::Refused(Refused::Invalid(why));
         }
-        if let Some(checkpoint) = self.journals.get_mut(&id).and_then(|record| record.checkpoint.as_mut()) {
+        if let Some(checkpoint) = self
+            .journals
+            .get_mut(&id)
+            .and_then(|record| record.checkpoint.as_mut())
+        {
             checkpoint.registered = Some(*registered);
         }
         self.keep_newest(parent, KEPT);
         Outcome::Done
     }
 
-    /// Keeps the `count` newest registered checkpoints of a journal, deletes the older ones, and allows the journal to
-    /// be trimmed up to the oldest one that is kept. Does nothing if fewer than `count` are registered.
+    /// Keeps the `count` newest registered checkpoints of a journal, deletes the older ones, and
+    /// allows the journal to be trimmed up to the oldest one that is kept. Does nothing if fewer
+    /// than `count` are registered.
     pub(super) fn keep_newest(&mut self, journal: u64, count: usize) {
-        let registered = self.checkpoints(journal).filter_map(|(id, it)| Some((id, it.registered?.position)));
+        let registered = self
+            .checkpoints(journal)
+            .filter_map(|(id, it)| Some((id, it.registered?.position)));
         let registered: Vec<(u64, u64)> = registered.collect();
-        let Some(surplus) = registered.len().checked_sub(count) else { return };
-        self.remove(|id, _| registered[..surplus].iter().any(|(deleted, _)| *deleted == id));
-        if let (Some((_, position)), Some(record)) = (registered.get(surplus), self.journals.get_mut(&journal)) {
+        let Some(surplus) = registered.len().checked_sub(count) else {
+            return;
+        };
+        self.remove(|id, _| {
+            registered[..surplus]
+                .iter()
+                .any(|(deleted, _)| *deleted == id)
+        });
+        if let (Some((_, position)), Some(record)) =
+            (registered.get(surplus), self.journals.get_mut(&journal))
+        {
             record.covered = *position;
         }
     }
@@ -166,9 +215,18 @@ mod tests {
         fn new() -> World {
             let member = Member::separate("a", "a:1");
             let mut world = World(Catalogue::default());
-            world.0.apply(1, &Command::Found { members: [(1, member)].into() });
+            world.0.apply(
+                1,
+                &Command::Found {
+                    members: [(1, member)].into(),
+                },
+            );
             let voters = world.0.founders();
-            let record = JournalRecord { name: "k8s".into(), voters, ..JournalRecord::default() };
+            let record = JournalRecord {
+                name: "k8s".into(),
+                voters,
+                ..JournalRecord::default()
+            };
             world.0.apply(JOURNAL, &Command::CreateJournal(record));
             world
         }
@@ -179,46 +237,99 @@ mod tests {
         }
 
         fn finish(&mut self, id: u64, position: u64) -> Outcome {
-            let registered = Registered { position, end: 3, bytes: 7, hash: [1; 16], time_ms: 2000 };
-            self.0.apply(99, &Command::FinishCheckpoint { id, registered })
+            let registered = Registered {
+                position,
+                end: 3,
+                bytes: 7,
+                hash: [1; 16],
+                time_ms: 2000,
+            };
+            self.0
+                .apply(99, &Command::FinishCheckpoint { id, registered })
         }
 
         /// The ids of all checkpoints, and the position below which the journal may be trimmed.
         fn kept(&self) -> (Vec<u64>, u64) {
-            let covered = self.0.trim_point(JOURNAL).map_or(0, |(position, _)| position);
-            assert_eq!(covered, self.0.journals[&JOURNAL].covered, "a checkpoint must replace the trimmed entries");
-            (self.0.checkpoints(JOURNAL).map(|(id, _)| id).collect(), covered)
+            let covered = self
+                .0
+                .trim_point(JOURNAL)
+                .map_or(0, |(position, _)| position);
+            assert_eq!(
+                covered, self.0.journals[&JOURNAL].covered,
+                "a checkpoint must replace the trimmed entries"
+            );
+            (
+                self.0.checkpoints(JOURNAL).map(|(id, _)| id).collect(),
+                covered,
+            )
         }
     }
 
     fn begin(journal: u64, replaces: u64, voters: BTreeMap<u64, Member>) -> BeginCheckpoint {
-        BeginCheckpoint { journal, replaces, bytes_max: 1 << 20, voters, lineage: 9, time_ms: 1000 }
+        BeginCheckpoint {
+            journal,
+            replaces,
+            bytes_max: 1 << 20,
+            voters,
+            lineage: 9,
+            time_ms: 1000,
+        }
     }
 
     #[test]
     fn a_new_checkpoint_must_name_the_unfinished_one() {
         let mut world = World::new();
-        assert_eq!(world.begin(10, 0), Outcome::Journal { id: 10, created: true });
+        assert_eq!(
+            world.begin(10, 0),
+            Outcome::Journal {
+                id: 10,
+                created: true
+            }
+        );
         assert_eq!(world.0.journals[&10].name, "k8s/checkpoint-10");
         assert_eq!(world.0.name_for_rules(10), Some("k8s"));
         for replaces in [0, 9] {
-            assert_eq!(world.begin(11, replaces), Outcome::Refused(Refused::OtherCheckpoint(10)));
+            assert_eq!(
+                world.begin(11, replaces),
+                Outcome::Refused(Refused::OtherCheckpoint(10))
+            );
         }
-        assert_eq!(world.begin(12, 10), Outcome::Journal { id: 12, created: true });
+        assert_eq!(
+            world.begin(12, 10),
+            Outcome::Journal {
+                id: 12,
+                created: true
+            }
+        );
         assert_eq!(world.kept().0, [12]);
-        // The writer of the replaced checkpoint 10 can neither finish it nor displace checkpoint 12.
-        assert_eq!(world.finish(10, 50), Outcome::Refused(Refused::NoSuchJournal));
-        assert_eq!(world.begin(13, 10), Outcome::Refused(Refused::OtherCheckpoint(12)));
+        // The writer of the replaced checkpoint 10 can neither finish it nor displace
+        // checkpoint 12.
+        assert_eq!(
+            world.finish(10, 50),
+            Outcome::Refused(Refused::NoSuchJournal)
+        );
+        assert_eq!(
+            world.begin(13, 10),
+            Outcome::Refused(Refused::OtherCheckpoint(12))
+        );
         // A checkpoint that was finished meanwhile cannot be replaced either.
         assert_eq!(world.finish(12, 50), Outcome::Done);
-        assert_eq!(world.begin(14, 12), Outcome::Refused(Refused::OtherCheckpoint(0)));
+        assert_eq!(
+            world.begin(14, 12),
+            Outcome::Refused(Refused::OtherCheckpoint(0))
+        );
     }
 
     #[test]
     fn two_checkpoints_are_kept_and_the_older_allows_the_trim() {
         let mut world = World::new();
-        // Columns: id and position of the finished checkpoint, the checkpoints kept afterwards, and the trim point.
-        let table = [(10, 100, vec![10], 0), (20, 200, vec![10, 20], 100), (30, 300, vec![20, 30], 200)];
+        // Columns: id and position of the finished checkpoint, the checkpoints kept afterwards, and
+        // the trim point.
+        let table = [
+            (10, 100, vec![10], 0),
+            (20, 200, vec![10, 20], 100),
+            (30, 300, vec![20, 30], 200),
+        ];
         for (id, position, kept, covered) in table {
             world.begin(id, 0);
             for _ in 0..2 {
@@ -228,7 +339,13 @@ mod tests {
         }
         world.begin(40, 0);
         for too_low in [0, 200, 300] {
-            assert!(matches!(world.finish(40, too_low), Outcome::Refused(Refused::Invalid(_))), "{too_low}");
+            assert!(
+                matches!(
+                    world.finish(40, too_low),
+                    Outcome::Refused(Refused::Invalid(_))
+                ),
+                "{too_low}"
+            );
         }
         assert_eq!(world.kept(), (vec![20, 30, 40], 200));
     }
@@ -239,13 +356,22 @@ mod tests {
         let keep = |world: &mut World| {
             let further = world.0.trimmable_further();
             let before = world.kept();
-            assert_eq!(world.0.apply(98, &Command::KeepNewestCheckpoint { journal: JOURNAL }), Outcome::Done);
+            assert_eq!(
+                world
+                    .0
+                    .apply(98, &Command::KeepNewestCheckpoint { journal: JOURNAL }),
+                Outcome::Done
+            );
             assert_eq!(further == [JOURNAL], world.kept() != before, "{further:?}");
             world.kept()
         };
         assert_eq!(keep(&mut world), (vec![], 0));
         world.begin(10, 0);
-        assert_eq!(keep(&mut world), (vec![10], 0), "an unfinished checkpoint must not allow a trim");
+        assert_eq!(
+            keep(&mut world),
+            (vec![10], 0),
+            "an unfinished checkpoint must not allow a trim"
+        );
         world.finish(10, 100);
         assert_eq!(keep(&mut world), (vec![10], 100));
         assert_eq!(keep(&mut world), (vec![10], 100));
@@ -261,10 +387,20 @@ mod tests {
         let mut world = World::new();
         world.begin(10, 0);
         let of_itself = Command::BeginCheckpoint(begin(10, 0, world.0.founders()));
-        assert!(matches!(world.0.apply(11, &of_itself), Outcome::Refused(Refused::Invalid(_))));
+        assert!(matches!(
+            world.0.apply(11, &of_itself),
+            Outcome::Refused(Refused::Invalid(_))
+        ));
         let of_none = Command::BeginCheckpoint(begin(4, 0, world.0.founders()));
-        assert_eq!(world.0.apply(12, &of_none), Outcome::Refused(Refused::NoSuchJournal));
-        assert_eq!(world.0.by_name("k8s/checkpoint-10"), None, "clients must not find a checkpoint by name");
+        assert_eq!(
+            world.0.apply(12, &of_none),
+            Outcome::Refused(Refused::NoSuchJournal)
+        );
+        assert_eq!(
+            world.0.by_name("k8s/checkpoint-10"),
+            None,
+            "clients must not find a checkpoint by name"
+        );
         world.0.apply(13, &Command::DeleteJournal { id: JOURNAL });
         assert!(world.0.journals.is_empty());
     }
@@ -274,11 +410,20 @@ mod tests {
         let mut world = World::new();
         world.begin(10, 0);
         let member = Member::separate("b", "b:1");
-        world.0.apply(11, &Command::ChangeMembers(MemberChange::AddLearner { node: 2, member }));
+        world.0.apply(
+            11,
+            &Command::ChangeMembers(MemberChange::AddLearner { node: 2, member }),
+        );
         world.begin(12, 10);
-        assert_eq!(world.0.change.as_ref().unwrap().groups, [0, JOURNAL, 12].into());
+        assert_eq!(
+            world.0.change.as_ref().unwrap().groups,
+            [0, JOURNAL, 12].into()
+        );
         let stale = begin(JOURNAL, 12, BTreeMap::new());
-        assert_eq!(world.0.apply(13, &Command::BeginCheckpoint(stale)), Outcome::Refused(Refused::OtherMembers));
+        assert_eq!(
+            world.0.apply(13, &Command::BeginCheckpoint(stale)),
+            Outcome::Refused(Refused::OtherMembers)
+        );
         assert_eq!(world.kept().0, [12]);
     }
 }

@@ -1,5 +1,5 @@
-//! Encodes and decodes control entries, and versions of a group's replicated state. Each encoded value includes the
-//! feature level that a node needs to read it.
+//! Encodes and decodes control entries, and versions of a group's replicated state. Each encoded
+//! value includes the feature level that a node needs to read it.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,9 @@ use prost::Message;
 use proto::{peer, state as wire};
 
 use super::{
-    BeginCheckpoint, Catalogue, Checkpoint, Command, ExchangeStep, FilledFrom, GroupState, Journal, JournalRecord,
-    Member, MemberChange, MemberRecord, PendingChange, Registered, Retention, Stage, Superseded, TrimPolicy,
+    BeginCheckpoint, Catalogue, Checkpoint, Command, ExchangeStep, FilledFrom, GroupState, Journal,
+    JournalRecord, Member, MemberChange, MemberRecord, PendingChange, Registered, Retention, Stage,
+    Superseded, TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -39,35 +40,60 @@ pub fn encode_command(command: &Command) -> Bytes {
     let level = command.level();
     let command = match command {
         Command::Trim { before } => Wire::Trim(wire::Trim { before: *before }),
-        Command::Found { members } => Wire::Found(wire::Found { members: members_out(members) }),
+        Command::Found { members } => Wire::Found(wire::Found {
+            members: members_out(members),
+        }),
         Command::CreateJournal(record) => Wire::Create(record_out(0, record)),
         Command::DeleteJournal { id } => Wire::Delete(wire::DeleteJournal { id: *id }),
         Command::Close => Wire::Close(wire::Close {}),
-        Command::BeginFilling { record, holder } => {
-            Wire::BeginFilling(wire::BeginFilling { record: Some(record_out(0, record)), holder: *holder })
-        }
-        Command::Publish { id, holder, superseded } => {
-            Wire::Publish(wire::Publish { id: *id, holder: *holder, superseded: superseded_out(superseded) })
-        }
+        Command::BeginFilling { record, holder } => Wire::BeginFilling(wire::BeginFilling {
+            record: Some(record_out(0, record)),
+            holder: *holder,
+        }),
+        Command::Publish {
+            id,
+            holder,
+            superseded,
+        } => Wire::Publish(wire::Publish {
+            id: *id,
+            holder: *holder,
+            superseded: superseded_out(superseded),
+        }),
         Command::AbandonFilling { id } => Wire::AbandonFilling(wire::DeleteJournal { id: *id }),
-        Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota { id: *id, quota_bytes: *quota_bytes }),
-        Command::SetRetention { id, retention } => {
-            Wire::Retention(wire::SetRetention { id: *id, retention: retention_out(*retention) })
-        }
+        Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota {
+            id: *id,
+            quota_bytes: *quota_bytes,
+        }),
+        Command::SetRetention { id, retention } => Wire::Retention(wire::SetRetention {
+            id: *id,
+            retention: retention_out(*retention),
+        }),
         Command::ChangeMembers(change) => Wire::Change(change_out(change)),
-        Command::AutomaticChange { change, after, step } => Wire::AutomaticChange(wire::AutomaticChange {
+        Command::AutomaticChange {
+            change,
+            after,
+            step,
+        } => Wire::AutomaticChange(wire::AutomaticChange {
             change: Some(change_out(change)),
             after: *after,
             step: Some(step_out(step)),
         }),
-        Command::SetZone { node, zone } => Wire::SetZone(wire::SetZone { node_id: *node, zone: zone.clone() }),
-        Command::ChangeReconciled { change_id, group_id } => {
-            Wire::Reconciled(wire::ChangeReconciled { change_id: *change_id, group_id: *group_id })
-        }
+        Command::SetZone { node, zone } => Wire::SetZone(wire::SetZone {
+            node_id: *node,
+            zone: zone.clone(),
+        }),
+        Command::ChangeReconciled {
+            change_id,
+            group_id,
+        } => Wire::Reconciled(wire::ChangeReconciled {
+            change_id: *change_id,
+            group_id: *group_id,
+        }),
         Command::Quarantine { node } => Wire::Quarantine(wire::Quarantine { node_id: *node }),
-        Command::RaiseLevel { level, members } => {
-            Wire::RaiseLevel(wire::RaiseLevel { level: *level, members: members.iter().copied().collect() })
-        }
+        Command::RaiseLevel { level, members } => Wire::RaiseLevel(wire::RaiseLevel {
+            level: *level,
+            members: members.iter().copied().collect(),
+        }),
         Command::BeginCheckpoint(begin) => Wire::BeginCheckpoint(wire::BeginCheckpoint {
             journal_id: begin.journal,
             replaces: begin.replaces,
@@ -77,13 +103,21 @@ pub fn encode_command(command: &Command) -> Bytes {
             time_ms: begin.time_ms,
         }),
         Command::FinishCheckpoint { id, registered } => {
-            Wire::FinishCheckpoint(wire::FinishCheckpoint { id: *id, registered: Some(registered_out(registered)) })
+            Wire::FinishCheckpoint(wire::FinishCheckpoint {
+                id: *id,
+                registered: Some(registered_out(registered)),
+            })
         }
-        Command::KeepNewestCheckpoint { journal } => {
-            Wire::KeepNewest(wire::KeepNewestCheckpoint { journal_id: *journal })
-        }
+        Command::KeepNewestCheckpoint { journal } => Wire::KeepNewest(wire::KeepNewestCheckpoint {
+            journal_id: *journal,
+        }),
     };
-    wire::Control { level, command: Some(command) }.encode_to_vec().into()
+    wire::Control {
+        level,
+        command: Some(command),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
@@ -92,65 +126,109 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
     if control.level > LEVEL {
         return Err(BadState::Level(control.level));
     }
-    Ok(match control.command.ok_or_else(|| missing("the command"))? {
-        Wire::Trim(trim) => Command::Trim { before: trim.before },
-        Wire::Found(found) => Command::Found { members: members_in(found.members) },
-        Wire::Create(record) => Command::CreateJournal(record_in(record)?),
-        Wire::Delete(delete) => Command::DeleteJournal { id: delete.id },
-        Wire::Close(_) => Command::Close,
-        Wire::BeginFilling(begin) => {
-            let record = record_in(begin.record.ok_or_else(|| missing("the filling"))?)?;
-            Command::BeginFilling { record, holder: begin.holder }
-        }
-        Wire::Publish(publish) => {
-            Command::Publish { id: publish.id, holder: publish.holder, superseded: superseded_in(publish.superseded) }
-        }
-        Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
-        Wire::Quota(quota) => Command::SetQuota { id: quota.id, quota_bytes: quota.quota_bytes },
-        Wire::Retention(set) => Command::SetRetention { id: set.id, retention: retention_in(set.retention) },
-        Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
-        Wire::AutomaticChange(wire::AutomaticChange { change, after, step }) => Command::AutomaticChange {
-            change: change_in(change.ok_or_else(|| missing("the change of members"))?)?,
-            after,
-            step: step_in(step.unwrap_or_default()),
+    Ok(
+        match control.command.ok_or_else(|| missing("the command"))? {
+            Wire::Trim(trim) => Command::Trim {
+                before: trim.before,
+            },
+            Wire::Found(found) => Command::Found {
+                members: members_in(found.members),
+            },
+            Wire::Create(record) => Command::CreateJournal(record_in(record)?),
+            Wire::Delete(delete) => Command::DeleteJournal { id: delete.id },
+            Wire::Close(_) => Command::Close,
+            Wire::BeginFilling(begin) => {
+                let record = record_in(begin.record.ok_or_else(|| missing("the filling"))?)?;
+                Command::BeginFilling {
+                    record,
+                    holder: begin.holder,
+                }
+            }
+            Wire::Publish(publish) => Command::Publish {
+                id: publish.id,
+                holder: publish.holder,
+                superseded: superseded_in(publish.superseded),
+            },
+            Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
+            Wire::Quota(quota) => Command::SetQuota {
+                id: quota.id,
+                quota_bytes: quota.quota_bytes,
+            },
+            Wire::Retention(set) => Command::SetRetention {
+                id: set.id,
+                retention: retention_in(set.retention),
+            },
+            Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
+            Wire::AutomaticChange(wire::AutomaticChange {
+                change,
+                after,
+                step,
+            }) => Command::AutomaticChange {
+                change: change_in(change.ok_or_else(|| missing("the change of members"))?)?,
+                after,
+                step: step_in(step.unwrap_or_default()),
+            },
+            Wire::SetZone(set) => Command::SetZone {
+                node: set.node_id,
+                zone: set.zone,
+            },
+            Wire::Reconciled(reconciled) => Command::ChangeReconciled {
+                change_id: reconciled.change_id,
+                group_id: reconciled.group_id,
+            },
+            Wire::Quarantine(quarantined) => Command::Quarantine {
+                node: quarantined.node_id,
+            },
+            Wire::RaiseLevel(raise) => Command::RaiseLevel {
+                level: raise.level,
+                members: raise.members.into_iter().collect(),
+            },
+            Wire::BeginCheckpoint(begin) => Command::BeginCheckpoint(BeginCheckpoint {
+                journal: begin.journal_id,
+                replaces: begin.replaces,
+                bytes_max: begin.bytes_max,
+                voters: members_in(begin.voters),
+                lineage: begin.lineage,
+                time_ms: begin.time_ms,
+            }),
+            Wire::FinishCheckpoint(finish) => {
+                let registered = finish
+                    .registered
+                    .ok_or_else(|| missing("the checkpoint's metadata"))?;
+                Command::FinishCheckpoint {
+                    id: finish.id,
+                    registered: registered_in(registered)?,
+                }
+            }
+            Wire::KeepNewest(keep) => Command::KeepNewestCheckpoint {
+                journal: keep.journal_id,
+            },
         },
-        Wire::SetZone(set) => Command::SetZone { node: set.node_id, zone: set.zone },
-        Wire::Reconciled(reconciled) => {
-            Command::ChangeReconciled { change_id: reconciled.change_id, group_id: reconciled.group_id }
-        }
-        Wire::Quarantine(quarantined) => Command::Quarantine { node: quarantined.node_id },
-        Wire::RaiseLevel(raise) => {
-            Command::RaiseLevel { level: raise.level, members: raise.members.into_iter().collect() }
-        }
-        Wire::BeginCheckpoint(begin) => Command::BeginCheckpoint(BeginCheckpoint {
-            journal: begin.journal_id,
-            replaces: begin.replaces,
-            bytes_max: begin.bytes_max,
-            voters: members_in(begin.voters),
-            lineage: begin.lineage,
-            time_ms: begin.time_ms,
-        }),
-        Wire::FinishCheckpoint(finish) => {
-            let registered = finish.registered.ok_or_else(|| missing("the checkpoint's metadata"))?;
-            Command::FinishCheckpoint { id: finish.id, registered: registered_in(registered)? }
-        }
-        Wire::KeepNewest(keep) => Command::KeepNewestCheckpoint { journal: keep.journal_id },
-    })
+    )
 }
 
-/// Encodes a version: the state, and next to it the Raft membership with the id of the entry that set it. This module
-/// only copies the membership; `raft/` interprets it.
-pub fn encode_version(state: &GroupState, membership: (Option<peer::LogId>, peer::Membership)) -> Bytes {
+/// Encodes a version: the state, and next to it the Raft membership with the id of the entry that
+/// set it. This module only copies the membership; `raft/` interprets it.
+pub fn encode_version(
+    state: &GroupState,
+    membership: (Option<peer::LogId>, peer::Membership),
+) -> Bytes {
     use wire::version::State as Wire;
     let state = match state {
-        GroupState::Journal(journal) => {
-            Wire::Journal(wire::JournalState { start: journal.start, closed_at: journal.closed_at.unwrap_or(0) })
-        }
+        GroupState::Journal(journal) => Wire::Journal(wire::JournalState {
+            start: journal.start,
+            closed_at: journal.closed_at.unwrap_or(0),
+        }),
         GroupState::Catalogue(catalogue) => Wire::Catalogue(catalogue_out(catalogue)),
     };
     let (membership_at, membership) = membership;
-    let version =
-        wire::Version { level: 1, state: Some(state), membership_at, membership: Some(membership), terms: vec![] };
+    let version = wire::Version {
+        level: 1,
+        state: Some(state),
+        membership_at,
+        membership: Some(membership),
+        terms: vec![],
+    };
     version.encode_to_vec().into()
 }
 
@@ -164,10 +242,14 @@ pub fn with_terms(version: &Bytes, terms: Vec<peer::TermStart>) -> Bytes {
 
 /// The terms in an encoded version.
 pub fn terms_of(version: &[u8]) -> Vec<peer::TermStart> {
-    wire::Version::decode(version).map(|version| version.terms).unwrap_or_default()
+    wire::Version::decode(version)
+        .map(|version| version.terms)
+        .unwrap_or_default()
 }
 
-pub fn decode_version(bytes: &[u8]) -> Result<(GroupState, Option<peer::LogId>, peer::Membership), BadState> {
+pub fn decode_version(
+    bytes: &[u8],
+) -> Result<(GroupState, Option<peer::LogId>, peer::Membership), BadState> {
     use wire::version::State as Wire;
     let version = wire::Version::decode(bytes)?;
     if version.level > LEVEL {
@@ -180,7 +262,11 @@ pub fn decode_version(bytes: &[u8]) -> Result<(GroupState, Option<peer::LogId>, 
         }),
         Wire::Catalogue(catalogue) => GroupState::Catalogue(catalogue_in(catalogue)?),
     };
-    Ok((state, version.membership_at, version.membership.unwrap_or_default()))
+    Ok((
+        state,
+        version.membership_at,
+        version.membership.unwrap_or_default(),
+    ))
 }
 
 fn policy_out(policy: TrimPolicy) -> u32 {
@@ -194,12 +280,17 @@ fn policy_in(policy: u32) -> Result<TrimPolicy, BadState> {
     match policy {
         1 => Ok(TrimPolicy::Free),
         2 => Ok(TrimPolicy::Checkpointed),
-        other => Err(BadState::Malformed(format!("no trim policy has number {other}"))),
+        other => Err(BadState::Malformed(format!(
+            "no trim policy has number {other}"
+        ))),
     }
 }
 
 fn retention_out(retention: Retention) -> Option<wire::Retention> {
-    retention.has_limit().then_some(wire::Retention { age_seconds: retention.age_seconds, bytes: retention.bytes })
+    retention.has_limit().then_some(wire::Retention {
+        age_seconds: retention.age_seconds,
+        bytes: retention.bytes,
+    })
 }
 
 fn retention_in(wire: Option<wire::Retention>) -> Retention {
@@ -225,15 +316,30 @@ fn stage_in(stage: u32) -> Result<Stage, BadState> {
 }
 
 pub fn member_out(node: u64, member: &Member) -> peer::Member {
-    peer::Member { node_id: node, name: member.name.clone(), address: member.address.clone(), kind: member.kind.into() }
+    peer::Member {
+        node_id: node,
+        name: member.name.clone(),
+        address: member.address.clone(),
+        kind: member.kind.into(),
+    }
 }
 
 pub fn member_in(member: peer::Member) -> (u64, Member) {
-    (member.node_id, Member { kind: member.kind(), name: member.name, address: member.address })
+    (
+        member.node_id,
+        Member {
+            kind: member.kind(),
+            name: member.name,
+            address: member.address,
+        },
+    )
 }
 
 fn members_out(members: &BTreeMap<u64, Member>) -> Vec<peer::Member> {
-    members.iter().map(|(node, member)| member_out(*node, member)).collect()
+    members
+        .iter()
+        .map(|(node, member)| member_out(*node, member))
+        .collect()
 }
 
 fn members_in(members: Vec<peer::Member>) -> BTreeMap<u64, Member> {
@@ -246,77 +352,152 @@ fn change_out(change: &MemberChange) -> wire::ChangeMembers {
         MemberChange::AddLearner { node, member } => Wire::AddLearner(member_out(*node, member)),
         MemberChange::Promote { node } => Wire::Promote(*node),
         MemberChange::Remove { node } => Wire::Remove(*node),
-        MemberChange::Replace { old, new, member } => {
-            Wire::Replace(wire::Replace { old_node: *old, new_member: Some(member_out(*new, member)) })
-        }
+        MemberChange::Replace { old, new, member } => Wire::Replace(wire::Replace {
+            old_node: *old,
+            new_member: Some(member_out(*new, member)),
+        }),
         MemberChange::SetAddress { node, member } => Wire::SetAddress(member_out(*node, member)),
-        MemberChange::Exchange { old, new } => Wire::Exchange(wire::Exchange { old_node: *old, new_node: *new }),
+        MemberChange::Exchange { old, new } => Wire::Exchange(wire::Exchange {
+            old_node: *old,
+            new_node: *new,
+        }),
     };
-    wire::ChangeMembers { change: Some(change) }
+    wire::ChangeMembers {
+        change: Some(change),
+    }
 }
 
 fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
     use wire::change_members::Change as Wire;
-    Ok(match change.change.ok_or_else(|| missing("the change of members"))? {
-        Wire::AddLearner(member) => {
-            let (node, member) = member_in(member);
-            MemberChange::AddLearner { node, member }
-        }
-        Wire::Promote(node) => MemberChange::Promote { node },
-        Wire::Remove(node) => MemberChange::Remove { node },
-        Wire::Replace(replace) => {
-            let (new, member) = member_in(replace.new_member.ok_or_else(|| missing("the new member"))?);
-            MemberChange::Replace { old: replace.old_node, new, member }
-        }
-        Wire::SetAddress(member) => {
-            let (node, member) = member_in(member);
-            MemberChange::SetAddress { node, member }
-        }
-        Wire::Exchange(exchange) => MemberChange::Exchange { old: exchange.old_node, new: exchange.new_node },
-    })
+    Ok(
+        match change
+            .change
+            .ok_or_else(|| missing("the change of members"))?
+        {
+            Wire::AddLearner(member) => {
+                let (node, member) = member_in(member);
+                MemberChange::AddLearner { node, member }
+            }
+            Wire::Promote(node) => MemberChange::Promote { node },
+            Wire::Remove(node) => MemberChange::Remove { node },
+            Wire::Replace(replace) => {
+                let (new, member) = member_in(
+                    replace
+                        .new_member
+                        .ok_or_else(|| missing("the new member"))?,
+                );
+                MemberChange::Replace {
+                    old: replace.old_node,
+                    new,
+                    member,
+                }
+            }
+            Wire::SetAddress(member) => {
+                let (node, member) = member_in(member);
+                MemberChange::SetAddress { node, member }
+            }
+            Wire::Exchange(exchange) => MemberChange::Exchange {
+                old: exchange.old_node,
+                new: exchange.new_node,
+            },
+        },
+    )
 }
 
 fn superseded_out(superseded: &Superseded) -> Option<wire::Superseded> {
-    let node = |(address, name)| peer::Member { name, address, ..peer::Member::default() };
+    let node = |(address, name)| peer::Member {
+        name,
+        address,
+        ..peer::Member::default()
+    };
     let Superseded { clusters, awaited } = superseded.clone();
-    (!clusters.is_empty()).then(|| wire::Superseded { clusters, awaited: awaited.into_iter().map(node).collect() })
+    (!clusters.is_empty()).then(|| wire::Superseded {
+        clusters,
+        awaited: awaited.into_iter().map(node).collect(),
+    })
 }
 
 fn superseded_in(wire: Option<wire::Superseded>) -> Superseded {
-    let Some(wire::Superseded { clusters, awaited }) = wire.filter(|it| !it.clusters.is_empty()) else {
+    let Some(wire::Superseded { clusters, awaited }) = wire.filter(|it| !it.clusters.is_empty())
+    else {
         return Superseded::default();
     };
-    Superseded { clusters, awaited: awaited.into_iter().map(|node| (node.address, node.name)).collect() }
+    Superseded {
+        clusters,
+        awaited: awaited
+            .into_iter()
+            .map(|node| (node.address, node.name))
+            .collect(),
+    }
 }
 
 fn step_out(step: &ExchangeStep) -> wire::ExchangeStep {
-    wire::ExchangeStep { time_ms: step.time_ms, text: step.text.clone() }
+    wire::ExchangeStep {
+        time_ms: step.time_ms,
+        text: step.text.clone(),
+    }
 }
 
 fn step_in(step: wire::ExchangeStep) -> ExchangeStep {
-    ExchangeStep { time_ms: step.time_ms, text: step.text }
+    ExchangeStep {
+        time_ms: step.time_ms,
+        text: step.text,
+    }
 }
 
 fn registered_out(registered: &Registered) -> wire::Registered {
-    let Registered { position, end, bytes, hash, time_ms } = *registered;
-    wire::Registered { position, end, bytes, hash: Bytes::copy_from_slice(&hash), time_ms }
+    let Registered {
+        position,
+        end,
+        bytes,
+        hash,
+        time_ms,
+    } = *registered;
+    wire::Registered {
+        position,
+        end,
+        bytes,
+        hash: Bytes::copy_from_slice(&hash),
+        time_ms,
+    }
 }
 
 fn registered_in(wire: wire::Registered) -> Result<Registered, BadState> {
-    let wire::Registered { position, end, bytes, hash, time_ms } = wire;
+    let wire::Registered {
+        position,
+        end,
+        bytes,
+        hash,
+        time_ms,
+    } = wire;
     let hash = <[u8; 16]>::try_from(&hash[..]);
-    let hash = hash.map_err(|_| BadState::Malformed("the content hash is not 16 bytes long".to_owned()))?;
-    Ok(Registered { position, end, bytes, hash, time_ms })
+    let hash =
+        hash.map_err(|_| BadState::Malformed("the content hash is not 16 bytes long".to_owned()))?;
+    Ok(Registered {
+        position,
+        end,
+        bytes,
+        hash,
+        time_ms,
+    })
 }
 
 fn checkpoint_out(checkpoint: &Checkpoint) -> wire::CheckpointRecord {
     let registered = checkpoint.registered.as_ref().map(registered_out);
-    wire::CheckpointRecord { bytes_max: checkpoint.bytes_max, begun_ms: checkpoint.begun_ms, registered }
+    wire::CheckpointRecord {
+        bytes_max: checkpoint.bytes_max,
+        begun_ms: checkpoint.begun_ms,
+        registered,
+    }
 }
 
 fn checkpoint_in(wire: wire::CheckpointRecord) -> Result<Checkpoint, BadState> {
     let registered = wire.registered.map(registered_in).transpose()?;
-    Ok(Checkpoint { bytes_max: wire.bytes_max, begun_ms: wire.begun_ms, registered })
+    Ok(Checkpoint {
+        bytes_max: wire.bytes_max,
+        begun_ms: wire.begun_ms,
+        registered,
+    })
 }
 
 fn record_out(id: u64, record: &JournalRecord) -> wire::JournalRecord {
@@ -334,7 +515,9 @@ fn record_out(id: u64, record: &JournalRecord) -> wire::JournalRecord {
         checkpoint: record.checkpoint.as_ref().map(checkpoint_out),
         stage: stage_out(record.stage),
         replaces: record.replaces.clone(),
-        filled_from: record.filled_from.map(|FilledFrom { key, position }| wire::FilledFrom { key, position }),
+        filled_from: record
+            .filled_from
+            .map(|FilledFrom { key, position }| wire::FilledFrom { key, position }),
         covered: record.covered,
     }
 }
@@ -353,7 +536,9 @@ fn record_in(record: wire::JournalRecord) -> Result<JournalRecord, BadState> {
         checkpoint: record.checkpoint.map(checkpoint_in).transpose()?,
         stage: stage_in(record.stage)?,
         replaces: record.replaces,
-        filled_from: record.filled_from.map(|wire::FilledFrom { key, position }| FilledFrom { key, position }),
+        filled_from: record
+            .filled_from
+            .map(|wire::FilledFrom { key, position }| FilledFrom { key, position }),
         covered: record.covered,
     })
 }
@@ -371,7 +556,11 @@ fn catalogue_out(catalogue: &Catalogue) -> wire::CatalogueState {
         leaving: change.leaving.iter().copied().collect(),
     };
     wire::CatalogueState {
-        journals: catalogue.journals.iter().map(|(id, record)| record_out(*id, record)).collect(),
+        journals: catalogue
+            .journals
+            .iter()
+            .map(|(id, record)| record_out(*id, record))
+            .collect(),
         members: catalogue.members.iter().map(member).collect(),
         change: catalogue.change.as_ref().map(change),
         quarantined: catalogue.quarantined.iter().copied().collect(),
@@ -385,19 +574,35 @@ fn catalogue_out(catalogue: &Catalogue) -> wire::CatalogueState {
 }
 
 fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
-    let mut catalogue = Catalogue { start: wire.start, level: wire.level.max(1), ..Catalogue::default() };
+    let mut catalogue = Catalogue {
+        start: wire.start,
+        level: wire.level.max(1),
+        ..Catalogue::default()
+    };
     for record in wire.journals {
         catalogue.journals.insert(record.id, record_in(record)?);
     }
     for record in wire.members {
         let (node, member) = member_in(record.member.ok_or_else(|| missing("a member"))?);
-        catalogue.members.insert(node, MemberRecord { member, voter: record.voter, zone: record.zone });
+        catalogue.members.insert(
+            node,
+            MemberRecord {
+                member,
+                voter: record.voter,
+                zone: record.zone,
+            },
+        );
     }
     if let Some(change) = wire.change {
         let what = change_in(change.what.ok_or_else(|| missing("the pending change"))?)?;
         let groups = change.groups.into_iter().collect();
         let leaving = change.leaving.into_iter().collect();
-        catalogue.change = Some(PendingChange { id: change.id, what, groups, leaving });
+        catalogue.change = Some(PendingChange {
+            id: change.id,
+            what,
+            groups,
+            leaving,
+        });
     }
     catalogue.changed_at = wire.changed_at;
     catalogue.steps = wire.steps.into_iter().map(step_in).collect();
@@ -414,21 +619,27 @@ mod tests {
     use super::*;
 
     fn member() -> impl Strategy<Value = Member> {
-        let kind = prop_oneof![Just(proto::NodeKind::Separate), Just(proto::NodeKind::Managed)];
-        ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| Member { name, address, kind })
+        let kind = prop_oneof![
+            Just(proto::NodeKind::Separate),
+            Just(proto::NodeKind::Managed)
+        ];
+        ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| Member {
+            name,
+            address,
+            kind,
+        })
     }
 
     fn change() -> impl Strategy<Value = MemberChange> {
         prop_oneof![
-            (any::<u64>(), member()).prop_map(|(node, member)| MemberChange::AddLearner { node, member }),
+            (any::<u64>(), member())
+                .prop_map(|(node, member)| MemberChange::AddLearner { node, member }),
             any::<u64>().prop_map(|node| MemberChange::Promote { node }),
             any::<u64>().prop_map(|node| MemberChange::Remove { node }),
-            (any::<u64>(), any::<u64>(), member()).prop_map(|(old, new, member)| MemberChange::Replace {
-                old,
-                new,
-                member
-            }),
-            (any::<u64>(), member()).prop_map(|(node, member)| MemberChange::SetAddress { node, member }),
+            (any::<u64>(), any::<u64>(), member())
+                .prop_map(|(old, new, member)| MemberChange::Replace { old, new, member }),
+            (any::<u64>(), member())
+                .prop_map(|(node, member)| MemberChange::SetAddress { node, member }),
             any::<[u64; 2]>().prop_map(|[old, new]| MemberChange::Exchange { old, new }),
         ]
     }
@@ -447,54 +658,86 @@ mod tests {
     }
 
     fn registered() -> impl Strategy<Value = Registered> {
-        (any::<[u64; 4]>(), any::<[u8; 16]>()).prop_map(|([position, end, bytes, time_ms], hash)| Registered {
-            position,
-            end,
-            bytes,
-            hash,
-            time_ms,
-        })
+        (any::<[u64; 4]>(), any::<[u8; 16]>()).prop_map(
+            |([position, end, bytes, time_ms], hash)| Registered {
+                position,
+                end,
+                bytes,
+                hash,
+                time_ms,
+            },
+        )
     }
 
     fn checkpoint() -> impl Strategy<Value = Checkpoint> {
-        (any::<[u64; 2]>(), prop::option::of(registered())).prop_map(|([bytes_max, begun_ms], registered)| Checkpoint {
-            bytes_max,
-            begun_ms,
-            registered,
-        })
+        (any::<[u64; 2]>(), prop::option::of(registered())).prop_map(
+            |([bytes_max, begun_ms], registered)| Checkpoint {
+                bytes_max,
+                begun_ms,
+                registered,
+            },
+        )
     }
 
     fn record() -> impl Strategy<Value = JournalRecord> {
         let stage = prop::sample::select(vec![Stage::Published, Stage::Filling, Stage::Replaced]);
-        let filled_from = any::<[u64; 2]>().prop_map(|[key, position]| FilledFrom { key, position });
-        let filled = (stage, prop::collection::vec(any::<u64>(), 0..3), prop::option::of(filled_from), retention());
-        ("[a-z]{1,9}", policy(), any::<[u64; 6]>(), members(), prop::option::of(checkpoint()), filled).prop_map(
-            |(name, policy, numbers, voters, checkpoint, (stage, replaces, filled_from, retention))| {
-                let [quota_bytes, lineage, generation, first, parent, covered] = numbers;
-                JournalRecord {
+        let filled_from =
+            any::<[u64; 2]>().prop_map(|[key, position]| FilledFrom { key, position });
+        let filled = (
+            stage,
+            prop::collection::vec(any::<u64>(), 0..3),
+            prop::option::of(filled_from),
+            retention(),
+        );
+        (
+            "[a-z]{1,9}",
+            policy(),
+            any::<[u64; 6]>(),
+            members(),
+            prop::option::of(checkpoint()),
+            filled,
+        )
+            .prop_map(
+                |(
                     name,
                     policy,
-                    quota_bytes,
-                    retention,
+                    numbers,
                     voters,
-                    lineage,
-                    generation,
-                    first,
-                    parent,
                     checkpoint,
-                    covered,
-                    stage,
-                    replaces,
-                    filled_from,
-                }
-            },
-        )
+                    (stage, replaces, filled_from, retention),
+                )| {
+                    let [quota_bytes, lineage, generation, first, parent, covered] = numbers;
+                    JournalRecord {
+                        name,
+                        policy,
+                        quota_bytes,
+                        retention,
+                        voters,
+                        lineage,
+                        generation,
+                        first,
+                        parent,
+                        checkpoint,
+                        covered,
+                        stage,
+                        replaces,
+                        filled_from,
+                    }
+                },
+            )
     }
 
     fn begin_checkpoint() -> impl Strategy<Value = BeginCheckpoint> {
         (any::<[u64; 5]>(), members()).prop_map(|(numbers, voters)| {
             let [journal, replaces, bytes_max, lineage, time_ms] = numbers;
-            BeginCheckpoint { journal, replaces, bytes_max, voters, lineage, time_ms }
+            BeginCheckpoint {
+                journal,
+                replaces,
+                bytes_max,
+                voters,
+                lineage,
+                time_ms,
+            }
         })
     }
 
@@ -504,27 +747,53 @@ mod tests {
             members().prop_map(|members| Command::Found { members }),
             record().prop_map(Command::CreateJournal),
             Just(Command::Close),
-            (record(), 0..3u64).prop_map(|(record, holder)| Command::BeginFilling { record, holder }),
-            (0..30u64, 0..3u64, prop::collection::vec("[a-c]", 0..3)).prop_map(|(id, holder, clusters)| {
-                let awaited = clusters.iter().map(|it: &String| (format!("{it}:1"), it.clone())).collect();
-                Command::Publish { id, holder, superseded: Superseded { clusters, awaited } }
-            }),
+            (record(), 0..3u64)
+                .prop_map(|(record, holder)| Command::BeginFilling { record, holder }),
+            (0..30u64, 0..3u64, prop::collection::vec("[a-c]", 0..3)).prop_map(
+                |(id, holder, clusters)| {
+                    let awaited = clusters
+                        .iter()
+                        .map(|it: &String| (format!("{it}:1"), it.clone()))
+                        .collect();
+                    Command::Publish {
+                        id,
+                        holder,
+                        superseded: Superseded { clusters, awaited },
+                    }
+                }
+            ),
             (0..30u64).prop_map(|id| Command::AbandonFilling { id }),
             any::<u64>().prop_map(|id| Command::DeleteJournal { id }),
-            (any::<u64>(), any::<u64>()).prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
-            (0..30u64, retention()).prop_map(|(id, retention)| Command::SetRetention { id, retention }),
-            change().prop_map(Command::ChangeMembers),
-            (change(), 0..2u64, any::<u64>(), "[a-z]{0,9}").prop_map(|(change, after, time_ms, text)| {
-                Command::AutomaticChange { change, after, step: ExchangeStep { time_ms, text } }
-            }),
-            (any::<u64>(), "[a-z]{0,9}").prop_map(|(node, zone)| Command::SetZone { node, zone }),
             (any::<u64>(), any::<u64>())
-                .prop_map(|(change_id, group_id)| Command::ChangeReconciled { change_id, group_id }),
+                .prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
+            (0..30u64, retention())
+                .prop_map(|(id, retention)| Command::SetRetention { id, retention }),
+            change().prop_map(Command::ChangeMembers),
+            (change(), 0..2u64, any::<u64>(), "[a-z]{0,9}").prop_map(
+                |(change, after, time_ms, text)| {
+                    Command::AutomaticChange {
+                        change,
+                        after,
+                        step: ExchangeStep { time_ms, text },
+                    }
+                }
+            ),
+            (any::<u64>(), "[a-z]{0,9}").prop_map(|(node, zone)| Command::SetZone { node, zone }),
+            (any::<u64>(), any::<u64>()).prop_map(|(change_id, group_id)| {
+                Command::ChangeReconciled {
+                    change_id,
+                    group_id,
+                }
+            }),
             any::<u64>().prop_map(|node| Command::Quarantine { node }),
-            (any::<u32>(), prop::collection::btree_set(any::<u64>(), 0..5))
+            (
+                any::<u32>(),
+                prop::collection::btree_set(any::<u64>(), 0..5)
+            )
                 .prop_map(|(level, members)| Command::RaiseLevel { level, members }),
             begin_checkpoint().prop_map(Command::BeginCheckpoint),
-            (any::<u64>(), registered()).prop_map(|(id, registered)| Command::FinishCheckpoint { id, registered }),
+            (any::<u64>(), registered())
+                .prop_map(|(id, registered)| Command::FinishCheckpoint { id, registered }),
             any::<u64>().prop_map(|journal| Command::KeepNewestCheckpoint { journal }),
         ]
     }
@@ -552,12 +821,19 @@ mod tests {
         }
     }
 
-    /// Reading an unknown policy as `free` would let clients trim entries that a stricter policy protects.
+    /// Reading an unknown policy as `free` would let clients trim entries that a stricter policy
+    /// protects.
     #[test]
     fn a_record_with_an_unknown_trim_policy_is_malformed() {
         for policy in [0, 3, u32::MAX] {
-            let record = wire::JournalRecord { policy, ..record_out(0, &JournalRecord::default()) };
-            let control = wire::Control { level: LEVEL, command: Some(wire::control::Command::Create(record)) };
+            let record = wire::JournalRecord {
+                policy,
+                ..record_out(0, &JournalRecord::default())
+            };
+            let control = wire::Control {
+                level: LEVEL,
+                command: Some(wire::control::Command::Create(record)),
+            };
             let malformed = BadState::Malformed(format!("no trim policy has number {policy}"));
             assert_eq!(decode_command(&control.encode_to_vec()), Err(malformed));
         }
@@ -565,8 +841,17 @@ mod tests {
 
     #[test]
     fn a_command_of_a_newer_level_differs_from_a_broken_one() {
-        let control = wire::Control { level: LEVEL + 1, command: None };
-        assert_eq!(decode_command(&control.encode_to_vec()), Err(BadState::Level(LEVEL + 1)));
-        assert!(matches!(decode_command(&[0xff; 9]), Err(BadState::Malformed(_))));
+        let control = wire::Control {
+            level: LEVEL + 1,
+            command: None,
+        };
+        assert_eq!(
+            decode_command(&control.encode_to_vec()),
+            Err(BadState::Level(LEVEL + 1))
+        );
+        assert!(matches!(
+            decode_command(&[0xff; 9]),
+            Err(BadState::Malformed(_))
+        ));
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BeginCheckpoint, ExchangeStep, JournalRecord, Member, Registered, Retention, Superseded};
+use super::{
+    BeginCheckpoint, ExchangeStep, JournalRecord, Member, Registered, Retention, Superseded,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
@@ -12,8 +14,8 @@ pub enum Command {
     },
     /// Ends a journal. Valid in every group except `system`. Only `Group::end` may propose it.
     Close,
-    /// Records the members that the cluster was formed with. The first leader of the group `system` proposes it. The
-    /// command has no effect once the catalogue has members.
+    /// Records the members that the cluster was formed with. The first leader of the group `system`
+    /// proposes it. The command has no effect once the catalogue has members.
     Found {
         members: BTreeMap<u64, Member>,
     },
@@ -22,13 +24,14 @@ pub enum Command {
     DeleteJournal {
         id: u64,
     },
-    /// Creates a filling, if the journal `holder` has its name (0: if no journal has it). The id of the filling is the
-    /// position of this entry.
+    /// Creates a filling, if the journal `holder` has its name (0: if no journal has it). The id of
+    /// the filling is the position of this entry.
     BeginFilling {
         record: JournalRecord,
         holder: u64,
     },
-    /// Gives a filling its name, on the same condition. A recovery also records the clusters that it supersedes.
+    /// Gives a filling its name, on the same condition. A recovery also records the clusters that
+    /// it supersedes.
     Publish {
         id: u64,
         holder: u64,
@@ -47,8 +50,8 @@ pub enum Command {
         retention: Retention,
     },
     ChangeMembers(MemberChange),
-    /// A change of members that the catalogue's leader has decided by itself. It has no effect unless `after` is
-    /// [`super::Catalogue::changed_at`].
+    /// A change of members that the catalogue's leader has decided by itself. It has no effect
+    /// unless `after` is [`super::Catalogue::changed_at`].
     AutomaticChange {
         change: MemberChange,
         after: u64,
@@ -68,35 +71,36 @@ pub enum Command {
     Quarantine {
         node: u64,
     },
-    /// Raises the feature level, because all current members (`members`) support it. After this entry, commands that
-    /// need this level may be proposed.
+    /// Raises the feature level, because all current members (`members`) support it. After this
+    /// entry, commands that need this level may be proposed.
     RaiseLevel {
         level: u32,
         members: BTreeSet<u64>,
     },
-    /// Begins a checkpoint. The position of this entry becomes the id of the checkpoint, and of the journal that holds
-    /// its pieces.
+    /// Begins a checkpoint. The position of this entry becomes the id of the checkpoint, and of the
+    /// journal that holds its pieces.
     BeginCheckpoint(BeginCheckpoint),
     FinishCheckpoint {
         id: u64,
         registered: Registered,
     },
-    /// Deletes all registered checkpoints of the journal except the newest one. Proposed when disk space is short.
+    /// Deletes all registered checkpoints of the journal except the newest one. Proposed when disk
+    /// space is short.
     KeepNewestCheckpoint {
         journal: u64,
     },
 }
 
 impl Command {
-    /// The feature level that a node must know to apply this command. So far, all commands have level 1. For a command
-    /// that a later release adds, return the level that introduces it.
+    /// The feature level that a node must know to apply this command. So far, all commands have
+    /// level 1. For a command that a later release adds, return the level that introduces it.
     pub fn level(&self) -> u32 {
         1
     }
 }
 
-/// One change of members. At most one is under way at a time. `Replace` removes the old node, whereas `Exchange` keeps
-/// it as a learner.
+/// One change of members. At most one is under way at a time. `Replace` removes the old node,
+/// whereas `Exchange` keeps it as a learner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
     AddLearner { node: u64, member: Member },
@@ -152,10 +156,12 @@ pub enum Refused {
     OtherHolder,
     #[error("the journal is closed")]
     Closed,
-    #[error("another change of members is under way (asked for at position {0}); it continues automatically")]
+    #[error(
+        "another change of members is under way (asked for at position {0}); it continues automatically"
+    )]
     ChangeUnderWay(u64),
-    /// `BeginCheckpoint::replaces` differs from the id of the journal's unfinished checkpoint. Holds the actual id, or
-    /// 0 if no checkpoint is unfinished.
+    /// `BeginCheckpoint::replaces` differs from the id of the journal's unfinished checkpoint.
+    /// Holds the actual id, or 0 if no checkpoint is unfinished.
     #[error("{}", other_checkpoint(*.0))]
     OtherCheckpoint(u64),
     #[error("the members changed meanwhile, or are not recorded yet; try again")]
@@ -167,6 +173,8 @@ pub enum Refused {
 fn other_checkpoint(unfinished: u64) -> String {
     match unfinished {
         0 => "the checkpoint to be replaced is not being written any more".to_owned(),
-        id => format!("checkpoint {id} of this journal is being written; a new one must replace it explicitly"),
+        id => format!(
+            "checkpoint {id} of this journal is being written; a new one must replace it explicitly"
+        ),
     }
 }

@@ -1,8 +1,8 @@
 //! Applies the steps of automatic exchange, which `node/exchange/` decides.
 //!
-//! No step changes the number of voters, whatever its proposer asks for. A step also names the state of the members for
-//! which it was decided (compare-and-swap). So it has no effect after a command of an operator that came first, and a
-//! repeated step has none either.
+//! No step changes the number of voters, whatever its proposer asks for. A step also names the
+//! state of the members for which it was decided (compare-and-swap). So it has no effect after a
+//! command of an operator that came first, and a repeated step has none either.
 
 use super::{Catalogue, MemberChange, MemberRecord, Refused};
 
@@ -28,18 +28,21 @@ impl Catalogue {
         if after != self.changed_at {
             return Err(Refused::OtherMembers);
         }
-        // An exchange never ends if its new voter has failed, so the steps that replace that voter must pass. The
-        // groups keep waiting for it while a spare is admitted or removed, so the exchange then stays the pending
-        // change.
+        // An exchange never ends if its new voter has failed, so the steps that replace that voter
+        // must pass. The groups keep waiting for it while a spare is admitted or removed, so the
+        // exchange then stays the pending change.
         let (what, mut leaving) = match &self.change {
             None => (change, Default::default()),
             Some(pending) => match (&pending.what, change) {
-                (MemberChange::Exchange { new, .. }, MemberChange::Exchange { old, .. }) if new == old => {
+                (MemberChange::Exchange { new, .. }, MemberChange::Exchange { old, .. })
+                    if new == old =>
+                {
                     (change, pending.leaving.clone())
                 }
-                (MemberChange::Exchange { .. }, MemberChange::AddLearner { .. } | MemberChange::Remove { .. }) => {
-                    (&pending.what, pending.leaving.clone())
-                }
+                (
+                    MemberChange::Exchange { .. },
+                    MemberChange::AddLearner { .. } | MemberChange::Remove { .. },
+                ) => (&pending.what, pending.leaving.clone()),
                 _ => return Err(Refused::ChangeUnderWay(pending.id)),
             },
         };
@@ -47,13 +50,20 @@ impl Catalogue {
         let votes = |node: &u64| self.members.get(node).map(|record| record.voter);
         match change {
             MemberChange::Exchange { old, new }
-                if votes(old) == Some(true) && votes(new) == Some(false) && !self.quarantined.contains(new) =>
+                if votes(old) == Some(true)
+                    && votes(new) == Some(false)
+                    && !self.quarantined.contains(new) =>
             {
-                self.members.entry(*old).and_modify(|record| record.voter = false);
-                self.members.entry(*new).and_modify(|record| record.voter = true);
+                self.members
+                    .entry(*old)
+                    .and_modify(|record| record.voter = false);
+                self.members
+                    .entry(*new)
+                    .and_modify(|record| record.voter = true);
             }
             MemberChange::AddLearner { node, member } if votes(node).is_none() => {
-                self.members.insert(*node, MemberRecord::new(member.clone(), false));
+                self.members
+                    .insert(*node, MemberRecord::new(member.clone(), false));
                 self.removed.remove(node);
                 leaving.remove(node);
             }
@@ -61,11 +71,16 @@ impl Catalogue {
                 self.members.remove(node);
                 leaving.insert(*node);
             }
-            _ => return Err(Refused::Invalid("that step does not fit the roles of the members".into())),
+            _ => {
+                return Err(Refused::Invalid(
+                    "that step does not fit the roles of the members".into(),
+                ));
+            }
         }
         self.begin_change(position, what, leaving);
         self.steps.push(step.clone());
-        self.steps.drain(..self.steps.len().saturating_sub(STEPS_MAX));
+        self.steps
+            .drain(..self.steps.len().saturating_sub(STEPS_MAX));
         Ok(())
     }
 }
@@ -82,8 +97,13 @@ mod tests {
 
     /// Voters 1 to 3, and spares 4 and 5.
     fn cluster() -> Catalogue {
-        let members = (1..=5).map(|node| (node, MemberRecord::new(member(node), node <= 3))).collect();
-        Catalogue { members, ..Catalogue::default() }
+        let members = (1..=5)
+            .map(|node| (node, MemberRecord::new(member(node), node <= 3)))
+            .collect();
+        Catalogue {
+            members,
+            ..Catalogue::default()
+        }
     }
 
     fn voters(catalogue: &Catalogue) -> Vec<u64> {
@@ -91,14 +111,24 @@ mod tests {
     }
 
     fn step(catalogue: &Catalogue, change: MemberChange) -> Command {
-        let step = ExchangeStep { time_ms: 7, text: format!("{change:?}") };
-        Command::AutomaticChange { change, after: catalogue.changed_at, step }
+        let step = ExchangeStep {
+            time_ms: 7,
+            text: format!("{change:?}"),
+        };
+        Command::AutomaticChange {
+            change,
+            after: catalogue.changed_at,
+            step,
+        }
     }
 
     /// Whether the command is recorded. A refused command must change nothing.
     fn apply(catalogue: &mut Catalogue, command: &Command) -> bool {
         let before = catalogue.clone();
-        let recorded = matches!(catalogue.apply(before.changed_at + 1, command), Outcome::ChangeRecorded { .. });
+        let recorded = matches!(
+            catalogue.apply(before.changed_at + 1, command),
+            Outcome::ChangeRecorded { .. }
+        );
         assert!(recorded || *catalogue == before, "{command:?}");
         recorded
     }
@@ -112,7 +142,13 @@ mod tests {
     }
 
     fn finish(catalogue: &mut Catalogue) {
-        catalogue.apply(0, &Command::ChangeReconciled { change_id: catalogue.changed_at, group_id: 0 });
+        catalogue.apply(
+            0,
+            &Command::ChangeReconciled {
+                change_id: catalogue.changed_at,
+                group_id: 0,
+            },
+        );
         assert_eq!(catalogue.change, None);
     }
 
@@ -123,7 +159,10 @@ mod tests {
         let refused = [
             Promote { node: 4 },
             Remove { node: 1 },
-            AddLearner { node: 1, member: member(1) },
+            AddLearner {
+                node: 1,
+                member: member(1),
+            },
             Exchange { old: 1, new: 2 },
             Exchange { old: 1, new: 9 },
             Exchange { old: 5, new: 4 },
@@ -143,7 +182,10 @@ mod tests {
         let mut catalogue = cluster();
         let late = step(&catalogue, Exchange { old: 1, new: 4 });
         assert!(by_hand(&mut catalogue, Promote { node: 5 }));
-        assert!(!take(&mut catalogue, Exchange { old: 5, new: 4 }), "the operator's change is under way");
+        assert!(
+            !take(&mut catalogue, Exchange { old: 5, new: 4 }),
+            "the operator's change is under way"
+        );
         finish(&mut catalogue);
         assert!(!apply(&mut catalogue, &late));
     }
@@ -152,7 +194,10 @@ mod tests {
     fn removing_the_new_voter_of_an_exchange_gives_the_vote_back() {
         let mut catalogue = cluster();
         assert!(take(&mut catalogue, Exchange { old: 1, new: 4 }));
-        assert!(!by_hand(&mut catalogue, Remove { node: 2 }) && !by_hand(&mut catalogue, Promote { node: 5 }));
+        assert!(
+            !by_hand(&mut catalogue, Remove { node: 2 })
+                && !by_hand(&mut catalogue, Promote { node: 5 })
+        );
         assert!(by_hand(&mut catalogue, Remove { node: 4 }));
         assert_eq!(voters(&catalogue), [1, 2, 3]);
     }
@@ -161,13 +206,23 @@ mod tests {
     fn an_operator_can_replace_a_voter_by_a_learner() {
         let mut catalogue = cluster();
         catalogue.quarantined.insert(5);
-        let replace = |old, new| Replace { old, new, member: member(new) };
+        let replace = |old, new| Replace {
+            old,
+            new,
+            member: member(new),
+        };
         for (old, new) in [(1, 2), (4, 1), (4, 4), (1, 5)] {
-            assert!(!by_hand(&mut catalogue, replace(old, new)), "{old} by {new}");
+            assert!(
+                !by_hand(&mut catalogue, replace(old, new)),
+                "{old} by {new}"
+            );
         }
         assert!(by_hand(&mut catalogue, replace(1, 4)));
         finish(&mut catalogue);
-        assert_eq!((voters(&catalogue), catalogue.removed), (vec![2, 3, 4], [1].into()));
+        assert_eq!(
+            (voters(&catalogue), catalogue.removed),
+            (vec![2, 3, 4], [1].into())
+        );
     }
 
     #[test]
@@ -175,26 +230,59 @@ mod tests {
         let mut catalogue = cluster();
         assert!(take(&mut catalogue, Exchange { old: 1, new: 4 }));
         assert!(!take(&mut catalogue, Exchange { old: 2, new: 5 }));
-        for change in [Remove { node: 5 }, Remove { node: 1 }, AddLearner { node: 1, member: member(1) }] {
+        for change in [
+            Remove { node: 5 },
+            Remove { node: 1 },
+            AddLearner {
+                node: 1,
+                member: member(1),
+            },
+        ] {
             assert!(take(&mut catalogue, change));
-            assert_eq!(catalogue.change.as_ref().unwrap().what, Exchange { old: 1, new: 4 });
+            assert_eq!(
+                catalogue.change.as_ref().unwrap().what,
+                Exchange { old: 1, new: 4 }
+            );
         }
         assert!(take(&mut catalogue, Exchange { old: 4, new: 1 }));
         finish(&mut catalogue);
-        assert_eq!((voters(&catalogue), catalogue.removed), (vec![1, 2, 3], [5].into()));
+        assert_eq!(
+            (voters(&catalogue), catalogue.removed),
+            (vec![1, 2, 3], [5].into())
+        );
     }
 
     #[test]
     fn zones_and_the_latest_steps_are_stored() {
         let mut catalogue = cluster();
-        catalogue.apply(1, &Command::SetZone { node: 2, zone: "east".into() });
+        catalogue.apply(
+            1,
+            &Command::SetZone {
+                node: 2,
+                zone: "east".into(),
+            },
+        );
         for node in 10..30 {
-            assert!(take(&mut catalogue, AddLearner { node, member: member(1) }));
+            assert!(take(
+                &mut catalogue,
+                AddLearner {
+                    node,
+                    member: member(1)
+                }
+            ));
             finish(&mut catalogue);
         }
-        assert_eq!((catalogue.steps.len(), catalogue.members[&2].zone.as_str()), (STEPS_MAX, "east"));
+        assert_eq!(
+            (catalogue.steps.len(), catalogue.members[&2].zone.as_str()),
+            (STEPS_MAX, "east")
+        );
         assert!(catalogue.steps[STEPS_MAX - 1].text.contains("29"));
         let state = GroupState::Catalogue(catalogue);
-        assert_eq!(decode_version(&encode_version(&state, Default::default())).unwrap().0, state);
+        assert_eq!(
+            decode_version(&encode_version(&state, Default::default()))
+                .unwrap()
+                .0,
+            state
+        );
     }
 }

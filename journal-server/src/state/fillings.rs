@@ -1,8 +1,9 @@
 //! Fillings in the catalogue: journals that get their name only once they are complete (ADR 28).
 //!
-//! Beginning and publishing a filling are compare-and-set on the *holder*, the journal that has the name. A name has at
-//! most one filling: a new one deletes the earlier, so that its writer cannot continue. A record keeps its
-//! `name` through all stages, so the access rules of that name apply throughout.
+//! Beginning and publishing a filling are compare-and-set on the *holder*, the journal that has the
+//! name. A name has at most one filling: a new one deletes the earlier, so that its writer cannot
+//! continue. A record keeps its `name` through all stages, so the access rules of that name apply
+//! throughout.
 
 use std::borrow::Cow;
 
@@ -33,23 +34,30 @@ const FILLING: &str = ".filling-";
 const CLOSED: &str = ".closed-";
 
 impl JournalRecord {
-    /// The name that clients see for the journal with this id: `NAME`, `NAME.filling-ID` or `NAME.closed-ID`. A long
-    /// `NAME` is cut, so that the result is a valid name. The id keeps the result unique.
+    /// The name that clients see for the journal with this id: `NAME`, `NAME.filling-ID` or
+    /// `NAME.closed-ID`. A long `NAME` is cut, so that the result is a valid name. The id keeps the
+    /// result unique.
     pub fn listed_name(&self, id: u64) -> Cow<'_, str> {
         let suffix = match self.stage {
             Stage::Published => return Cow::Borrowed(&self.name),
             Stage::Filling => format!("{FILLING}{id}"),
             Stage::Replaced => format!("{CLOSED}{id}"),
         };
-        let kept = self.name.floor_char_boundary(JournalName::BYTES_MAX - suffix.len());
+        let kept = self
+            .name
+            .floor_char_boundary(JournalName::BYTES_MAX - suffix.len());
         Cow::Owned(format!("{}{suffix}", &self.name[..kept]))
     }
 }
 
-/// The name without the suffix that [`JournalRecord::listed_name`] gives to fillings and closed journals.
+/// The name without the suffix that [`JournalRecord::listed_name`] gives to fillings and closed
+/// journals.
 pub fn stem(name: &str) -> &str {
-    let without_id = Some(name.trim_end_matches(|c: char| c.is_ascii_digit())).filter(|it| it.len() < name.len());
-    without_id.and_then(|it| it.strip_suffix(FILLING).or(it.strip_suffix(CLOSED))).unwrap_or(name)
+    let without_id = Some(name.trim_end_matches(|c: char| c.is_ascii_digit()))
+        .filter(|it| it.len() < name.len());
+    without_id
+        .and_then(|it| it.strip_suffix(FILLING).or(it.strip_suffix(CLOSED)))
+        .unwrap_or(name)
 }
 
 impl Catalogue {
@@ -58,14 +66,27 @@ impl Catalogue {
         self.by_name(name).map_or(0, |(id, _)| id)
     }
 
-    pub(super) fn begin_filling(&mut self, position: u64, new: &JournalRecord, holder: u64) -> Outcome {
+    pub(super) fn begin_filling(
+        &mut self,
+        position: u64,
+        new: &JournalRecord,
+        holder: u64,
+    ) -> Outcome {
         if self.holder(&new.name) != holder {
             return Outcome::Refused(Refused::OtherHolder);
         }
-        let earlier = self.journals.iter().find(|(_, it)| it.stage == Stage::Filling && it.name == new.name);
+        let earlier = self
+            .journals
+            .iter()
+            .find(|(_, it)| it.stage == Stage::Filling && it.name == new.name);
         let earlier = earlier.map(|(id, _)| *id);
-        // A filling has no limit, because a limit by age would delete the entries of an old backup as they arrive.
-        let filling = JournalRecord { stage: Stage::Filling, retention: Retention::default(), ..new.clone() };
+        // A filling has no limit, because a limit by age would delete the entries of an old backup
+        // as they arrive.
+        let filling = JournalRecord {
+            stage: Stage::Filling,
+            retention: Retention::default(),
+            ..new.clone()
+        };
         let outcome = self.add_named(position, &filling);
         if let (Outcome::Journal { .. }, Some(earlier)) = (&outcome, earlier) {
             self.delete(earlier);
@@ -75,7 +96,9 @@ impl Catalogue {
 
     /// Idempotent by id: a repeated request changes nothing.
     pub(super) fn publish(&mut self, id: u64, holder: u64, superseded: &Superseded) -> Outcome {
-        let Some(filling) = self.journals.get(&id) else { return Outcome::Refused(Refused::NoSuchJournal) };
+        let Some(filling) = self.journals.get(&id) else {
+            return Outcome::Refused(Refused::NoSuchJournal);
+        };
         if filling.stage != Stage::Filling {
             return Outcome::Done;
         }
@@ -84,10 +107,16 @@ impl Catalogue {
         }
         let mut inherited = 0;
         if let Some(old) = self.journals.get_mut(&holder) {
-            (old.stage, old.retention, inherited) = (Stage::Replaced, Retention::default(), old.quota_bytes);
-            // The writer of an unfinished checkpoint moves on to the replacement, and nothing else would delete it.
+            (old.stage, old.retention, inherited) =
+                (Stage::Replaced, Retention::default(), old.quota_bytes);
+            // The writer of an unfinished checkpoint moves on to the replacement, and nothing else
+            // would delete it.
             self.remove(|_, it| {
-                it.parent == holder && it.checkpoint.as_ref().is_some_and(|it| it.registered.is_none())
+                it.parent == holder
+                    && it
+                        .checkpoint
+                        .as_ref()
+                        .is_some_and(|it| it.registered.is_none())
             });
         }
         if let Some(filling) = self.journals.get_mut(&id) {
@@ -115,43 +144,87 @@ mod tests {
 
     fn catalogue() -> Catalogue {
         let mut catalogue = Catalogue::default();
-        catalogue.apply(1, &Command::Found { members: [(1, Member::default())].into() });
+        catalogue.apply(
+            1,
+            &Command::Found {
+                members: [(1, Member::default())].into(),
+            },
+        );
         catalogue
     }
 
     fn record(name: &str) -> JournalRecord {
-        JournalRecord { name: name.into(), voters: catalogue().founders(), ..JournalRecord::default() }
+        JournalRecord {
+            name: name.into(),
+            voters: catalogue().founders(),
+            ..JournalRecord::default()
+        }
     }
 
     fn begin(holder: u64) -> Command {
-        Command::BeginFilling { record: record("a"), holder }
+        Command::BeginFilling {
+            record: record("a"),
+            holder,
+        }
     }
 
     fn publish(id: u64, holder: u64) -> Command {
-        Command::Publish { id, holder, superseded: Superseded::default() }
+        Command::Publish {
+            id,
+            holder,
+            superseded: Superseded::default(),
+        }
     }
 
     fn listed(catalogue: &Catalogue) -> Vec<String> {
-        catalogue.journals.iter().map(|(id, record)| record.listed_name(*id).into_owned()).collect()
+        catalogue
+            .journals
+            .iter()
+            .map(|(id, record)| record.listed_name(*id).into_owned())
+            .collect()
     }
 
     #[test]
     fn a_filling_takes_the_name_and_the_quota_when_it_is_published() {
         let mut catalogue = catalogue();
-        catalogue.apply(5, &Command::CreateJournal(JournalRecord { quota_bytes: 99, ..record("a") }));
-        assert_eq!(catalogue.apply(6, &begin(0)), Outcome::Refused(Refused::OtherHolder));
+        catalogue.apply(
+            5,
+            &Command::CreateJournal(JournalRecord {
+                quota_bytes: 99,
+                ..record("a")
+            }),
+        );
+        assert_eq!(
+            catalogue.apply(6, &begin(0)),
+            Outcome::Refused(Refused::OtherHolder)
+        );
         catalogue.apply(7, &begin(5));
         catalogue.apply(8, &begin(5));
         assert_eq!(listed(&catalogue), ["a", "a.filling-8"]);
-        assert_eq!((catalogue.holder("a"), catalogue.by_name("a.filling-8")), (5, None));
+        assert_eq!(
+            (catalogue.holder("a"), catalogue.by_name("a.filling-8")),
+            (5, None)
+        );
         assert_eq!(catalogue.name_for_rules(8), Some("a"));
-        assert_eq!(catalogue.apply(9, &publish(7, 5)), Outcome::Refused(Refused::NoSuchJournal));
+        assert_eq!(
+            catalogue.apply(9, &publish(7, 5)),
+            Outcome::Refused(Refused::NoSuchJournal)
+        );
         for _ in 0..2 {
             assert_eq!(catalogue.apply(10, &publish(8, 5)), Outcome::Done);
         }
-        assert_eq!(catalogue.apply(11, &Command::AbandonFilling { id: 8 }), Outcome::Refused(Refused::NoSuchJournal));
+        assert_eq!(
+            catalogue.apply(11, &Command::AbandonFilling { id: 8 }),
+            Outcome::Refused(Refused::NoSuchJournal)
+        );
         assert_eq!(listed(&catalogue), ["a.closed-5", "a"]);
-        assert_eq!((catalogue.name_for_rules(5), catalogue.journals[&8].quota_bytes), (Some("a"), 99));
+        assert_eq!(
+            (
+                catalogue.name_for_rules(5),
+                catalogue.journals[&8].quota_bytes
+            ),
+            (Some("a"), 99)
+        );
     }
 
     #[test]
@@ -159,18 +232,32 @@ mod tests {
         let mut catalogue = catalogue();
         catalogue.apply(5, &begin(0));
         catalogue.apply(6, &Command::CreateJournal(record("a")));
-        assert_eq!(catalogue.apply(7, &publish(5, 0)), Outcome::Refused(Refused::OtherHolder));
+        assert_eq!(
+            catalogue.apply(7, &publish(5, 0)),
+            Outcome::Refused(Refused::OtherHolder)
+        );
         assert_eq!(listed(&catalogue), ["a.filling-5", "a"]);
     }
 
     #[test]
     fn listed_names_are_valid_and_cannot_be_created() {
         for stage in [Stage::Filling, Stage::Replaced] {
-            let name = JournalRecord { stage, ..record(&"x".repeat(64)) }.listed_name(u64::MAX).into_owned();
+            let name = JournalRecord {
+                stage,
+                ..record(&"x".repeat(64))
+            }
+            .listed_name(u64::MAX)
+            .into_owned();
             name.parse::<JournalName>().unwrap();
             let outcome = catalogue().apply(5, &Command::CreateJournal(record(&name)));
-            assert!(matches!(outcome, Outcome::Refused(Refused::Invalid(_))), "{name}");
+            assert!(
+                matches!(outcome, Outcome::Refused(Refused::Invalid(_))),
+                "{name}"
+            );
         }
-        assert_eq!(["a.closed-5", "a.closed-", "closed-5"].map(stem), ["a", "a.closed-", "closed-5"]);
+        assert_eq!(
+            ["a.closed-5", "a.closed-", "closed-5"].map(stem),
+            ["a", "a.closed-", "closed-5"]
+        );
     }
 }

@@ -1,10 +1,10 @@
-//! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. A group's
-//! leader calls the reconciler whenever the catalogue changes, and also on a timer (`node/membership.rs`). So a new
-//! leader continues where the last one stopped.
+//! Membership reconciler: computes the next step that brings one group's members to those of the
+//! catalogue. A group's leader calls the reconciler whenever the catalogue changes, and also on a
+//! timer (`node/membership.rs`). So a new leader continues where the last one stopped.
 //!
-//! This module does no I/O. The steps are small, and the group can work after each of them. First, new nodes are added
-//! as learners. Once they hold the whole log, one joint-consensus change sets the voters. Finally, the remaining former
-//! members are removed.
+//! This module does no I/O. The steps are small, and the group can work after each of them. First,
+//! new nodes are added as learners. Once they hold the whole log, one joint-consensus change sets
+//! the voters. Finally, the remaining former members are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,26 +54,42 @@ pub fn next_step(catalogue: &Catalogue, view: &GroupView) -> MemberStep {
 
     for (node, record) in members {
         match view.nodes.get(node) {
-            None => return MemberStep::AddLearner { node: *node, member: record.member.clone() },
+            None => {
+                return MemberStep::AddLearner {
+                    node: *node,
+                    member: record.member.clone(),
+                };
+            }
             Some(member) if *member != record.member => {
-                return MemberStep::SetAddress { node: *node, member: record.member.clone() };
+                return MemberStep::SetAddress {
+                    node: *node,
+                    member: record.member.clone(),
+                };
             }
             Some(_) => {}
         }
     }
 
-    let target_voters: BTreeSet<u64> =
-        members.iter().filter(|(_, record)| record.voter).map(|(node, _)| *node).collect();
+    let target_voters: BTreeSet<u64> = members
+        .iter()
+        .filter(|(_, record)| record.voter)
+        .map(|(node, _)| *node)
+        .collect();
     if target_voters != voters_now && !target_voters.is_empty() {
         let lagging: BTreeSet<u64> = target_voters.difference(&voters_now).copied().collect();
         let lagging: BTreeSet<u64> = lagging.difference(&view.caught_up).copied().collect();
         if !lagging.is_empty() {
             return MemberStep::WaitFor(lagging);
         }
-        // Wait until a majority of `target_voters` answers. The change takes effect as soon as it is written, and
-        // cannot be undone. From then on, the group can commit nothing without that majority.
+        // Wait until a majority of `target_voters` answers. The change takes effect as soon as it
+        // is written, and cannot be undone. From then on, the group can commit nothing without that
+        // majority.
         let answers = |node: &u64| view.caught_up.contains(node) || view.answering.contains(node);
-        let silent: BTreeSet<u64> = target_voters.iter().copied().filter(|node| !answers(node)).collect();
+        let silent: BTreeSet<u64> = target_voters
+            .iter()
+            .copied()
+            .filter(|node| !answers(node))
+            .collect();
         if 2 * silent.len() >= target_voters.len() {
             return MemberStep::WaitFor(silent);
         }
@@ -103,11 +119,17 @@ mod tests {
             match &step {
                 MemberStep::Done => return steps,
                 MemberStep::WaitFor(nodes) => view.caught_up.extend(nodes),
-                MemberStep::AddLearner { node, member } | MemberStep::SetAddress { node, member } => {
+                MemberStep::AddLearner { node, member }
+                | MemberStep::SetAddress { node, member } => {
                     view.nodes.insert(*node, member.clone());
                 }
                 MemberStep::SetVoters(voters) => {
-                    let gone: Vec<u64> = view.configs.concat_sets().difference(voters).copied().collect();
+                    let gone: Vec<u64> = view
+                        .configs
+                        .concat_sets()
+                        .difference(voters)
+                        .copied()
+                        .collect();
                     view.configs = vec![voters.clone()];
                     view.nodes.retain(|node, _| !gone.contains(node));
                 }
@@ -133,9 +155,19 @@ mod tests {
     fn formed() -> (GroupState, GroupView) {
         let members: BTreeMap<u64, Member> = (1..=3).map(|n| (n, member(n))).collect();
         let mut state = GroupState::Catalogue(Catalogue::default());
-        state.apply(1, &Command::Found { members: members.clone() });
+        state.apply(
+            1,
+            &Command::Found {
+                members: members.clone(),
+            },
+        );
         let all: BTreeSet<u64> = (1..=3).collect();
-        let view = GroupView { configs: vec![all.clone()], nodes: members, caught_up: all.clone(), answering: all };
+        let view = GroupView {
+            configs: vec![all.clone()],
+            nodes: members,
+            caught_up: all.clone(),
+            answering: all,
+        };
         (state, view)
     }
 
@@ -150,7 +182,11 @@ mod tests {
     #[test]
     fn a_new_voter_joins_catches_up_and_only_then_votes() {
         let (mut state, mut view) = formed();
-        let what = MemberChange::Replace { old: 2, new: 9, member: member(9) };
+        let what = MemberChange::Replace {
+            old: 2,
+            new: 9,
+            member: member(9),
+        };
         let catalogue = change(&mut state, 5, what);
         let steps = reconcile(&catalogue, &mut view);
         assert!(matches!(steps[0], MemberStep::AddLearner { node: 9, .. }));
@@ -160,17 +196,28 @@ mod tests {
         assert!(!view.nodes.contains_key(&2));
     }
 
-    /// A removal takes effect as soon as it is written. So the reconciler must wait while too few of the remaining
-    /// voters answer, because they could not commit the removal.
+    /// A removal takes effect as soon as it is written. So the reconciler must wait while too few
+    /// of the remaining voters answer, because they could not commit the removal.
     #[test]
     fn no_member_leaves_if_the_majority_would_be_lost() {
         let (mut state, mut view) = formed();
         let catalogue = change(&mut state, 5, MemberChange::Remove { node: 2 });
         view.caught_up.remove(&3);
         view.answering.remove(&3);
-        assert_eq!(next_step(&catalogue, &view), MemberStep::WaitFor([3].into()));
+        assert_eq!(
+            next_step(&catalogue, &view),
+            MemberStep::WaitFor([3].into())
+        );
         // Node 3 never comes back: a new node takes its place, and nodes 2 and 3 leave together.
-        let catalogue = change(&mut state, 7, MemberChange::Replace { old: 3, new: 9, member: member(9) });
+        let catalogue = change(
+            &mut state,
+            7,
+            MemberChange::Replace {
+                old: 3,
+                new: 9,
+                member: member(9),
+            },
+        );
         assert!(reconcile(&catalogue, &mut view).contains(&MemberStep::SetVoters([1, 9].into())));
     }
 
@@ -178,8 +225,13 @@ mod tests {
     fn a_joint_configuration_left_half_way_is_finished_first() {
         let (state, mut view) = formed();
         view.configs.push([1, 2].into());
-        let GroupState::Catalogue(catalogue) = state else { unreachable!("made as a catalogue") };
-        assert_eq!(next_step(&catalogue, &view), MemberStep::SetVoters([1, 2].into()));
+        let GroupState::Catalogue(catalogue) = state else {
+            unreachable!("made as a catalogue")
+        };
+        assert_eq!(
+            next_step(&catalogue, &view),
+            MemberStep::SetVoters([1, 2].into())
+        );
     }
 
     #[test]
@@ -189,11 +241,24 @@ mod tests {
         let mut run = |state: &mut GroupState, view: &mut GroupView, what| {
             let catalogue = change(state, position, what);
             reconcile(&catalogue, view);
-            state.apply(position + 1, &Command::ChangeReconciled { change_id: position, group_id: 0 });
+            state.apply(
+                position + 1,
+                &Command::ChangeReconciled {
+                    change_id: position,
+                    group_id: 0,
+                },
+            );
             position += 2;
         };
         for node in [4, 5] {
-            run(&mut state, &mut view, MemberChange::AddLearner { node, member: member(node) });
+            run(
+                &mut state,
+                &mut view,
+                MemberChange::AddLearner {
+                    node,
+                    member: member(node),
+                },
+            );
             run(&mut state, &mut view, MemberChange::Promote { node });
         }
         assert_eq!(view.configs, vec![(1..=5).collect()]);

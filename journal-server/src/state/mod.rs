@@ -1,8 +1,9 @@
-//! The replicated state machine of a group, which applies its control entries. It uses no clock, randomness or I/O, so
-//! that every node that has applied the same entries holds the same state.
+//! The replicated state machine of a group, which applies its control entries. It uses no clock,
+//! randomness or I/O, so that every node that has applied the same entries holds the same state.
 //!
-//! The state is small by design. The state of a journal is only its first readable position (`start`), and where it was
-//! closed. The state of the catalogue lists the journals and members. The payload of ordinary entries is never read.
+//! The state is small by design. The state of a journal is only its first readable position
+//! (`start`), and where it was closed. The state of the catalogue lists the journals and members.
+//! The payload of ordinary entries is never read.
 
 mod catalogue;
 mod checkpoints;
@@ -17,8 +18,8 @@ mod types;
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
 pub use codec::{
-    BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, member_in, member_out, terms_of,
-    with_terms,
+    BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, member_in,
+    member_out, terms_of, with_terms,
 };
 pub use command::{Command, MemberChange, Outcome, Refused};
 pub use exchange::ExchangeStep;
@@ -28,7 +29,10 @@ pub use superseded::Superseded;
 pub use types::{Member, Retention, TrimPolicy};
 
 /// The state of one group.
-#[expect(clippy::large_enum_variant, reason = "there is only one value per group")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "there is only one value per group"
+)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupState {
     Journal(Journal),
@@ -47,7 +51,10 @@ pub struct Journal {
 impl Default for Journal {
     fn default() -> Self {
         // Position 0 holds the membership that the group began with, never an entry.
-        Journal { start: 1, closed_at: None }
+        Journal {
+            start: 1,
+            closed_at: None,
+        }
     }
 }
 
@@ -68,21 +75,28 @@ impl GroupState {
         }
     }
 
-    /// Executes one control entry. A command is refused if it does not belong to this group or if the state forbids it.
-    /// A refused command changes nothing, and every node returns the same reason.
+    /// Executes one control entry. A command is refused if it does not belong to this group or if
+    /// the state forbids it. A refused command changes nothing, and every node returns the same
+    /// reason.
     pub fn apply(&mut self, position: u64, command: &Command) -> Outcome {
         match (self, command) {
             (GroupState::Journal(journal), Command::Close) => {
                 journal.closed_at.get_or_insert(position);
                 Outcome::Done
             }
-            // A closed journal is kept as it is. So its closing entry stays in the log, where tail streams end at it.
-            (GroupState::Journal(Journal { closed_at: Some(_), .. }), _) => Outcome::Refused(Refused::Closed),
+            // A closed journal is kept as it is. So its closing entry stays in the log, where tail
+            // streams end at it.
+            (
+                GroupState::Journal(Journal {
+                    closed_at: Some(_), ..
+                }),
+                _,
+            ) => Outcome::Refused(Refused::Closed),
             (state, Command::Trim { before }) => state.trim(position, *before),
             (GroupState::Catalogue(catalogue), command) => catalogue.apply(position, command),
-            (GroupState::Journal(_), _) => {
-                Outcome::Refused(Refused::Invalid("that command is valid only for the catalogue".into()))
-            }
+            (GroupState::Journal(_), _) => Outcome::Refused(Refused::Invalid(
+                "that command is valid only for the catalogue".into(),
+            )),
         }
     }
 
@@ -91,7 +105,8 @@ impl GroupState {
             GroupState::Journal(journal) => &mut journal.start,
             GroupState::Catalogue(catalogue) => &mut catalogue.start,
         };
-        // Limit the trim to `position`, the trim's own entry, because the entries after that one are not applied yet.
+        // Limit the trim to `position`, the trim's own entry, because the entries after that one
+        // are not applied yet.
         *start = before.min(position).max(*start);
         Outcome::Trimmed { start: *start }
     }
@@ -104,9 +119,18 @@ mod tests {
     #[test]
     fn a_trim_moves_start_forward_and_never_past_itself() {
         let mut state = GroupState::Journal(Journal::default());
-        assert_eq!(state.apply(50, &Command::Trim { before: 20 }), Outcome::Trimmed { start: 20 });
-        assert_eq!(state.apply(51, &Command::Trim { before: 10 }), Outcome::Trimmed { start: 20 });
-        assert_eq!(state.apply(52, &Command::Trim { before: 999 }), Outcome::Trimmed { start: 52 });
+        assert_eq!(
+            state.apply(50, &Command::Trim { before: 20 }),
+            Outcome::Trimmed { start: 20 }
+        );
+        assert_eq!(
+            state.apply(51, &Command::Trim { before: 10 }),
+            Outcome::Trimmed { start: 20 }
+        );
+        assert_eq!(
+            state.apply(52, &Command::Trim { before: 999 }),
+            Outcome::Trimmed { start: 52 }
+        );
         assert_eq!(state.start(), 52);
     }
 
@@ -115,7 +139,10 @@ mod tests {
         let mut state = GroupState::Journal(Journal::default());
         assert_eq!(state.apply(50, &Command::Close), Outcome::Done);
         assert_eq!(state.apply(51, &Command::Close), Outcome::Done);
-        assert_eq!(state.apply(52, &Command::Trim { before: 52 }), Outcome::Refused(Refused::Closed));
+        assert_eq!(
+            state.apply(52, &Command::Trim { before: 52 }),
+            Outcome::Refused(Refused::Closed)
+        );
         assert_eq!((state.start(), state.closed_at()), (1, Some(50)));
         let written = encode_version(&state, (None, proto::peer::Membership::default()));
         assert_eq!(decode_version(&written).unwrap().0, state);

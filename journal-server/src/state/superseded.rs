@@ -1,5 +1,5 @@
-//! The lost clusters that this cluster takes the place of. The command that publishes a recovered journal records them,
-//! so no cluster counts as superseded before its successor has the data.
+//! The lost clusters that this cluster takes the place of. The command that publishes a recovered
+//! journal records them, so no cluster counts as superseded before its successor has the data.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,9 @@ use super::Catalogue;
 pub struct Superseded {
     /// The ids of the clusters, the newest last.
     pub clusters: Vec<String>,
-    /// The names of their nodes that have not become members yet, by address. A node leaves this list for good once it
-    /// is a member, so that it is not added again after an operator has removed it.
+    /// The names of their nodes that have not become members yet, by address. A node leaves this
+    /// list for good once it is a member, so that it is not added again after an operator has
+    /// removed it.
     pub awaited: BTreeMap<String, String>,
 }
 
@@ -24,8 +25,13 @@ impl Superseded {
 impl Catalogue {
     pub(super) fn supersede(&mut self, new: &Superseded) {
         let Superseded { clusters, awaited } = &mut self.superseded;
-        // The journals of one cluster are recovered one after the other. Only the first names the nodes to wait for.
-        if new.clusters.iter().all(|cluster| clusters.contains(cluster)) {
+        // The journals of one cluster are recovered one after the other. Only the first names the
+        // nodes to wait for.
+        if new
+            .clusters
+            .iter()
+            .all(|cluster| clusters.contains(cluster))
+        {
             return;
         }
         clusters.retain(|cluster| !new.clusters.contains(cluster));
@@ -46,30 +52,75 @@ impl Catalogue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, GroupState, JournalRecord, Member, MemberChange, decode_version, encode_version};
+    use crate::state::{
+        Command, GroupState, JournalRecord, Member, MemberChange, decode_version, encode_version,
+    };
 
     #[test]
     fn only_a_publication_that_takes_effect_supersedes() {
         let member = |name: &str| Member::separate(name, format!("{name}:1"));
-        let awaited = ["a", "b"].map(|name| (format!("{name}:1"), name.to_owned())).into();
-        let superseded = Superseded { clusters: vec!["old".into()], awaited };
-        let publish = |id| Command::Publish { id, holder: 0, superseded: superseded.clone() };
+        let awaited = ["a", "b"]
+            .map(|name| (format!("{name}:1"), name.to_owned()))
+            .into();
+        let superseded = Superseded {
+            clusters: vec!["old".into()],
+            awaited,
+        };
+        let publish = |id| Command::Publish {
+            id,
+            holder: 0,
+            superseded: superseded.clone(),
+        };
         let mut catalogue = Catalogue::default();
-        catalogue.apply(1, &Command::Found { members: [(1, member("a"))].into() });
-        let record = JournalRecord { name: "j".into(), voters: catalogue.founders(), first: 1, ..Default::default() };
+        catalogue.apply(
+            1,
+            &Command::Found {
+                members: [(1, member("a"))].into(),
+            },
+        );
+        let record = JournalRecord {
+            name: "j".into(),
+            voters: catalogue.founders(),
+            first: 1,
+            ..Default::default()
+        };
         for position in [2, 3] {
-            catalogue.apply(position, &Command::BeginFilling { record: record.clone(), holder: 0 });
+            catalogue.apply(
+                position,
+                &Command::BeginFilling {
+                    record: record.clone(),
+                    holder: 0,
+                },
+            );
         }
         catalogue.apply(4, &publish(2));
-        assert_eq!(catalogue.superseded, Superseded::default(), "filling 2 was deleted by filling 3");
+        assert_eq!(
+            catalogue.superseded,
+            Superseded::default(),
+            "filling 2 was deleted by filling 3"
+        );
 
         catalogue.apply(5, &publish(3));
         assert_eq!(catalogue.superseded.clusters, ["old"]);
-        assert_eq!(catalogue.superseded.awaited.values().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            catalogue.superseded.awaited.values().collect::<Vec<_>>(),
+            ["b"]
+        );
         let state = GroupState::Catalogue(catalogue.clone());
-        assert_eq!(decode_version(&encode_version(&state, Default::default())).unwrap().0, state);
+        assert_eq!(
+            decode_version(&encode_version(&state, Default::default()))
+                .unwrap()
+                .0,
+            state
+        );
 
-        catalogue.apply(6, &Command::ChangeMembers(MemberChange::AddLearner { node: 2, member: member("b") }));
+        catalogue.apply(
+            6,
+            &Command::ChangeMembers(MemberChange::AddLearner {
+                node: 2,
+                member: member("b"),
+            }),
+        );
         assert!(catalogue.superseded.awaited.is_empty());
     }
 }

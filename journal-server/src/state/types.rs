@@ -4,7 +4,8 @@ use std::fmt;
 
 use proto::NodeKind;
 
-/// A node as a member of a group: its name, the address at which peers and clients reach it, and its kind.
+/// A node as a member of a group: its name, the address at which peers and clients reach it, and
+/// its kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Member {
     pub name: String,
@@ -14,7 +15,11 @@ pub struct Member {
 
 impl Member {
     pub fn separate(name: impl Into<String>, address: impl Into<String>) -> Member {
-        Member { name: name.into(), address: address.into(), kind: NodeKind::Separate }
+        Member {
+            name: name.into(),
+            address: address.into(),
+            kind: NodeKind::Separate,
+        }
     }
 }
 

@@ -1,10 +1,11 @@
 //! `journal append`: appends entries from arguments, lines or a file, in order.
 //!
-//! If an entry is rejected, it is certain that neither this entry nor any later one is in the journal. If the reason
-//! may be temporary, these entries are sent again until the retry time is over. An unknown outcome ends the command at
-//! once, because only the user knows whether a duplicate is worse than a missing entry. With `--resend`, the user
-//! accepts duplicates, so entries with an unknown outcome are sent again, too. With `--at`, every attempt is
-//! conditional, and begins behind the last acknowledged entry.
+//! If an entry is rejected, it is certain that neither this entry nor any later one is in the
+//! journal. If the reason may be temporary, these entries are sent again until the retry time is
+//! over. An unknown outcome ends the command at once, because only the user knows whether a
+//! duplicate is worse than a missing entry. With `--resend`, the user accepts duplicates, so
+//! entries with an unknown outcome are sent again, too. With `--at`, every attempt is conditional,
+//! and begins behind the last acknowledged entry.
 
 use std::io::{BufRead, BufReader, StdinLock, Write};
 use std::path::PathBuf;
@@ -12,7 +13,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use journal_client::{AppendError, Appender, Entry, Error, Journal, Reason, Refusal, RemoteJournal};
+use journal_client::{
+    AppendError, Appender, Entry, Error, Journal, Reason, Refusal, RemoteJournal,
+};
 use journal_service::values::duration;
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep};
@@ -47,15 +50,17 @@ pub struct Args {
     /// Print only errors
     #[arg(short, long)]
     quiet: bool,
-    /// How long to keep retrying while there is no leader or no disk space [default: 10s, or unlimited with --resend]
+    /// How long to keep retrying while there is no leader or no disk space [default: 10s, or
+    /// unlimited with --resend]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retry_for: Option<Duration>,
-    /// Resend entries whose outcome is unknown (at-least-once delivery). Prefixes every entry with a unique id and a
-    /// tab, so that readers can drop duplicates
+    /// Resend entries whose outcome is unknown (at-least-once delivery). Prefixes every entry with
+    /// a unique id and a tab, so that readers can drop duplicates
     #[arg(long)]
     resend: bool,
-    /// Append only if the journal has no other entry at or above this position (compare and append). Pass the position
-    /// of the last entry that you have read or written, plus one; or 0 for a new journal
+    /// Append only if the journal has no other entry at or above this position (compare and
+    /// append). Pass the position of the last entry that you have read or written, plus one; or 0
+    /// for a new journal
     #[arg(long, value_name = "POSITION", conflicts_with = "resend")]
     at: Option<u64>,
 }
@@ -73,8 +78,14 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let mut source = Source::of(&args)?;
     let journal = connection.journal(&args.journal).await?;
     let retry_for = args.retry_for.or((!args.resend).then_some(RETRY_FOR));
-    let mut sender =
-        Sender { journal, retry_for, resend: args.resend, at: args.at.map(Position), stream: None, sent: 0 };
+    let mut sender = Sender {
+        journal,
+        retry_for,
+        resend: args.resend,
+        at: args.at.map(Position),
+        stream: None,
+        sent: 0,
+    };
     let start = rand10::random::<u64>();
     let mut number = 0u64;
     // Keep appending even if standard output is closed, and report the error at the end.
@@ -83,9 +94,15 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
         let entries = window.into_iter().map(|mut payload| {
             if args.resend {
                 number += 1;
-                payload = [format!("{start:016x}-{number}\t").as_bytes(), &payload].concat().into();
+                payload = [format!("{start:016x}-{number}\t").as_bytes(), &payload]
+                    .concat()
+                    .into();
             }
-            if args.urgent { Entry::urgent(payload) } else { Entry::new(payload) }
+            if args.urgent {
+                Entry::urgent(payload)
+            } else {
+                Entry::new(payload)
+            }
         });
         let mut print = |position: Position| {
             if !args.quiet && print_error.is_none() {
@@ -96,7 +113,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     }
     match print_error {
         None => Ok(()),
-        Some(error) => Err(error).context("all entries are in the journal, but not all positions could be printed"),
+        Some(error) => Err(error)
+            .context("all entries are in the journal, but not all positions could be printed"),
     }
 }
 
@@ -113,27 +131,41 @@ impl Source {
         let entries = match &args.file {
             Some(path) if path.as_os_str() == "-" => {
                 let mut all = Vec::new();
-                std::io::copy(&mut std::io::stdin().lock(), &mut all).context("cannot read standard input")?;
+                std::io::copy(&mut std::io::stdin().lock(), &mut all)
+                    .context("cannot read standard input")?;
                 vec![all.into()]
             }
             Some(path) => {
-                vec![std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?.into()]
+                vec![
+                    std::fs::read(path)
+                        .with_context(|| format!("cannot read {}", path.display()))?
+                        .into(),
+                ]
             }
             None if args.entries.is_empty() => {
-                return Ok(Source::Lines(BufReader::with_capacity(64 << 10, std::io::stdin().lock())));
+                return Ok(Source::Lines(BufReader::with_capacity(
+                    64 << 10,
+                    std::io::stdin().lock(),
+                )));
             }
-            None => args.entries.iter().map(|entry| Bytes::from(entry.clone())).collect(),
+            None => args
+                .entries
+                .iter()
+                .map(|entry| Bytes::from(entry.clone()))
+                .collect(),
         };
         Ok(Source::Given(entries.into_iter()))
     }
 
-    /// The next entries, or `None` at the end. From standard input it reads only the lines that are already available,
-    /// so that interactive input is answered line by line.
+    /// The next entries, or `None` at the end. From standard input it reads only the lines that are
+    /// already available, so that interactive input is answered line by line.
     fn next_window(&mut self) -> anyhow::Result<Option<Vec<Bytes>>> {
         let mut window = Vec::new();
         let mut bytes = 0;
         while window.len() < WINDOW && bytes < WINDOW_BYTES {
-            let Some(next) = self.next_entry(window.is_empty())? else { break };
+            let Some(next) = self.next_entry(window.is_empty())? else {
+                break;
+            };
             bytes += next.len();
             window.push(next);
         }
@@ -148,13 +180,16 @@ impl Source {
     }
 }
 
-/// Reads a line, without its line end. Unless `wait` is set, returns a line only if it is already completely buffered.
+/// Reads a line, without its line end. Unless `wait` is set, returns a line only if it is already
+/// completely buffered.
 fn next_line(lines: &mut Lines, wait: bool) -> anyhow::Result<Option<Bytes>> {
     if !wait && !lines.buffer().contains(&b'\n') {
         return Ok(None);
     }
     let mut line = Vec::new();
-    lines.read_until(b'\n', &mut line).context("cannot read standard input")?;
+    lines
+        .read_until(b'\n', &mut line)
+        .context("cannot read standard input")?;
     if line.is_empty() {
         return Ok(None);
     }
@@ -179,7 +214,11 @@ struct Sender {
 }
 
 impl Sender {
-    async fn send(&mut self, mut entries: Vec<Entry>, print: &mut impl FnMut(Position)) -> anyhow::Result<()> {
+    async fn send(
+        &mut self,
+        mut entries: Vec<Entry>,
+        print: &mut impl FnMut(Position),
+    ) -> anyhow::Result<()> {
         let begun = Instant::now();
         while !entries.is_empty() {
             let (positions, failure) = self.attempt(&entries).await?;
@@ -187,7 +226,9 @@ impl Sender {
                 print(*position);
             }
             self.sent += positions.len();
-            self.at = self.at.map(|at| positions.last().map_or(at, |last| last.next()));
+            self.at = self
+                .at
+                .map(|at| positions.last().map_or(at, |last| last.next()));
             entries.drain(..positions.len());
             let Some(failure) = failure else { continue };
             self.stream = None;
@@ -195,7 +236,11 @@ impl Sender {
                 AppendError::Rejected(refusal) => refusal.reason.is_transient(),
                 AppendError::Unknown(_) => self.resend,
             };
-            if !may_retry || self.retry_for.is_some_and(|retry_for| begun.elapsed() >= retry_for) {
+            if !may_retry
+                || self
+                    .retry_for
+                    .is_some_and(|retry_for| begun.elapsed() >= retry_for)
+            {
                 return Err(failure).with_context(|| format!("entry {}", self.sent + 1));
             }
             sleep(PAUSE).await;
@@ -203,9 +248,12 @@ impl Sender {
         Ok(())
     }
 
-    /// Sends the entries. Returns the positions of those that were appended before the first failure, and
-    /// that failure.
-    async fn attempt(&mut self, entries: &[Entry]) -> anyhow::Result<(Vec<Position>, Option<AppendError>)> {
+    /// Sends the entries. Returns the positions of those that were appended before the first
+    /// failure, and that failure.
+    async fn attempt(
+        &mut self,
+        entries: &[Entry],
+    ) -> anyhow::Result<(Vec<Position>, Option<AppendError>)> {
         let stream = match &self.stream {
             Some(stream) => stream,
             None => {
@@ -215,7 +263,8 @@ impl Sender {
                 };
                 match opened {
                     Ok(opened) => self.stream.insert(opened),
-                    // No stream is open, so no entry was sent. Report a temporary rejection, which `send` retries.
+                    // No stream is open, so no entry was sent. Report a temporary rejection, which
+                    // `send` retries.
                     Err(Error::Unavailable(why)) if self.resend => {
                         let refusal = Refusal::new(Reason::NotReady, why);
                         return Ok((Vec::new(), Some(AppendError::Rejected(refusal))));
@@ -229,17 +278,16 @@ impl Sender {
         let appended = answers.iter().take_while(|answer| answer.is_ok()).count();
         let positions = answers[..appended].iter().flatten().copied().collect();
         let rest = &answers[appended..];
-        // A retry sends all entries of `rest` again. That could create duplicates in two cases: one of them has an
-        // unknown outcome, or one of them was appended although an earlier one was rejected. Report both cases as
-        // unknown, so that `send` retries only with `--resend`.
+        // A retry sends all entries of `rest` again. That could create duplicates in two cases: one
+        // of them has an unknown outcome, or one of them was appended although an earlier one was
+        // rejected. Report both cases as unknown, so that `send` retries only with `--resend`.
         let unknown = rest.iter().find_map(|answer| match answer {
             Err(error @ AppendError::Unknown(_)) => Some(error.clone()),
             _ => None,
         });
-        let overtaken = rest
-            .iter()
-            .any(Result::is_ok)
-            .then(|| AppendError::Unknown("it was rejected, but later entries were appended".into()));
+        let overtaken = rest.iter().any(Result::is_ok).then(|| {
+            AppendError::Unknown("it was rejected, but later entries were appended".into())
+        });
         let first = rest.first().and_then(|answer| answer.clone().err());
         Ok((positions, unknown.or(overtaken).or(first)))
     }

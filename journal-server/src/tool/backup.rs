@@ -1,15 +1,17 @@
-//! `journal backup`: copies a journal to a file, with its positions, times and writers. Also reads such a file for a
-//! restore.
+//! `journal backup`: copies a journal to a file, with its positions, times and writers. Also reads
+//! such a file for a restore.
 //!
-//! The command replaces no file, and shows no partial result: a file gets its name only once it is complete and synced.
+//! The command replaces no file, and shows no partial result: a file gets its name only once it is
+//! complete and synced.
 //!
 //! ```text
 //! file   = "journal backup 1\n", record of the header (JSON), records of runs (`TailRun`)
 //! record = length:4, checksum:4, body
 //! ```
 //!
-//! The numbers are little-endian. A checksum is the CRC-32 of all bodies so far. The runs cover the positions from the
-//! header's `start` to its `tail` without a gap, so a file that was cut anywhere is recognised.
+//! The numbers are little-endian. A checksum is the CRC-32 of all bodies so far. The runs cover the
+//! positions from the header's `start` to its `tail` without a gap, so a file that was cut anywhere
+//! is recognised.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, ErrorKind, Read, Write};
@@ -20,7 +22,8 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use journal_client::{
-    JournalIdentity, ReadJournal, RemoteJournal, Retention, Run, RunReader, Stage, TailError, TrimPolicy,
+    JournalIdentity, ReadJournal, RemoteJournal, Retention, Run, RunReader, Stage, TailError,
+    TrimPolicy,
 };
 use prost::Message;
 use proto::journal::TailRun;
@@ -35,9 +38,11 @@ use crate::tool::journals::find;
 use crate::tool::tail::bounds;
 
 const MAGIC: &[u8; 17] = b"journal backup 1\n";
-/// Limit on the bytes of a record, so that a damaged length cannot use up the memory. An entry has at most 16 MiB.
+/// Limit on the bytes of a record, so that a damaged length cannot use up the memory. An entry has
+/// at most 16 MiB.
 const RECORD_BYTES_MAX: u32 = 64 << 20;
-/// Number of times that a backup begins, because a trim may delete entries before the backup has read them.
+/// Number of times that a backup begins, because a trim may delete entries before the backup has
+/// read them.
 const ATTEMPTS: u32 = 5;
 /// Longest wait for the next entries. A tail stream would wait for ever for nodes that are gone.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -69,11 +74,21 @@ struct Header {
     max_size_bytes: u64,
 }
 
-pub async fn backup(connection: &Connection, Backup { journal: name, to }: Backup) -> anyhow::Result<()> {
-    ensure!(to.symlink_metadata().is_err(), "{} exists already: choose another file", to.display());
+pub async fn backup(
+    connection: &Connection,
+    Backup { journal: name, to }: Backup,
+) -> anyhow::Result<()> {
+    ensure!(
+        to.symlink_metadata().is_err(),
+        "{} exists already: choose another file",
+        to.display()
+    );
     let cluster = connection.cluster()?;
     let info = find(&cluster.admin(), &name).await?;
-    ensure!(info.stage != Stage::Filling, "{name} is incomplete, and cannot be copied");
+    ensure!(
+        info.stage != Stage::Filling,
+        "{name} is incomplete, and cannot be copied"
+    );
     let journal = cluster.journal_with_id(info.id);
     let mut range = bounds(&journal).await?;
     let description = journal.describe().await?;
@@ -82,7 +97,10 @@ pub async fn backup(connection: &Connection, Backup { journal: name, to }: Backu
         "{name} relies on checkpoints, which this command does not copy. For a journal of etcd adapters, use \
          `etcd-adapter archive run` (docs/operations/backup.md)"
     );
-    let directory = to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = to
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     let cannot_write = || format!("cannot write {}", to.display());
     for _ in 0..ATTEMPTS {
         let header = Header {
@@ -96,18 +114,33 @@ pub async fn backup(connection: &Connection, Backup { journal: name, to }: Backu
             max_age_seconds: info.retention.age_seconds,
             max_size_bytes: info.retention.bytes,
         };
-        let file = NamedTempFile::with_prefix_in(format!("{name}.partial-"), directory).with_context(cannot_write)?;
-        match write(&journal, &header, file.as_file()).await.with_context(cannot_write)? {
+        let file = NamedTempFile::with_prefix_in(format!("{name}.partial-"), directory)
+            .with_context(cannot_write)?;
+        match write(&journal, &header, file.as_file())
+            .await
+            .with_context(cannot_write)?
+        {
             Written::Trimmed => range = bounds(&journal).await?,
             Written::Whole { entries } => {
-                file.persist_noclobber(&to).map_err(|failed| failed.error).with_context(cannot_write)?;
-                File::open(directory).and_then(|directory| directory.sync_all()).with_context(cannot_write)?;
-                println!("{} has {entries} entries of {name}, from {} to {}", to.display(), range.start, range.tail);
+                file.persist_noclobber(&to)
+                    .map_err(|failed| failed.error)
+                    .with_context(cannot_write)?;
+                File::open(directory)
+                    .and_then(|directory| directory.sync_all())
+                    .with_context(cannot_write)?;
+                println!(
+                    "{} has {entries} entries of {name}, from {} to {}",
+                    to.display(),
+                    range.start,
+                    range.tail
+                );
                 return Ok(());
             }
         }
     }
-    bail!("no file was written, because {name} is trimmed faster than it is read: raise its limit, or pause its trims")
+    bail!(
+        "no file was written, because {name} is trimmed faster than it is read: raise its limit, or pause its trims"
+    )
 }
 
 enum Written {
@@ -124,7 +157,8 @@ async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow:
     let mut record = |body: Vec<u8>| {
         checksum.update(&body);
         let head = [body.len() as u32, checksum.clone().finalize()].map(u32::to_le_bytes);
-        out.write_all(head.as_flattened()).and_then(|()| out.write_all(&body))
+        out.write_all(head.as_flattened())
+            .and_then(|()| out.write_all(&body))
     };
     record(serde_json::to_vec(header)?)?;
     let mut next = Position(header.start);
@@ -132,14 +166,24 @@ async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow:
     let mut entries = 0;
     let mut runs = journal.tail(next).await?;
     while next < tail {
-        let run = tokio::time::timeout(SILENCE_MAX, runs.next()).await.ok().flatten();
+        let run = tokio::time::timeout(SILENCE_MAX, runs.next())
+            .await
+            .ok()
+            .flatten();
         let mut run = match run.context("no node sends the journal's entries")? {
             Err(TailError::Gap { .. }) => return Ok(Written::Trimmed),
             run => run?,
         };
         run.entries.retain(|entry| entry.position < tail);
         (next, entries) = (run.to.min(tail), entries + run.entries.len());
-        record(TailRun::from(Run { to: next, mark: None, ..run }).encode_to_vec())?;
+        record(
+            TailRun::from(Run {
+                to: next,
+                mark: None,
+                ..run
+            })
+            .encode_to_vec(),
+        )?;
     }
     out.flush()?;
     file.sync_all()?;
@@ -161,24 +205,35 @@ impl Records {
             "it is no file of `journal backup`. For a snapshot or an archive of etcd adapters, use \
              `etcd-adapter restore`"
         );
-        let mut records = Records { file, checksum: crc32fast::Hasher::new() };
+        let mut records = Records {
+            file,
+            checksum: crc32fast::Hasher::new(),
+        };
         let header = serde_json::from_slice(&records.read()?)?;
         Ok((records, header))
     }
 
     fn read(&mut self) -> anyhow::Result<Bytes> {
         let mut fill = |buffer: &mut [u8]| match self.file.read_exact(buffer) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => bail!("the file is damaged: it ends too early"),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                bail!("the file is damaged: it ends too early")
+            }
             read => anyhow::Ok(read?),
         };
         let mut head = [[0; 4]; 2];
         fill(head.as_flattened_mut())?;
         let [length, checksum] = head.map(u32::from_le_bytes);
-        ensure!(length <= RECORD_BYTES_MAX, "the file is damaged: a record is too long");
+        ensure!(
+            length <= RECORD_BYTES_MAX,
+            "the file is damaged: a record is too long"
+        );
         let mut body = vec![0; length as usize];
         fill(&mut body)?;
         self.checksum.update(&body);
-        ensure!(self.checksum.clone().finalize() == checksum, "the file is damaged: a checksum is wrong");
+        ensure!(
+            self.checksum.clone().finalize() == checksum,
+            "the file is damaged: a checksum is wrong"
+        );
         Ok(body.into())
     }
 }
@@ -191,20 +246,30 @@ pub fn open(path: &Path) -> anyhow::Result<Source> {
     let mut reader = RunReader::new(start);
     let mut next_run = move || {
         if reader.next >= tail {
-            ensure!(records.file.read(&mut [0])? == 0, "the file is damaged: it goes on after its end");
+            ensure!(
+                records.file.read(&mut [0])? == 0,
+                "the file is damaged: it goes on after its end"
+            );
             return Ok(None);
         }
         Ok(Some(reader.take(TailRun::decode(records.read()?)?)?))
     };
     Ok(Source {
         name: header.name,
-        identity: JournalIdentity { key: header.key, lineage: Lineage(header.lineage), generation: header.generation },
+        identity: JournalIdentity {
+            key: header.key,
+            lineage: Lineage(header.lineage),
+            generation: header.generation,
+        },
         start,
         tail,
         committed: tail,
         last_in_doubt: None,
         quota_bytes: header.quota_bytes,
-        retention: Retention { age_seconds: header.max_age_seconds, bytes: header.max_size_bytes },
+        retention: Retention {
+            age_seconds: header.max_age_seconds,
+            bytes: header.max_size_bytes,
+        },
         runs: stream::iter(std::iter::from_fn(move || next_run().transpose())).boxed(),
     })
 }

@@ -1,5 +1,5 @@
-//! `journal bench`: measures the latency that the disk itself imposes: a write followed by an fdatasync, in a loop. The
-//! files are preallocated and zeroed, like segments.
+//! `journal bench`: measures the latency that the disk itself imposes: a write followed by an
+//! fdatasync, in a loop. The files are preallocated and zeroed, like segments.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -46,12 +46,26 @@ struct Latency {
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let print = |line: String| if args.json { eprintln!("{line}") } else { println!("{line}") };
-    print(format!("write and fdatasync, preallocated, {WRITE_BYTES} bytes"));
+    let print = |line: String| {
+        if args.json {
+            eprintln!("{line}")
+        } else {
+            println!("{line}")
+        }
+    };
+    print(format!(
+        "write and fdatasync, preallocated, {WRITE_BYTES} bytes"
+    ));
     let mut results = Vec::new();
     for streams in [1, 3] {
         let latency = measure(&args.disk_dir, streams, args.duration)?;
-        let [p50, p99, p999, max] = [latency.p50_us, latency.p99_us, latency.p999_us, latency.max_us].map(time);
+        let [p50, p99, p999, max] = [
+            latency.p50_us,
+            latency.p99_us,
+            latency.p999_us,
+            latency.max_us,
+        ]
+        .map(time);
         let rate = latency.per_second;
         print(format!(
             "  {streams} at once   p50 {p50:>8}   p99 {p99:>8}   p99.9 {p999:>8}   max {max:>8}   {rate:.0}/s"
@@ -66,12 +80,21 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 /// Runs `streams` threads for `duration`, each with its own file in `dir`.
 fn measure(dir: &Path, streams: usize, duration: Duration) -> anyhow::Result<Latency> {
-    let files = (0..streams).map(|number| PreparedFile::new(dir, number)).collect::<anyhow::Result<Vec<_>>>()?;
+    let files = (0..streams)
+        .map(|number| PreparedFile::new(dir, number))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let mut all = histogram();
     std::thread::scope(|scope| {
-        let streams: Vec<_> = files.iter().map(|file| scope.spawn(|| write_and_sync(file, duration))).collect();
+        let streams: Vec<_> = files
+            .iter()
+            .map(|file| scope.spawn(|| write_and_sync(file, duration)))
+            .collect();
         for stream in streams {
-            all.add(stream.join().expect("a stream reports its errors and does not panic")?)?;
+            all.add(
+                stream
+                    .join()
+                    .expect("a stream reports its errors and does not panic")?,
+            )?;
         }
         anyhow::Ok(())
     })?;
@@ -134,9 +157,15 @@ impl Drop for RemovedWhenDropped {
 impl PreparedFile {
     fn new(dir: &Path, number: usize) -> anyhow::Result<PreparedFile> {
         let path = dir.join(format!(".journal-bench-{}-{number}", std::process::id()));
-        let file =
-            File::options().write(true).create_new(true).open(&path).with_context(|| {
-                format!("cannot write into {}: name another directory with --disk-dir", dir.display())
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .open(&path)
+            .with_context(|| {
+                format!(
+                    "cannot write into {}: name another directory with --disk-dir",
+                    dir.display()
+                )
             })?;
         let path = RemovedWhenDropped(path);
         let piece = vec![0; 1 << 20];

@@ -5,16 +5,30 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::tool::format::{Table, age, bytes, count};
 use crate::view::Journal;
 
-/// A table of the checkpoints of all journals, followed by what each journal's next trim waits for. Empty if there are
-/// no checkpoints.
+/// A table of the checkpoints of all journals, followed by what each journal's next trim waits for.
+/// Empty if there are no checkpoints.
 pub fn lines(journals: &[Journal]) -> Vec<String> {
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let now_ms = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis() as u64;
     lines_at(journals, now_ms)
 }
 
 fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
-    let mut table = Table::new(&["CHECKPOINTS OF", ">ID", ">POSITION", ">AGE", ">SIZE", ">TAIL", "STATE"]);
-    for (journal, checkpoint) in journals.iter().flat_map(|it| it.checkpoints.iter().map(move |one| (it, one))) {
+    let mut table = Table::new(&[
+        "CHECKPOINTS OF",
+        ">ID",
+        ">POSITION",
+        ">AGE",
+        ">SIZE",
+        ">TAIL",
+        "STATE",
+    ]);
+    for (journal, checkpoint) in journals
+        .iter()
+        .flat_map(|it| it.checkpoints.iter().map(move |one| (it, one)))
+    {
         table.row(vec![
             journal.name.clone(),
             checkpoint.id.to_string(),
@@ -32,8 +46,15 @@ fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
     if table.is_empty() {
         return Vec::new();
     }
-    let waiting = journals.iter().filter(|journal| !journal.trim_waits_for.is_empty());
-    let waiting = waiting.map(|it| format!("the next trim of {} is waiting for {}", it.name, it.trim_waits_for));
+    let waiting = journals
+        .iter()
+        .filter(|journal| !journal.trim_waits_for.is_empty());
+    let waiting = waiting.map(|it| {
+        format!(
+            "the next trim of {} is waiting for {}",
+            it.name, it.trim_waits_for
+        )
+    });
     table.lines().into_iter().chain(waiting).collect()
 }
 
@@ -52,9 +73,18 @@ mod tests {
             tail_bytes: 3 << 20,
             ..wire::RegisteredCheckpoint::default()
         };
-        let finished =
-            wire::Checkpoint { id: 12, disk_bytes: 5 << 20, registered: Some(registered), ..Default::default() };
-        let begun = wire::Checkpoint { id: 15, begun_ms: 179_000, bytes_max: 2 << 30, ..Default::default() };
+        let finished = wire::Checkpoint {
+            id: 12,
+            disk_bytes: 5 << 20,
+            registered: Some(registered),
+            ..Default::default()
+        };
+        let begun = wire::Checkpoint {
+            id: 15,
+            begun_ms: 179_000,
+            bytes_max: 2 << 30,
+            ..Default::default()
+        };
         let journal = Journal {
             name: "k8s".into(),
             checkpoints: [&finished, &begun].map(Checkpoint::from).into(),

@@ -73,9 +73,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 line_text(&mut **out, &line, args.entries)
             }
         };
-        let begun = dump::dump(&RealFs, &path, opening, line).with_context(|| path.display().to_string())?;
+        let begun = dump::dump(&RealFs, &path, opening, line)
+            .with_context(|| path.display().to_string())?;
         if begun.is_none() && !args.json {
-            writeln!(out.borrow_mut(), "{}: not in use yet, or its header is unreadable", path.display())?;
+            writeln!(
+                out.borrow_mut(),
+                "{}: not in use yet, or its header is unreadable",
+                path.display()
+            )?;
         }
     }
     out.flush()?;
@@ -93,8 +98,13 @@ fn segments(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if !groups.is_dir() {
         return Ok(dump::segments(&RealFs, path)?);
     }
-    let mut dirs = std::fs::read_dir(&groups)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    let number = |dir: &PathBuf| dir.file_name().and_then(|name| name.to_str()?.parse::<u64>().ok());
+    let mut dirs = std::fs::read_dir(&groups)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
+    let number = |dir: &PathBuf| {
+        dir.file_name()
+            .and_then(|name| name.to_str()?.parse::<u64>().ok())
+    };
     dirs.retain(|dir| dir.is_dir());
     dirs.sort_by_key(number);
     let mut all = Vec::new();
@@ -109,7 +119,14 @@ fn id_text(id: Option<LogId>) -> String {
 }
 
 fn vote_text(vote: Option<Vote>) -> String {
-    let text = |vote: Vote| format!("{}:{:x}{}", vote.term, vote.node, if vote.committed { "!" } else { "" });
+    let text = |vote: Vote| {
+        format!(
+            "{}:{:x}{}",
+            vote.term,
+            vote.node,
+            if vote.committed { "!" } else { "" }
+        )
+    };
     vote.map_or("-".to_owned(), text)
 }
 
@@ -118,7 +135,11 @@ fn line_text(out: &mut impl Write, line: &Line, with_entries: bool) -> io::Resul
         Line::Unreadable { offset, end } => {
             return writeln!(out, "{offset:>10}  BAD  {} unreadable bytes", end - offset);
         }
-        Line::Frame { header, entries, whole } => (header, entries, whole),
+        Line::Frame {
+            header,
+            entries,
+            whole,
+        } => (header, entries, whole),
     };
     let bad = if *whole { "   " } else { "BAD" };
     let kind = format!("{:?}{}", header.kind, sub_text(header));
@@ -130,7 +151,12 @@ fn line_text(out: &mut impl Write, line: &Line, with_entries: bool) -> io::Resul
     if entries.is_empty() {
         write!(out, " at {}", id_text(header.at))?;
     } else {
-        write!(out, " entries {}..={}", header.at.map_or(0, |id| id.position), last_position(header))?;
+        write!(
+            out,
+            " entries {}..={}",
+            header.at.map_or(0, |id| id.position),
+            last_position(header)
+        )?;
     }
     writeln!(
         out,
@@ -145,11 +171,20 @@ fn line_text(out: &mut impl Write, line: &Line, with_entries: bool) -> io::Resul
     )?;
     for entry in entries.iter().filter(|entry| with_entries || !entry.whole) {
         let bad = if entry.whole { "   " } else { "BAD" };
-        write!(out, "            {bad}  {} {:?} {} bytes crc {:08x}", entry.id, entry.kind, entry.len, entry.crc)?;
+        write!(
+            out,
+            "            {bad}  {} {:?} {} bytes crc {:08x}",
+            entry.id, entry.kind, entry.len, entry.crc
+        )?;
         if entry.stamp == Stamp::default() {
             writeln!(out)?
         } else {
-            writeln!(out, " at {} by {:?}", time(entry.stamp.time_ms()), entry.stamp.writer())?
+            writeln!(
+                out,
+                " at {} by {:?}",
+                time(entry.stamp.time_ms()),
+                entry.stamp.writer()
+            )?
         }
     }
     Ok(())
@@ -173,8 +208,14 @@ fn id_json(id: LogId) -> serde_json::Value {
 
 fn line_json(line: &Line, with_entries: bool) -> serde_json::Value {
     let (header, entries, whole) = match line {
-        Line::Unreadable { offset, end } => return json!({ "offset": offset, "end": end, "whole": false }),
-        Line::Frame { header, entries, whole } => (header, entries, whole),
+        Line::Unreadable { offset, end } => {
+            return json!({ "offset": offset, "end": end, "whole": false });
+        }
+        Line::Frame {
+            header,
+            entries,
+            whole,
+        } => (header, entries, whole),
     };
     let entry = |entry: &EntryLine| {
         json!({

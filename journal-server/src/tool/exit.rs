@@ -29,18 +29,22 @@ const NO_ANSWER: u8 = 3;
 #[error("{0}")]
 pub struct Damage(pub String);
 
-/// An invalid argument that is detected after the command line was parsed, such as the name of an unknown node.
+/// An invalid argument that is detected after the command line was parsed, such as the name of an
+/// unknown node.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Usage(pub String);
 
-/// Prints the error, if there is one, and returns the exit code. `hint` is printed too if TLS may have failed.
-/// `is_check` is true for commands such as `verify`, whose exit code 0 means that no problem was found. Such a command
-/// must not return 0 if a closed pipe ended it early.
+/// Prints the error, if there is one, and returns the exit code. `hint` is printed too if TLS may
+/// have failed. `is_check` is true for commands such as `verify`, whose exit code 0 means that no
+/// problem was found. Such a command must not return 0 if a closed pipe ended it early.
 pub fn code(done: anyhow::Result<()>, hint: Option<&str>, is_check: bool) -> ExitCode {
-    let Err(error) = done else { return ExitCode::SUCCESS };
+    let Err(error) = done else {
+        return ExitCode::SUCCESS;
+    };
     if is_closed_pipe(&error) && !is_check {
-        // The reader of our output (`head`, for example) has stopped reading, which is not a failure.
+        // The reader of our output (`head`, for example) has stopped reading, which is not a
+        // failure.
         return ExitCode::SUCCESS;
     }
     let number = number(&error);
@@ -51,7 +55,8 @@ pub fn code(done: anyhow::Result<()>, hint: Option<&str>, is_check: bool) -> Exi
     ExitCode::from(number)
 }
 
-/// Whether TLS may be why no node answered. It is not if no connection was made, or if a node has spoken of a leader.
+/// Whether TLS may be why no node answered. It is not if no connection was made, or if a node has
+/// spoken of a leader.
 fn may_be_tls(error: &str) -> bool {
     const OTHER_CAUSES: [&str; 7] = [
         "Connection refused",
@@ -91,9 +96,11 @@ fn number(error: &anyhow::Error) -> u8 {
 }
 
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    error
-        .chain()
-        .any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe))
+    error.chain().any(|cause| {
+        cause
+            .downcast_ref::<io::Error>()
+            .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+    })
 }
 
 #[cfg(test)]
@@ -104,11 +111,14 @@ mod tests {
 
     #[test]
     fn each_kind_of_failure_has_its_exit_code() {
-        let unavailable = Err::<(), _>(Error::Unavailable("all down".into())).context("cannot list").unwrap_err();
+        let unavailable = Err::<(), _>(Error::Unavailable("all down".into()))
+            .context("cannot list")
+            .unwrap_err();
         let unknown = anyhow::Error::from(AppendError::Unknown("cut off".into())).context("line 7");
         assert_eq!(number(&unavailable), 3);
         assert_eq!(number(&unknown), 4);
-        let unconfirmed = anyhow::Error::from(Error::Unconfirmed("no answer in 10s".into())).context("look first");
+        let unconfirmed = anyhow::Error::from(Error::Unconfirmed("no answer in 10s".into()))
+            .context("look first");
         assert_eq!(number(&unconfirmed), 4);
         let refused = Error::Refused(Refusal::new(Reason::Invalid, "that node is not a member"));
         assert_eq!(number(&refused.into()), 1);

@@ -91,7 +91,11 @@ pub async fn create(connection: &Connection, args: Create) -> anyhow::Result<()>
         Policy::Checkpointed => TrimPolicy::Checkpointed,
     };
     let retention = args.limits.over(Retention::default());
-    let wanted = NewJournal { quota_bytes: args.quota, retention, ..NewJournal::new(args.name.clone(), policy) };
+    let wanted = NewJournal {
+        quota_bytes: args.quota,
+        retention,
+        ..NewJournal::new(args.name.clone(), policy)
+    };
     let created = connection.admin()?.create_as(&wanted).await;
     let (journal, new) = created.with_context(|| format!("cannot create {}", args.name))?;
     if !new && args.new {
@@ -105,7 +109,10 @@ pub async fn create(connection: &Connection, args: Create) -> anyhow::Result<()>
         );
     }
     if ![0, journal.quota_bytes].contains(&args.quota) {
-        bail!("{0} exists already, without that quota: change it with `journal quota {0} SIZE`", args.name);
+        bail!(
+            "{0} exists already, without that quota: change it with `journal quota {0} SIZE`",
+            args.name
+        );
     }
     let what = if new { "created" } else { "exists" };
     println!("{what} {} with id {}", journal.name, journal.id);
@@ -117,17 +124,31 @@ pub async fn create(connection: &Connection, args: Create) -> anyhow::Result<()>
 
 pub async fn delete(connection: &Connection, args: Delete) -> anyhow::Result<()> {
     if !args.yes {
-        let what = format!("This permanently deletes {} and all its entries on every node.", args.name);
+        let what = format!(
+            "This permanently deletes {} and all its entries on every node.",
+            args.name
+        );
         confirm(&what, args.name.as_str(), &format!("delete {}", args.name))?;
     }
     let admin = connection.admin()?;
     if !args.force {
         // Ask all nodes, because each knows only its own readers.
         let view = View::take(&admin).await?;
-        let id = view.journals.iter().find(|it| it.name == args.name.as_str()).map(|it| it.id);
-        for journal in view.journals.iter().filter(|it| id == Some(it.id) || id == Some(it.parent)) {
+        let id = view
+            .journals
+            .iter()
+            .find(|it| it.name == args.name.as_str())
+            .map(|it| it.id);
+        for journal in view
+            .journals
+            .iter()
+            .filter(|it| id == Some(it.id) || id == Some(it.parent))
+        {
             if let Some(why) = why_kept(journal) {
-                bail!("nothing is deleted, because {} {why}; --force deletes it anyway", journal.name);
+                bail!(
+                    "nothing is deleted, because {} {why}; --force deletes it anyway",
+                    journal.name
+                );
             }
         }
     }
@@ -139,35 +160,55 @@ pub async fn delete(connection: &Connection, args: Delete) -> anyhow::Result<()>
 
 /// Why deleting this journal is probably a mistake, as a sentence without its subject.
 fn why_kept(journal: &Journal) -> Option<String> {
-    let mut readers: Vec<&str> = journal.readers.iter().map(|reader| reader.name.as_str()).collect();
+    let mut readers: Vec<&str> = journal
+        .readers
+        .iter()
+        .map(|reader| reader.name.as_str())
+        .collect();
     readers.dedup();
     match journal.state {
         JournalState::Filling => None,
-        _ if !readers.is_empty() => Some(format!("is in use: {} follows it", readers.join(" and "))),
+        _ if !readers.is_empty() => {
+            Some(format!("is in use: {} follows it", readers.join(" and ")))
+        }
         JournalState::Open if journal.appended_recently => {
             Some("is in use: it was appended to in the last minute".into())
         }
-        JournalState::Open if journal.leader.is_none() => Some("has no leader, so its use cannot be checked".into()),
-        JournalState::AwaitsReplacement => Some("is closed, and its replacement is not published yet".into()),
+        JournalState::Open if journal.leader.is_none() => {
+            Some("has no leader, so its use cannot be checked".into())
+        }
+        JournalState::AwaitsReplacement => {
+            Some("is closed, and its replacement is not published yet".into())
+        }
         JournalState::Open | JournalState::Replaced => None,
     }
 }
 
 pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
-    let journals = connection.admin()?.list().await.context("cannot list the journals")?;
+    let journals = connection
+        .admin()?
+        .list()
+        .await
+        .context("cannot list the journals")?;
     let mut out = std::io::stdout().lock();
     if args.json {
         let list: Vec<_> = journals.iter().map(json).collect();
         writeln!(out, "{}", serde_json::to_string_pretty(&list)?)?;
         return Ok(());
     }
-    let mut table = Table::new(&["JOURNAL", ">ID", "POLICY", ">QUOTA", "LIMIT", "LINEAGE", "RESTORED"]);
+    let mut table = Table::new(&[
+        "JOURNAL", ">ID", "POLICY", ">QUOTA", "LIMIT", "LINEAGE", "RESTORED",
+    ]);
     for journal in &journals {
         table.row(vec![
             journal.name.clone(),
             journal.id.to_string(),
             policy(journal).into(),
-            if journal.quota_bytes == 0 { "-".into() } else { bytes(journal.quota_bytes) },
+            if journal.quota_bytes == 0 {
+                "-".into()
+            } else {
+                bytes(journal.quota_bytes)
+            },
             limits(journal.retention.age_seconds, journal.retention.bytes),
             journal.lineage.to_string(),
             generation(journal.generation),
@@ -180,8 +221,13 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
     for line in table.lines() {
         writeln!(out, "{line}")?;
     }
-    for JournalInfo { name, .. } in journals.iter().filter(|journal| journal.stage == Stage::Filling) {
-        eprintln!("{name} is incomplete: run its import or restore again, or `journal delete {name}`");
+    for JournalInfo { name, .. } in journals
+        .iter()
+        .filter(|journal| journal.stage == Stage::Filling)
+    {
+        eprintln!(
+            "{name} is incomplete: run its import or restore again, or `journal delete {name}`"
+        );
     }
     Ok(())
 }
@@ -197,14 +243,22 @@ pub async fn quota(connection: &Connection, args: Quota) -> anyhow::Result<()> {
     };
     match journal.quota_bytes {
         0 => println!("{} has no quota", journal.name),
-        quota => println!("{} may take {} ({quota} bytes) on each node", journal.name, bytes(quota)),
+        quota => println!(
+            "{} may take {} ({quota} bytes) on each node",
+            journal.name,
+            bytes(quota)
+        ),
     }
     Ok(())
 }
 
 /// The journal that is listed under this name.
 pub async fn find(admin: &Admin, name: &JournalName) -> anyhow::Result<JournalInfo> {
-    let found = admin.list().await?.into_iter().find(|journal| journal.name == name.as_str());
+    let found = admin
+        .list()
+        .await?
+        .into_iter()
+        .find(|journal| journal.name == name.as_str());
     found.with_context(|| format!("there is no journal {name}"))
 }
 

@@ -14,6 +14,9 @@ pub struct Args {
 }
 
 pub async fn run(connection: &Connection, Args { level }: Args) -> anyhow::Result<()> {
-    println!("level {} is in force", connection.admin()?.raise_level(level).await?);
+    println!(
+        "level {} is in force",
+        connection.admin()?.raise_level(level).await?
+    );
     Ok(())
 }

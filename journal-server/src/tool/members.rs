@@ -38,7 +38,8 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Add a node that was started with --join, as a learner: it gets all entries, but has no vote yet
+    /// Add a node that was started with --join, as a learner: it gets all entries, but has no vote
+    /// yet
     #[command(after_help = "Example:\n  journal members add 10.0.0.4:7400 --wait")]
     Add {
         /// Address at which it listens
@@ -100,7 +101,9 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     let named = match &command {
         Command::List { .. } => String::new(),
         Command::Add { address, .. } => address.clone(),
-        Command::Promote { node, .. } | Command::Remove { node, .. } | Command::SetAddress { node, .. } => node.clone(),
+        Command::Promote { node, .. }
+        | Command::Remove { node, .. }
+        | Command::SetAddress { node, .. } => node.clone(),
         Command::Replace { new, .. } => new.clone(),
     };
     let (change, wait) = match command {
@@ -115,23 +118,32 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
             let id = find(&admin, &node).await?;
             check_keeps_member(&admin, id).await?;
             if !yes {
-                let what = format!("This removes {node} ({id}) from the cluster; it will no longer serve clients.");
+                let what = format!(
+                    "This removes {node} ({id}) from the cluster; it will no longer serve clients."
+                );
                 confirm(&what, &node, &format!("remove {node}"))?;
             }
             (Change::Remove { node: id }, Some(wait))
         }
-        Command::Replace { old, new, wait } => {
-            (Change::Replace { old: find_old(&admin, &old).await?, new_address: new }, Some(wait))
-        }
-        Command::SetAddress { node, address } => {
-            (Change::SetAddress { node: find(&admin, &node).await?, address }, None)
-        }
+        Command::Replace { old, new, wait } => (
+            Change::Replace {
+                old: find_old(&admin, &old).await?,
+                new_address: new,
+            },
+            Some(wait),
+        ),
+        Command::SetAddress { node, address } => (
+            Change::SetAddress {
+                node: find(&admin, &node).await?,
+                address,
+            },
+            None,
+        ),
     };
     let changed = admin.change_members(change).await;
     let recorded = changed.map_err(|error| match error {
-        Error::Unconfirmed(_) => {
-            anyhow::Error::new(error).context("`journal status` shows whether the change is in progress")
-        }
+        Error::Unconfirmed(_) => anyhow::Error::new(error)
+            .context("`journal status` shows whether the change is in progress"),
         error => error.into(),
     })?;
     println!("{named} ({}): {}", recorded.node, recorded.message);
@@ -147,14 +159,18 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     }
 }
 
-/// Checks that the promoted node is a voter now. `watch` only shows that the promotion is no longer in progress, which
-/// is also true if another change replaced it before it took effect.
+/// Checks that the promoted node is a voter now. `watch` only shows that the promotion is no longer
+/// in progress, which is also true if another change replaced it before it took effect.
 async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
     let begun = Instant::now();
     // Retry for a while, because the node that answers may not have applied the promotion yet.
     while begun.elapsed() < Duration::from_secs(10) {
         let view = View::take(admin).await?;
-        if view.nodes.iter().any(|it| it.node_id() == Some(node) && it.role == "voter") {
+        if view
+            .nodes
+            .iter()
+            .any(|it| it.node_id() == Some(node) && it.role == "voter")
+        {
             return Ok(());
         }
         sleep(Duration::from_millis(200)).await;
@@ -162,13 +178,23 @@ async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
     bail!("{node} is still not a voter: another change may have replaced the promotion");
 }
 
-/// Refuses to remove a managed node while only such nodes vote, because its program would remove its own member with
-/// it.
+/// Refuses to remove a managed node while only such nodes vote, because its program would remove
+/// its own member with it.
 async fn check_keeps_member(admin: &Admin, id: NodeId) -> anyhow::Result<()> {
     let view = View::take(admin).await?;
-    let is_managed = view.nodes.iter().any(|node| node.node_id() == Some(id) && node.is_managed);
-    if is_managed && !view.nodes.iter().any(|node| node.role == "voter" && !node.is_managed) {
-        bail!("this node belongs to a member: use `etcdctl member remove`, or first add and promote separate nodes");
+    let is_managed = view
+        .nodes
+        .iter()
+        .any(|node| node.node_id() == Some(id) && node.is_managed);
+    if is_managed
+        && !view
+            .nodes
+            .iter()
+            .any(|node| node.role == "voter" && !node.is_managed)
+    {
+        bail!(
+            "this node belongs to a member: use `etcdctl member remove`, or first add and promote separate nodes"
+        );
     }
     Ok(())
 }
@@ -179,8 +205,8 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     if let Some(id) = view.node(query).and_then(|node| node.node_id()) {
         return Ok(id);
     }
-    // Accept a complete id (16 hex digits) even if the view lacks it, so that an operator can name a node that the
-    // answering nodes no longer list.
+    // Accept a complete id (16 hex digits) even if the view lacks it, so that an operator can name
+    // a node that the answering nodes no longer list.
     if query.len() == 16
         && let Ok(id) = query.parse()
     {
@@ -188,14 +214,20 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     }
     let names: Vec<_> = view.nodes.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
-    Err(Usage(format!("there is no node `{query}`, or several match (then use the id); known nodes: {names}")).into())
+    Err(Usage(format!(
+        "there is no node `{query}`, or several match (then use the id); known nodes: {names}"
+    ))
+    .into())
 }
 
-/// Finds the node to be replaced. Once the cluster has admitted a node's successor, two members have its name, and the
-/// name means the one that does not answer.
+/// Finds the node to be replaced. Once the cluster has admitted a node's successor, two members
+/// have its name, and the name means the one that does not answer.
 async fn find_old(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     let view = View::take(admin).await?;
-    let silent = view.nodes.iter().filter(|node| node.name == query && !node.answers);
+    let silent = view
+        .nodes
+        .iter()
+        .filter(|node| node.name == query && !node.answers);
     match silent.filter_map(|node| node.node_id()).collect::<Vec<_>>()[..] {
         [id] => Ok(id),
         _ => find(admin, query).await,
@@ -231,7 +263,11 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
             node.name.clone(),
             node.id.clone().unwrap_or_else(|| "-".into()),
             node.address.clone(),
-            if node.zone.is_empty() { "-".into() } else { node.zone.clone() },
+            if node.zone.is_empty() {
+                "-".into()
+            } else {
+                node.zone.clone()
+            },
             node.role.clone(),
             state.into(),
         ]);
@@ -254,7 +290,10 @@ async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> any
         if begun.elapsed() > timeout {
             match error {
                 Some(why) => bail!("no progress report after {} s: {why}", timeout.as_secs()),
-                None => bail!("stopped waiting after {} s; the change continues: {printed}", timeout.as_secs()),
+                None => bail!(
+                    "stopped waiting after {} s; the change continues: {printed}",
+                    timeout.as_secs()
+                ),
             }
         }
         sleep(Duration::from_millis(200)).await;
@@ -266,7 +305,8 @@ async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> any
                 printed = remaining;
             }
             Ok(None) => break,
-            // Keep polling after an error, too. An election can cause errors for a moment, but the change continues.
+            // Keep polling after an error, too. An election can cause errors for a moment, but the
+            // change continues.
             Ok(Some(_)) | Err(_) => {}
         }
     }

@@ -1,7 +1,8 @@
-//! `journal`: the operator's command line tool. It is in the library, because the program `etcd` runs it too.
+//! `journal`: the operator's command line tool. It is in the library, because the program `etcd`
+//! runs it too.
 //!
-//! One file per command. Results go to standard output, progress and errors to standard error; the exit codes
-//! of `exit` are for scripts.
+//! One file per command. Results go to standard output, progress and errors to standard error; the
+//! exit codes of `exit` are for scripts.
 
 mod append;
 mod backup;
@@ -110,12 +111,18 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    // Raise the limit on open files, because commands that read a data directory open all its segments at once. Ignore
-    // a failure here: if the limit turns out to be too low, opening a segment reports the error.
+    // Raise the limit on open files, because commands that read a data directory open all its
+    // segments at once. Ignore a failure here: if the limit turns out to be too low, opening a
+    // segment reports the error.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
     let hint = cli.connection.hint();
-    let is_check = matches!(cli.command, Command::Verify(_) | Command::Status(status::Args { check: true, .. }));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let is_check = matches!(
+        cli.command,
+        Command::Verify(_) | Command::Status(status::Args { check: true, .. })
+    );
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let done = match runtime {
         Ok(runtime) => {
             let done = runtime.block_on(run(cli));
@@ -165,13 +172,24 @@ mod tests {
     #[test]
     fn every_connection_flag_has_an_environment_variable() {
         let command = Cli::command();
-        let connection = command.get_arguments().filter(|arg| arg.get_help_heading() == Some("Connection"));
-        let missing: Vec<_> = connection.filter(|arg| arg.get_env().is_none()).map(clap::Arg::get_id).collect();
-        assert!(missing.is_empty(), "no environment variable for {missing:?}");
+        let connection = command
+            .get_arguments()
+            .filter(|arg| arg.get_help_heading() == Some("Connection"));
+        let missing: Vec<_> = connection
+            .filter(|arg| arg.get_env().is_none())
+            .map(clap::Arg::get_id)
+            .collect();
+        assert!(
+            missing.is_empty(),
+            "no environment variable for {missing:?}"
+        );
     }
 
     #[test]
     fn every_command_has_examples_that_parse() {
-        assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
+        assert_eq!(
+            journal_service::command_line::help_faults(&command()),
+            [""; 0]
+        );
     }
 }

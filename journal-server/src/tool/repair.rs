@@ -1,5 +1,6 @@
-//! `journal repair --accept-loss`: the last resort when no peer has the entries that a node lost. Cuts each damaged log
-//! at its first damaged position, prints which positions are lost, and records the loss.
+//! `journal repair --accept-loss`: the last resort when no peer has the entries that a node lost.
+//! Cuts each damaged log at its first damaged position, prints which positions are lost, and
+//! records the loss.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -19,8 +20,9 @@ use crate::tool::verify::{Progress, START_IS_ENOUGH, check, entries};
 /// The file that records accepted losses, one JSON object per line.
 const RECORD: &str = "accepted-losses.jsonl";
 
-/// Advice that is printed after a loss. A higher generation would tell clients that a journal has lost entries. This
-/// command cannot raise the generation, because it is stored in the catalogue, which only a quorum can change (ADR 16).
+/// Advice that is printed after a loss. A higher generation would tell clients that a journal has
+/// lost entries. This command cannot raise the generation, because it is stored in the catalogue,
+/// which only a quorum can change (ADR 16).
 const RESTORE_ADVICE: &str = "\
 If another node has the deleted entries, start this node. If none has them, clients may remember entries that are
 gone, and this command does not raise the generation that tells them so. For a journal of etcd adapters, keep this
@@ -91,13 +93,19 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     for loss in &losses {
         accept(&data, loss)?;
-        println!("{}: positions {}..={} deleted", name(loss.group.ids.group), loss.first, loss.last);
+        println!(
+            "{}: positions {}..={} deleted",
+            name(loss.group.ids.group),
+            loss.first,
+            loss.last
+        );
     }
     if !losses.is_empty() {
         println!("{RESTORE_ADVICE}");
     }
     if irreparable > 0 {
-        let why = "some of the damage cannot be repaired: replace this node (journal members replace)";
+        let why =
+            "some of the damage cannot be repaired: replace this node (journal members replace)";
         return Err(Damage(why.into()).into());
     }
     Ok(())
@@ -112,11 +120,20 @@ fn loss(verdict: &Verification) -> Result<Option<(u64, u64)>, String> {
         return Err("the replicated state at the trim position is lost: replace this node".into());
     }
     let first = verdict.holes.iter().map(|hole| hole.first).min();
-    Ok(first.map(|first| (first, verdict.last.map_or(first, |last| last.position.max(first)))))
+    Ok(first.map(|first| {
+        (
+            first,
+            verdict.last.map_or(first, |last| last.position.max(first)),
+        )
+    }))
 }
 
 fn print_loss(group: &GroupDir, verdict: &Verification, first: u64, last: u64) {
-    println!("{}: positions {first}..={last} will be lost ({})", name(group.ids.group), entries(last - first + 1));
+    println!(
+        "{}: positions {first}..={last} will be lost ({})",
+        name(group.ids.group),
+        entries(last - first + 1)
+    );
     for hole in &verdict.holes {
         println!("  unreadable: {hole}");
     }
@@ -131,7 +148,9 @@ fn print_loss(group: &GroupDir, verdict: &Verification, first: u64, last: u64) {
         _ => println!("  some of them may be committed, and acknowledged to clients"),
     }
     if group.ids.group == 0 {
-        println!("  this is the catalogue: this node may forget created journals and membership changes");
+        println!(
+            "  this is the catalogue: this node may forget created journals and membership changes"
+        );
     }
 }
 
@@ -140,7 +159,10 @@ fn confirm(args: &Args) -> anyhow::Result<()> {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Usage("no terminal to ask for confirmation: use --yes to accept the loss".into()).into());
+        return Err(Usage(
+            "no terminal to ask for confirmation: use --yes to accept the loss".into(),
+        )
+        .into());
     }
     eprint!("Type `lose` to delete them: ");
     std::io::stderr().flush()?;
@@ -153,9 +175,15 @@ fn confirm(args: &Args) -> anyhow::Result<()> {
 fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     let GroupDir { ids, dir, .. } = &loss.group;
     let what = || format!("repairing {}", dir.display());
-    let options = Options { create: false, read_all: true, ..Options::default() };
+    let options = Options {
+        create: false,
+        read_all: true,
+        ..Options::default()
+    };
     let explain = |error: Error| match error {
-        Error::Refused { why } => anyhow::Error::from(Damage(format!("{}: {why}; nothing was cut", dir.display()))),
+        Error::Refused { why } => {
+            anyhow::Error::from(Damage(format!("{}: {why}; nothing was cut", dir.display())))
+        }
         error => anyhow::Error::from(error).context(what()),
     };
     let mut opened = journal_log::open(Arc::new(RealFs), dir, *ids, options).with_context(what)?;
@@ -163,7 +191,8 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     if let Opened::Damaged(damaged) = &opened {
         damaged.check_accept_loss().map_err(explain)?;
     }
-    // Write the record before cutting the log, so that a crash in between cannot leave a loss without a record.
+    // Write the record before cutting the log, so that a crash in between cannot leave a loss
+    // without a record.
     record(data, loss).context("cannot write the record; nothing was cut")?;
     loop {
         match opened {
@@ -177,7 +206,10 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
 }
 
 fn record(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
-    let when = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let when = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     let line = json!({
         "unix_seconds": when,
         "node": data.node.node_id.to_string(),
@@ -186,7 +218,10 @@ fn record(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
         "last": loss.last,
         "version": env!("CARGO_PKG_VERSION"),
     });
-    let mut file = std::fs::File::options().create(true).append(true).open(data.dir.join(RECORD))?;
+    let mut file = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(data.dir.join(RECORD))?;
     writeln!(file, "{line}")?;
     file.sync_all()?;
     Ok(std::fs::File::open(&data.dir)?.sync_all()?)

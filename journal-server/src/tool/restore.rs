@@ -1,4 +1,5 @@
-//! `journal restore`: creates a journal from the file of a backup, or from the data directory of a stopped node.
+//! `journal restore`: creates a journal from the file of a backup, or from the data directory of a
+//! stopped node.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -41,13 +42,21 @@ pub struct Args {
     replace: bool,
 }
 
-pub async fn run(connection: &Connection, Args { journal, from, replace }: Args) -> anyhow::Result<()> {
+pub async fn run(
+    connection: &Connection,
+    Args {
+        journal,
+        from,
+        replace,
+    }: Args,
+) -> anyhow::Result<()> {
     let cluster = connection.cluster()?;
     let now_ms = UNIX_EPOCH.elapsed()?.as_millis() as u64;
     // A terminal that has gone away must not interrupt the restore.
     let mut report = |line: String| drop(writeln!(std::io::stdout(), "{line}"));
     if !from.is_dir() {
-        let source = backup::open(&from).with_context(|| format!("cannot read {}", from.display()))?;
+        let source =
+            backup::open(&from).with_context(|| format!("cannot read {}", from.display()))?;
         return restore(&cluster, &journal, source, replace, now_ms, &mut report).await;
     }
     let locked = DataDir::open(&from)?;

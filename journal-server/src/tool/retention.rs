@@ -33,7 +33,8 @@ pub struct Limits {
     /// Trim the entries that are older than this, such as 12h or 30d; `none` for no limit
     #[arg(long, value_name = "TIME", value_parser = |text: &str| limit(text, |it| Ok(duration(it)?.as_secs())))]
     max_age: Option<u64>,
-    /// Trim the oldest entries once the newer ones take this much of a node's disk; `none` for no limit
+    /// Trim the oldest entries once the newer ones take this much of a node's disk; `none` for no
+    /// limit
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| limit(text, size::<u64>))]
     max_size: Option<u64>,
 }
@@ -64,7 +65,11 @@ pub fn keeps(retention: Retention) -> String {
         (0, 0) => "has no limit by age or size".into(),
         (age, 0) => format!("keeps only the entries of the last {}", period(age)),
         (0, size) => format!("keeps only the newest {} of entries", bytes(size)),
-        (age, size) => format!("keeps only the entries of the last {}, up to {}", period(age), bytes(size)),
+        (age, size) => format!(
+            "keeps only the entries of the last {}, up to {}",
+            period(age),
+            bytes(size)
+        ),
     }
 }
 
@@ -77,15 +82,24 @@ pub async fn run(connection: &Connection, Args { name, limits, yes }: Args) -> a
     let deletes = is_lower(old.age_seconds, new.age_seconds) || is_lower(old.bytes, new.bytes);
     // The nodes refuse a limit for any other policy, so a question would only mislead.
     if deletes && !yes && journal.policy == TrimPolicy::Free {
-        let what = format!("Afterwards {name} {}. All other entries are deleted for good.", keeps(new));
+        let what = format!(
+            "Afterwards {name} {}. All other entries are deleted for good.",
+            keeps(new)
+        );
         confirm(
             &what,
             name.as_str(),
-            &format!("set a limit under which {name} {}, and to delete the rest", keeps(new)),
+            &format!(
+                "set a limit under which {name} {}, and to delete the rest",
+                keeps(new)
+            ),
         )?;
     }
     if new != old {
-        journal = admin.set_retention(&name, new).await.with_context(|| format!("cannot set the limits of {name}"))?;
+        journal = admin
+            .set_retention(&name, new)
+            .await
+            .with_context(|| format!("cannot set the limits of {name}"))?;
     }
     println!("{name} {}", keeps(journal.retention));
     Ok(())

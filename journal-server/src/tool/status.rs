@@ -40,7 +40,10 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let view = View::take(&connection.admin()?).await;
     let mut out = std::io::stdout().lock();
     if view.is_err() && !args.json {
-        let verdict = Verdict::unknown("no node answers", "Check that the nodes run, and check their addresses.");
+        let verdict = Verdict::unknown(
+            "no node answers",
+            "Check that the nodes run, and check their addresses.",
+        );
         writeln!(out, "{}\n{}", verdict.sentence, verdict.advice)?;
     }
     let view = view?;
@@ -85,11 +88,22 @@ pub fn lines(view: &View) -> Vec<String> {
     }
     for node in view.nodes.iter().filter(|node| !node.retired.is_empty()) {
         lines.push(String::new());
-        lines
-            .extend(node.retired.iter().map(|path| format!("retired data of a lost cluster on {}: {path}", node.name)));
+        lines.extend(
+            node.retired
+                .iter()
+                .map(|path| format!("retired data of a lost cluster on {}: {path}", node.name)),
+        );
     }
-    let since_ms = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(STEP_SHOWN).as_millis() as u64;
-    let mut steps = view.steps.iter().filter(|step| step.time_ms >= since_ms).peekable();
+    let since_ms = UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .saturating_sub(STEP_SHOWN)
+        .as_millis() as u64;
+    let mut steps = view
+        .steps
+        .iter()
+        .filter(|step| step.time_ms >= since_ms)
+        .peekable();
     if steps.peek().is_some() {
         lines.push(String::new());
         lines.extend(steps.map(|step| format!("{} {}", generation(step.time_ms), step.text)));
@@ -103,14 +117,26 @@ pub fn lines(view: &View) -> Vec<String> {
 /// A summary in one line.
 fn summary(view: &View) -> String {
     let ready = view.nodes.iter().filter(|node| node.ready).count();
-    let journals = view.journals.iter().filter(|journal| journal.id != 0).count();
-    let cluster = if view.cluster_id.is_empty() { "no cluster yet" } else { &view.cluster_id };
+    let journals = view
+        .journals
+        .iter()
+        .filter(|journal| journal.id != 0)
+        .count();
+    let cluster = if view.cluster_id.is_empty() {
+        "no cluster yet"
+    } else {
+        &view.cluster_id
+    };
     format!(
         "cluster {cluster} at level {}: {}, {ready} ready, {}, {}",
         view.level,
         plural(view.nodes.len(), "node"),
         plural(journals, "journal"),
-        if view.problems.is_empty() { "no problems".into() } else { plural(view.problems.len(), "problem") }
+        if view.problems.is_empty() {
+            "no problems".into()
+        } else {
+            plural(view.problems.len(), "problem")
+        }
     )
 }
 
@@ -145,7 +171,11 @@ pub fn nodes(nodes: &[Node]) -> Table {
             node.address.clone(),
             node.role.clone(),
             state.into(),
-            if node.answers { node.leads.to_string() } else { "-".into() },
+            if node.answers {
+                node.leads.to_string()
+            } else {
+                "-".into()
+            },
         ];
         match &node.disk {
             Some(disk) => row.extend([
@@ -159,7 +189,11 @@ pub fn nodes(nodes: &[Node]) -> Table {
             ]),
             None => row.extend(std::iter::repeat_n("-".to_owned(), 7)),
         }
-        row.push(if node.answers { age(node.uptime_ms) } else { "-".into() });
+        row.push(if node.answers {
+            age(node.uptime_ms)
+        } else {
+            "-".into()
+        });
         table.row(row);
     }
     table
@@ -167,8 +201,8 @@ pub fn nodes(nodes: &[Node]) -> Table {
 
 pub fn journals(journals: &[Journal]) -> Table {
     let mut table = Table::new(&[
-        "JOURNAL", ">ID", "RESTORED", "POLICY", "LEADER", ">TERM", ">START", ">TAIL", ">LAG", ">DISK", ">QUOTA",
-        "LIMIT", "VOTERS",
+        "JOURNAL", ">ID", "RESTORED", "POLICY", "LEADER", ">TERM", ">START", ">TAIL", ">LAG",
+        ">DISK", ">QUOTA", "LIMIT", "VOTERS",
     ]);
     for journal in journals {
         table.row(vec![
@@ -182,7 +216,11 @@ pub fn journals(journals: &[Journal]) -> Table {
             count(journal.tail),
             lag(journal),
             bytes(journal.disk_bytes),
-            if journal.quota_bytes == 0 { "-".into() } else { bytes(journal.quota_bytes) },
+            if journal.quota_bytes == 0 {
+                "-".into()
+            } else {
+                bytes(journal.quota_bytes)
+            },
             limits(journal.max_age_seconds, journal.max_size_bytes),
             members(journal),
         ]);
@@ -192,7 +230,11 @@ pub fn journals(journals: &[Journal]) -> Table {
 
 /// The lag and name of the slowest follower.
 fn lag(journal: &Journal) -> String {
-    match journal.peers.iter().max_by_key(|peer| (!peer.connected, peer.lag)) {
+    match journal
+        .peers
+        .iter()
+        .max_by_key(|peer| (!peer.connected, peer.lag))
+    {
         _ if journal.leader.is_none() => "unknown".into(),
         Some(peer) if !peer.connected => format!("unknown ({})", peer.name),
         Some(peer) if peer.lag > 0 => format!("{} ({})", count(peer.lag), peer.name),
@@ -216,25 +258,44 @@ mod tests {
 
     #[test]
     fn the_slowest_follower_is_named() {
-        let peer = |name: &str, lag| Peer { name: name.into(), lag, connected: true, ..Peer::default() };
-        let mut journal = Journal { peers: vec![peer("n2", 3), peer("n3", 1_200)], ..Journal::default() };
+        let peer = |name: &str, lag| Peer {
+            name: name.into(),
+            lag,
+            connected: true,
+            ..Peer::default()
+        };
+        let mut journal = Journal {
+            peers: vec![peer("n2", 3), peer("n3", 1_200)],
+            ..Journal::default()
+        };
         assert_eq!(lag(&journal), "unknown");
         journal.leader = Some("n1".into());
         assert_eq!(lag(&journal), "1,200 (n3)");
         journal.peers = vec![peer("n2", 0)];
         assert_eq!(lag(&journal), "0");
-        journal.peers.push(Peer { connected: false, ..peer("n3", 0) });
+        journal.peers.push(Peer {
+            connected: false,
+            ..peer("n3", 0)
+        });
         assert_eq!(lag(&journal), "unknown (n3)");
     }
 
     #[test]
     fn an_unreachable_node_is_listed() {
         let view = View {
-            nodes: vec![Node { name: "n1".into(), address: "h:1".into(), role: "voter".into(), ..Node::default() }],
+            nodes: vec![Node {
+                name: "n1".into(),
+                address: "h:1".into(),
+                role: "voter".into(),
+                ..Node::default()
+            }],
             problems: vec!["n1 does not answer: no connection".into()],
             ..View::default()
         };
         let text = lines(&view).join("\n");
-        assert!(text.contains("unreachable") && text.contains("! n1 does not answer"), "{text}");
+        assert!(
+            text.contains("unreachable") && text.contains("! n1 does not answer"),
+            "{text}"
+        );
     }
 }

@@ -34,7 +34,8 @@ Examples:
 )]
 pub struct Args {
     journal: JournalName,
-    /// Where to begin: a position, `start`, `tail`, `2 hours ago`, or `yesterday 14:03` or `2026-12-24 14:03` (UTC)
+    /// Where to begin: a position, `start`, `tail`, `2 hours ago`, or `yesterday 14:03` or
+    /// `2026-12-24 14:03` (UTC)
     #[arg(long, default_value = "start", value_parser = From::parse)]
     from: From,
     /// Wait for new entries after the last one
@@ -46,7 +47,8 @@ pub struct Args {
     /// Print the time of the append and the name of the writer's certificate before each payload
     #[arg(short, long, conflicts_with_all = ["json", "raw"])]
     long: bool,
-    /// Print one JSON object per line: position, time, writer and text, or hex if the payload is not text
+    /// Print one JSON object per line: position, time, writer and text, or hex if the payload is
+    /// not text
     #[arg(long)]
     json: bool,
     /// Print only the payloads, each followed by a line end
@@ -87,16 +89,22 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let journal = cluster.journal(&args.journal).await;
     let journal = journal.with_context(|| format!("cannot open the journal {}", args.journal))?;
 
-    // Without --follow, reading ends at the tail that this call returns, even if more entries are appended meanwhile.
+    // Without --follow, reading ends at the tail that this call returns, even if more entries are
+    // appended meanwhile.
     let bounds = bounds(&journal).await?;
     let from = match args.from {
         From::Start => bounds.start,
         From::Tail => bounds.tail,
         From::Position(position) => Position(position),
         From::Time(time_ms) => {
-            let from = bisect(bounds.start.0..bounds.tail.0, |rest| first_if_before(&journal, rest, time_ms)).await?;
+            let from = bisect(bounds.start.0..bounds.tail.0, |rest| {
+                first_if_before(&journal, rest, time_ms)
+            })
+            .await?;
             if from == bounds.start.0 && from > 1 {
-                eprintln!("the journal begins at {from}: entries since that moment may have been trimmed");
+                eprintln!(
+                    "the journal begins at {from}: entries since that moment may have been trimmed"
+                );
             }
             Position(from)
         }
@@ -128,12 +136,26 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
 }
 
 /// The position of the first entry in `range`, if its time is before `time_ms`.
-async fn first_if_before(journal: &dyn ReadJournal, range: Range<u64>, time_ms: u64) -> anyhow::Result<Option<u64>> {
-    let mut runs = journal.tail(Position(range.start)).await.context("cannot read")?;
+async fn first_if_before(
+    journal: &dyn ReadJournal,
+    range: Range<u64>,
+    time_ms: u64,
+) -> anyhow::Result<Option<u64>> {
+    let mut runs = journal
+        .tail(Position(range.start))
+        .await
+        .context("cannot read")?;
     loop {
-        let run = runs.next().await.context("the tail stream ended unexpectedly")?.map_err(explain)?;
+        let run = runs
+            .next()
+            .await
+            .context("the tail stream ended unexpectedly")?
+            .map_err(explain)?;
         if !run.entries.is_empty() || run.to.0 >= range.end {
-            let first = run.entries.first().filter(|first| first.position.0 < range.end && first.time_ms < time_ms);
+            let first = run
+                .entries
+                .first()
+                .filter(|first| first.position.0 < range.end && first.time_ms < time_ms);
             return Ok(first.map(|first| first.position.0));
         }
     }
@@ -153,21 +175,33 @@ async fn closed_bounds(journal: &dyn Journal) -> Result<Tail, Error> {
     for _ in 0..50 {
         let description = journal.describe().await?;
         if description.closed {
-            return Ok(Tail { start: description.start, tail: description.tail, term: description.term });
+            return Ok(Tail {
+                start: description.start,
+                tail: description.tail,
+                term: description.term,
+            });
         }
         // The node that answered has not applied the closing entry yet, so its tail may be too low.
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Err(Error::Unavailable("the journal is closed, but the nearest node lags behind".into()))
+    Err(Error::Unavailable(
+        "the journal is closed, but the nearest node lags behind".into(),
+    ))
 }
 
 fn explain(error: TailError) -> anyhow::Error {
     match error {
         TailError::Gap { start } => {
-            anyhow::anyhow!("these entries were trimmed: the journal begins at {start} now (use --from start)")
+            anyhow::anyhow!(
+                "these entries were trimmed: the journal begins at {start} now (use --from start)"
+            )
         }
-        TailError::Broken { at, why } => Damage(format!("invalid data received at {at}: {why}")).into(),
-        TailError::Failed(error) => anyhow::Error::from(Error::clone(&error)).context("reading failed"),
+        TailError::Broken { at, why } => {
+            Damage(format!("invalid data received at {at}: {why}")).into()
+        }
+        TailError::Failed(error) => {
+            anyhow::Error::from(Error::clone(&error)).context("reading failed")
+        }
     }
 }
 
@@ -178,12 +212,27 @@ fn write_entry(out: &mut impl Write, entry: &TailEntry, args: &Args) -> std::io:
             out.write_all(payload)?;
             out.write_all(b"\n")
         }
-        Args { json: true, .. } => write_json_line(out, entry.position.0, entry.time_ms, &entry.writer, payload),
+        Args { json: true, .. } => {
+            write_json_line(out, entry.position.0, entry.time_ms, &entry.writer, payload)
+        }
         _ => {
-            let payload = if args.hex { hex(payload) } else { readable(payload) };
-            let writer = if entry.writer.is_empty() { "-".into() } else { readable(entry.writer.as_bytes()) };
+            let payload = if args.hex {
+                hex(payload)
+            } else {
+                readable(payload)
+            };
+            let writer = if entry.writer.is_empty() {
+                "-".into()
+            } else {
+                readable(entry.writer.as_bytes())
+            };
             if args.long {
-                writeln!(out, "{}\t{}\t{writer}\t{payload}", entry.position, time(entry.time_ms))
+                writeln!(
+                    out,
+                    "{}\t{}\t{writer}\t{payload}",
+                    entry.position,
+                    time(entry.time_ms)
+                )
             } else {
                 writeln!(out, "{}\t{payload}", entry.position)
             }
@@ -202,7 +251,10 @@ fn readable(bytes: &[u8]) -> String {
                 char => text.push(char),
             }
         }
-        chunk.invalid().iter().for_each(|byte| text.push_str(&format!("\\x{byte:02x}")));
+        chunk
+            .invalid()
+            .iter()
+            .for_each(|byte| text.push_str(&format!("\\x{byte:02x}")));
     }
     text
 }

@@ -41,7 +41,11 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     };
     let view = View::take(&admin).await?;
     let address_of = |query: &str| {
-        let missing = || Usage(format!("there is no node `{query}`, or several match (then use the id)"));
+        let missing = || {
+            Usage(format!(
+                "there is no node `{query}`, or several match (then use the id)"
+            ))
+        };
         let node = view.node(query).ok_or_else(missing)?;
         anyhow::Ok(node.address.clone())
     };
@@ -55,7 +59,9 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
         (None, None) => unreachable!("clap requires one of them"),
     };
     let moved = moved.map_err(|error| match error {
-        Error::Unconfirmed(_) => anyhow::Error::new(error).context("`journal status` shows who leads"),
+        Error::Unconfirmed(_) => {
+            anyhow::Error::new(error).context("`journal status` shows who leads")
+        }
         error => error.into(),
     })?;
     if moved.is_empty() {

@@ -29,7 +29,10 @@ enum Before {
 fn parse(text: &str) -> Result<Before, String> {
     match text {
         "tail" => Ok(Before::Tail),
-        number => number.parse().map(Before::Position).map_err(|_| "expected a position or `tail`".into()),
+        number => number
+            .parse()
+            .map(Before::Position)
+            .map_err(|_| "expected a position or `tail`".into()),
     }
 }
 
@@ -37,9 +40,18 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let journal = connection.journal(&args.journal).await?;
     let before = match args.before {
         Before::Position(position) => Position(position),
-        Before::Tail => journal.check_tail().await.context("cannot read the journal's tail")?.tail,
+        Before::Tail => {
+            journal
+                .check_tail()
+                .await
+                .context("cannot read the journal's tail")?
+                .tail
+        }
     };
-    let start = journal.trim(before).await.with_context(|| format!("cannot trim {} before {before}", args.journal))?;
+    let start = journal
+        .trim(before)
+        .await
+        .with_context(|| format!("cannot trim {} before {before}", args.journal))?;
     println!("{} begins at {start}", args.journal);
     Ok(())
 }

@@ -48,12 +48,17 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         checked.push((group, verdict));
     }
     progress.end();
-    let damaged = checked.iter().filter(|(_, verdict)| !verdict.is_sound()).count();
+    let damaged = checked
+        .iter()
+        .filter(|(_, verdict)| !verdict.is_sound())
+        .count();
     let mut out = std::io::stdout().lock();
     if args.json {
-        let groups: Vec<_> = checked.iter().map(|(group, verdict)| as_json(group, verdict)).collect();
-        let report =
-            json!({ "dir": data.dir, "node": data.node.node_id.to_string(), "sound": damaged == 0, "groups": groups });
+        let groups: Vec<_> = checked
+            .iter()
+            .map(|(group, verdict)| as_json(group, verdict))
+            .collect();
+        let report = json!({ "dir": data.dir, "node": data.node.node_id.to_string(), "sound": damaged == 0, "groups": groups });
         writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?;
     } else {
         for (group, verdict) in &checked {
@@ -65,17 +70,22 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     match damaged {
         0 => Ok(()),
-        damaged => Err(Damage(format!("{} of {} damaged", damaged, plural(checked.len(), "log"))).into()),
+        damaged => Err(Damage(format!(
+            "{} of {} damaged",
+            damaged,
+            plural(checked.len(), "log")
+        ))
+        .into()),
     }
 }
 
-/// Advice that is printed with unreadable entries. It begins with "if", because this command works offline and does not
-/// know what the other nodes have.
+/// Advice that is printed with unreadable entries. It begins with "if", because this command works
+/// offline and does not know what the other nodes have.
 pub const START_IS_ENOUGH: &str =
     "if another node has these entries, starting this node is enough: it fetches them from there";
 
-/// Checks one log. Besides damaged frames, two cases count as damage: the log is missing although the node file lists
-/// it, or the log cannot be read at all.
+/// Checks one log. Besides damaged frames, two cases count as damage: the log is missing although
+/// the node file lists it, or the log cannot be read at all.
 pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verification> {
     let done = progress.done.clone();
     let display = progress.clone();
@@ -93,24 +103,38 @@ pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verificati
     let verified = verify::verify(&RealFs, &group.dir, group.ids, Arc::new(on_read));
     let mut verdict = verified.with_context(|| format!("cannot check {}", group.dir.display()))?;
     if verdict.segments == 0 && !group.listed {
-        // A log without segments is not damaged if the node file does not list it. The node stopped while it was
-        // creating or deleting that log.
+        // A log without segments is not damaged if the node file does not list it. The node stopped
+        // while it was creating or deleting that log.
         verdict.invalid = None;
     }
     Ok(verdict)
 }
 
 fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std::io::Result<()> {
-    let what = if verdict.is_sound() { "sound" } else { "DAMAGED" };
+    let what = if verdict.is_sound() {
+        "sound"
+    } else {
+        "DAMAGED"
+    };
     let first = verdict.purged.map_or(0, |mark| mark.position + 1);
     let range = match verdict.last {
         Some(last) if last.position >= first => {
-            format!("positions {first}..={}, last term {}", last.position, last.term)
+            format!(
+                "positions {first}..={}, last term {}",
+                last.position, last.term
+            )
         }
-        Some(last) => format!("no entries after position {}, last term {}", last.position, last.term),
+        Some(last) => format!(
+            "no entries after position {}, last term {}",
+            last.position, last.term
+        ),
         None => "no entries".to_owned(),
     };
-    let trimmed = verdict.findings.iter().filter(|finding| matches!(finding, Finding::Trimmed { .. })).count();
+    let trimmed = verdict
+        .findings
+        .iter()
+        .filter(|finding| matches!(finding, Finding::Trimmed { .. }))
+        .count();
     let below = match trimmed {
         0 => String::new(),
         count => format!(", {} below the trim point", plural(count, "damaged place")),
@@ -127,7 +151,10 @@ fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std:
         writeln!(out, "  {why}")?;
     }
     if verdict.state_lost {
-        writeln!(out, "  the replicated state at the trim position is lost: this node must be replaced")?;
+        writeln!(
+            out,
+            "  the replicated state at the trim position is lost: this node must be replaced"
+        )?;
     }
     for hole in &verdict.holes {
         writeln!(out, "  lost: {hole}")?;
@@ -143,19 +170,42 @@ fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std:
 
 fn note(finding: &Finding) -> String {
     match finding {
-        Finding::Torn { segment, offset, bytes } => {
-            format!("segment {segment}: a torn end of {bytes} bytes at {offset}, which the next start cuts")
+        Finding::Torn {
+            segment,
+            offset,
+            bytes,
+        } => {
+            format!(
+                "segment {segment}: a torn end of {bytes} bytes at {offset}, which the next start cuts"
+            )
         }
-        Finding::UnreadableRange { segment, offset, end } => {
-            format!("segment {segment}: bytes {offset}..{end} are unreadable, and hold nothing that the log needs")
+        Finding::UnreadableRange {
+            segment,
+            offset,
+            end,
+        } => {
+            format!(
+                "segment {segment}: bytes {offset}..{end} are unreadable, and hold nothing that the log needs"
+            )
         }
-        Finding::Trimmed { segment, offset, first, last } => {
-            format!("segment {segment}: positions {first}..={last} at {offset} are unreadable; they were trimmed")
+        Finding::Trimmed {
+            segment,
+            offset,
+            first,
+            last,
+        } => {
+            format!(
+                "segment {segment}: positions {first}..={last} at {offset} are unreadable; they were trimmed"
+            )
         }
-        Finding::Copy { segment, offset } => format!("segment {segment}: one of two copies at {offset} is unreadable"),
+        Finding::Copy { segment, offset } => {
+            format!("segment {segment}: one of two copies at {offset} is unreadable")
+        }
         Finding::Footer { segment } => format!("segment {segment}: its footer is unreadable"),
         Finding::Versions { segment, offset } => {
-            format!("segment {segment}: a version of the state at {offset} is lost, and will be rebuilt")
+            format!(
+                "segment {segment}: a version of the state at {offset} is lost, and will be rebuilt"
+            )
         }
     }
 }
@@ -197,10 +247,20 @@ pub struct Progress {
 
 impl Progress {
     pub fn new(groups: &[GroupDir], quiet: bool) -> anyhow::Result<Progress> {
-        let sizes = groups.iter().filter(|group| group.dir.is_dir()).map(|group| verify::size(&RealFs, &group.dir));
-        let all = sizes.sum::<std::io::Result<u64>>().context("cannot list the segments")?;
+        let sizes = groups
+            .iter()
+            .filter(|group| group.dir.is_dir())
+            .map(|group| verify::size(&RealFs, &group.dir));
+        let all = sizes
+            .sum::<std::io::Result<u64>>()
+            .context("cannot list the segments")?;
         let on = !quiet && std::io::stderr().is_terminal();
-        Ok(Progress { done: Arc::default(), shown: Arc::default(), all, on })
+        Ok(Progress {
+            done: Arc::default(),
+            shown: Arc::default(),
+            all,
+            on,
+        })
     }
 
     fn show(&self) {
@@ -211,8 +271,14 @@ impl Progress {
             return;
         }
         let filled = (percent * WIDTH / 100) as usize;
-        let bar: String = (0..WIDTH as usize).map(|at| if at < filled { '█' } else { '░' }).collect();
-        eprint!("\r{bar} {percent:>3}%  {} of {}\x1b[K", bytes(done), bytes(self.all));
+        let bar: String = (0..WIDTH as usize)
+            .map(|at| if at < filled { '█' } else { '░' })
+            .collect();
+        eprint!(
+            "\r{bar} {percent:>3}%  {} of {}\x1b[K",
+            bytes(done),
+            bytes(self.all)
+        );
         let _ = std::io::stderr().flush();
     }
 

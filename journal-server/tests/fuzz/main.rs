@@ -1,6 +1,6 @@
-//! Runs the fuzz targets on a stable compiler. Each target gets its corpus, every input that ever broke it, and random
-//! mutations of these, which a seed makes repeatable. `chaos/fuzz/` has the same targets for libFuzzer;
-//! `docs/TESTING.md` explains how to run both.
+//! Runs the fuzz targets on a stable compiler. Each target gets its corpus, every input that ever
+//! broke it, and random mutations of these, which a seed makes repeatable. `chaos/fuzz/` has the
+//! same targets for libFuzzer; `docs/TESTING.md` explains how to run both.
 
 // In tests, a panic from `unwrap` is the intended way to fail.
 #![allow(clippy::unwrap_used)]
@@ -14,13 +14,17 @@ use journal_server::fuzz::{TARGETS, Target, target};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// Inputs that once broke a target, stored under the target's name. They are tried before any mutation.
+/// Inputs that once broke a target, stored under the target's name. They are tried before any
+/// mutation.
 fn found() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos/fuzz/found")
 }
 
 fn number(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+    std::env::var(name).map_or(otherwise, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number"))
+    })
 }
 
 fn print_uncaptured(what: &str) {
@@ -31,15 +35,19 @@ fn print_uncaptured(what: &str) {
 #[test]
 fn no_input_makes_a_target_panic() {
     if let Ok(path) = std::env::var("FUZZ_INPUT") {
-        let name = std::env::var("FUZZ_TARGET").expect("FUZZ_TARGET names the target of FUZZ_INPUT");
+        let name =
+            std::env::var("FUZZ_TARGET").expect("FUZZ_TARGET names the target of FUZZ_INPUT");
         let input = std::fs::read(&path).unwrap();
-        print_uncaptured(&format!("{path}: {}", (target(&name).expect("no such target").run)(&input)));
+        print_uncaptured(&format!(
+            "{path}: {}",
+            (target(&name).expect("no such target").run)(&input)
+        ));
         return;
     }
     let first = number("FUZZ_FIRST", 0);
     for target in TARGETS {
-        // The target `log` gets fewer cases, because each needs a disk. A case of another target takes only
-        // microseconds.
+        // The target `log` gets fewer cases, because each needs a disk. A case of another target
+        // takes only microseconds.
         let share = if target.name == "log" { 1 } else { 10 };
         let cases = number("FUZZ_CASES", 1_000) * share;
         let corpus = seeds(target);
@@ -51,10 +59,18 @@ fn no_input_makes_a_target_panic() {
             let input = mutated(&corpus, seed);
             *ends.entry(try_one(target, &input)).or_default() += 1;
         }
-        let most = ends.iter().map(|(end, count)| format!("{end} {count}")).collect::<Vec<_>>().join(", ");
-        print_uncaptured(&format!("fuzz target {}: {} inputs ({most})", target.name, cases + corpus.len() as u64));
-        // `ends` counts the inputs by the outcome that the target returned. Expect several outcomes, because a single
-        // one means that no input got past the target's first check.
+        let most = ends
+            .iter()
+            .map(|(end, count)| format!("{end} {count}"))
+            .collect::<Vec<_>>()
+            .join(", ");
+        print_uncaptured(&format!(
+            "fuzz target {}: {} inputs ({most})",
+            target.name,
+            cases + corpus.len() as u64
+        ));
+        // `ends` counts the inputs by the outcome that the target returned. Expect several
+        // outcomes, because a single one means that no input got past the target's first check.
         assert!(ends.len() > 1, "{}: everything was {ends:?}", target.name);
     }
 }
@@ -70,7 +86,8 @@ fn seeds(target: Target) -> Vec<Vec<u8>> {
     corpus
 }
 
-/// Runs one input. An input that breaks the target is kept, and the command that tries it again is printed.
+/// Runs one input. An input that breaks the target is kept, and the command that tries it again is
+/// printed.
 fn try_one(target: Target, input: &[u8]) -> &'static str {
     match catch_unwind(AssertUnwindSafe(|| (target.run)(input))) {
         Ok(end) => end,
@@ -105,8 +122,20 @@ fn mutated(corpus: &[Vec<u8>], seed: u64) -> Vec<u8> {
     input
 }
 
-const NUMBERS: [u64; 12] =
-    [0, 1, 2, 7, 8, 0x7f, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, 0x7fff_ffff_ffff_ffff, u64::MAX];
+const NUMBERS: [u64; 12] = [
+    0,
+    1,
+    2,
+    7,
+    8,
+    0x7f,
+    0xff,
+    0xffff,
+    0x7fff_ffff,
+    0xffff_ffff,
+    0x7fff_ffff_ffff_ffff,
+    u64::MAX,
+];
 
 fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
     if input.is_empty() {
@@ -117,11 +146,15 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
     match rng.random_range(0..9) {
         0 => input[at] ^= 1 << rng.random_range(0..8),
         1 => input[at] = rng.random(),
-        // Overwrites an aligned integer. The alignment is counted from the second byte, because targets use the first
-        // byte for flags or to select a message type.
+        // Overwrites an aligned integer. The alignment is counted from the second byte, because
+        // targets use the first byte for flags or to select a message type.
         2..=4 => {
             let width = [1, 2, 4, 8][rng.random_range(0..4)];
-            let at = if at > 0 { (at - 1) / width * width + 1 } else { 0 };
+            let at = if at > 0 {
+                (at - 1) / width * width + 1
+            } else {
+                0
+            };
             let number = if rng.random_bool(0.5) {
                 NUMBERS[rng.random_range(0..NUMBERS.len())]
             } else {

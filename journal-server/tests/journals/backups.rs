@@ -32,18 +32,34 @@ async fn a_restored_journal_has_the_same_entries_and_no_others() {
     for bytes in [0].into_iter().chain([200 << 10; 7]) {
         journal.append(Entry::new(vec![1; bytes])).await.unwrap();
     }
-    journal.trim(all(&old, "audit").await[1].position).await.unwrap();
+    journal
+        .trim(all(&old, "audit").await[1].position)
+        .await
+        .unwrap();
     old.tool(&["quota", "audit", "1GiB"]);
     old.tool(&["retention", "audit", "--max-age=30d", "--yes"]);
     let held = all(&old, "audit").await;
     let source = old.described().await;
-    assert!(old.tool(&["backup", "audit", "--to", &file]).contains("has 11 entries"));
+    assert!(
+        old.tool(&["backup", "audit", "--to", &file])
+            .contains("has 11 entries")
+    );
 
     let printed = new.tool(&["restore", "audit", "--from", &file]);
-    assert!(printed.contains("`journal retention audit --max-age 30d`"), "{printed}");
-    assert_eq!(all(&new, "audit").await, held, "positions, times and writers");
+    assert!(
+        printed.contains("`journal retention audit --max-age 30d`"),
+        "{printed}"
+    );
+    assert_eq!(
+        all(&new, "audit").await,
+        held,
+        "positions, times and writers"
+    );
     let restored = new.described().await;
-    assert!(restored.start == source.start && restored.tail >= source.tail, "{restored:?}");
+    assert!(
+        restored.start == source.start && restored.tail >= source.tail,
+        "{restored:?}"
+    );
     assert!(restored.is_replacement_of(&source.identity()));
     assert!(new.tool(&["quota", "audit"]).contains("1.0 GiB"));
     assert!(new.tool(&["retention", "audit"]).contains("has no limit"));
@@ -51,15 +67,39 @@ async fn a_restored_journal_has_the_same_entries_and_no_others() {
     // Neither command replaces anything when it is repeated.
     let bytes = std::fs::read(&file).unwrap();
     let later = new.tool(&["append", "audit", "later"]);
-    assert!(new.refused(&["backup", "audit", "--to", &file]).contains("exists already"));
-    assert!(new.refused(&["restore", "audit", "--from", &file]).contains("already restored from this source"));
-    assert!(old.refused(&["restore", "audit", "--from", &file]).contains("exists already"));
-    assert!(std::fs::read(&file).unwrap() == bytes && std::fs::read_dir(dir.path()).unwrap().count() == 1);
-    assert_eq!((all(&new, "audit").await.len(), old.described().await.closed), (12, false), "{later}");
+    assert!(
+        new.refused(&["backup", "audit", "--to", &file])
+            .contains("exists already")
+    );
+    assert!(
+        new.refused(&["restore", "audit", "--from", &file])
+            .contains("already restored from this source")
+    );
+    assert!(
+        old.refused(&["restore", "audit", "--from", &file])
+            .contains("exists already")
+    );
+    assert!(
+        std::fs::read(&file).unwrap() == bytes
+            && std::fs::read_dir(dir.path()).unwrap().count() == 1
+    );
+    assert_eq!(
+        (all(&new, "audit").await.len(), old.described().await.closed),
+        (12, false),
+        "{later}"
+    );
 
     old.tool(&["restore", "copy", "--from", &file]);
     assert_eq!(all(&old, "copy").await, held);
-    assert_ne!(old.journal("copy", TrimPolicy::Free).await.describe().await.unwrap().lineage, source.lineage);
+    assert_ne!(
+        old.journal("copy", TrimPolicy::Free)
+            .await
+            .describe()
+            .await
+            .unwrap()
+            .lineage,
+        source.lineage
+    );
 }
 
 /// The node restarts between the entries, so the record of a new leader lies between them.
@@ -77,7 +117,10 @@ async fn a_file_and_a_directory_restore_exactly_what_clients_wrote() {
     old.tool(&["retention", "audit", "--max-age=30d", "--yes"]);
     let written = all(&old, "audit").await;
     assert_eq!(written.len(), 5);
-    assert!(written[2].position.next() < written[3].position, "{written:?}");
+    assert!(
+        written[2].position.next() < written[3].position,
+        "{written:?}"
+    );
     old.tool(&["backup", "audit", "--to", &file]);
     let source = old.described().await;
     old.stop();
@@ -86,9 +129,18 @@ async fn a_file_and_a_directory_restore_exactly_what_clients_wrote() {
         let new = Node::ready().await;
         let printed = new.tool(&["restore", "audit", "--from", from]);
         assert_eq!(all(&new, "audit").await, written, "from {from}");
-        assert!(new.described().await.is_replacement_of(&source.identity()), "from {from}");
-        assert!(new.tool(&["quota", "audit"]).contains("1.0 GiB"), "from {from}");
-        assert!(printed.contains("`journal retention audit --max-age 30d`"), "{printed}");
+        assert!(
+            new.described().await.is_replacement_of(&source.identity()),
+            "from {from}"
+        );
+        assert!(
+            new.tool(&["quota", "audit"]).contains("1.0 GiB"),
+            "from {from}"
+        );
+        assert!(
+            printed.contains("`journal retention audit --max-age 30d`"),
+            "{printed}"
+        );
     }
 }
 
@@ -100,7 +152,10 @@ async fn a_closed_journal_is_restored_under_its_old_name() {
     let closed = old.begin().await.publish().await.unwrap().closed.unwrap();
     old.stop();
     let (new, printed) = old.restore(&closed.name).await;
-    assert!(printed.contains("was closed in the old cluster"), "{printed}");
+    assert!(
+        printed.contains("was closed in the old cluster"),
+        "{printed}"
+    );
     assert_eq!(all(&new, "audit").await, written);
 }
 
@@ -116,10 +171,17 @@ async fn a_damaged_file_restores_nothing() {
     let flipped = |at: usize| [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat();
     let cut = [0, 20, header_end, whole.len() - 1].map(|length| whole[..length].to_vec());
     let flips = [30, header_end + 3, whole.len() - 1].map(flipped);
-    for damaged in cut.into_iter().chain(flips).chain([[&whole[..], b"x"].concat()]) {
+    for damaged in cut
+        .into_iter()
+        .chain(flips)
+        .chain([[&whole[..], b"x"].concat()])
+    {
         std::fs::write(&file, damaged).unwrap();
         let error = node.refused(&["restore", "copy", "--from", &file]);
-        assert!(error.contains("the file is damaged") || error.contains("no file of `journal backup`"), "{error}");
+        assert!(
+            error.contains("the file is damaged") || error.contains("no file of `journal backup`"),
+            "{error}"
+        );
         assert_eq!(node.listed().await, ["audit"]);
     }
     std::fs::write(&file, whole).unwrap();
@@ -127,5 +189,8 @@ async fn a_damaged_file_restores_nothing() {
     assert_eq!(all(&node, "copy").await, all(&node, "audit").await);
 
     node.tool(&["backup", "ready", "--to", &format!("{file}.empty")]);
-    assert!(node.tool(&["restore", "empty", "--from", &format!("{file}.empty")]).contains("with 0 entries"));
+    assert!(
+        node.tool(&["restore", "empty", "--from", &format!("{file}.empty")])
+            .contains("with 0 entries")
+    );
 }

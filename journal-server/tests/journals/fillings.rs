@@ -1,4 +1,5 @@
-//! Fillings on real nodes: restores, their interruptions, the closing of the journal that is replaced, and deletion.
+//! Fillings on real nodes: restores, their interruptions, the closing of the journal that is
+//! replaced, and deletion.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -6,8 +7,8 @@ use std::task::Poll;
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
-    AppendError, Cluster, Description, Entry, Error, Filling, FillingKind, Journal, NewFilling, Origin, ReadJournal,
-    Reason, TailEntry, TcpConnector, TrimPolicy, conformance,
+    AppendError, Cluster, Description, Entry, Error, Filling, FillingKind, Journal, NewFilling,
+    Origin, ReadJournal, Reason, TailEntry, TcpConnector, TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
 use journal_server::restore::{Source, restore};
@@ -68,12 +69,20 @@ impl Node {
     }
 
     pub async fn begin(&self) -> Filling {
-        self.client.admin().begin_filling(replacement()).await.unwrap()
+        self.client
+            .admin()
+            .begin_filling(replacement())
+            .await
+            .unwrap()
     }
 
     pub async fn listed(&self) -> Vec<String> {
         let journals = self.client.admin().list().await.unwrap();
-        journals.into_iter().map(|it| it.name).filter(|name| name != "ready").collect()
+        journals
+            .into_iter()
+            .map(|it| it.name)
+            .filter(|name| name != "ready")
+            .collect()
     }
 
     pub async fn described(&self) -> Description {
@@ -87,25 +96,45 @@ impl Node {
 
     /// The journal `audit` of this stopped node.
     async fn source(&self) -> Source {
-        Source::of_directory(Arc::new(RealFs), self.dir.path(), &name(), &mut drop).await.unwrap()
+        Source::of_directory(Arc::new(RealFs), self.dir.path(), &name(), &mut drop)
+            .await
+            .unwrap()
     }
 }
 
-/// A stopped node, and what its journal `audit` holds: entries with a time and a writer, and a checkpoint.
+/// A stopped node, and what its journal `audit` holds: entries with a time and a writer, and a
+/// checkpoint.
 async fn lost_node() -> (Node, Vec<TailEntry>) {
     let mut lost = Node::ready().await;
     let filling = lost.begin().await;
-    let origin = Some(Box::new(Origin { time_ms: 77, writer: "alice".into() }));
-    let stamped = Entry { origin, ..Entry::new("signed") };
+    let origin = Some(Box::new(Origin {
+        time_ms: 77,
+        writer: "alice".into(),
+    }));
+    let stamped = Entry {
+        origin,
+        ..Entry::new("signed")
+    };
     filling.journal().append(stamped.clone()).await.unwrap();
     filling.publish().await.unwrap();
     let journal = lost.journal("audit", TrimPolicy::Free).await;
     let forged = journal.append(stamped).await;
-    assert!(matches!(&forged, Err(AppendError::Rejected(why)) if why.reason == Reason::Forbidden), "{forged:?}");
+    assert!(
+        matches!(&forged, Err(AppendError::Rejected(why)) if why.reason == Reason::Forbidden),
+        "{forged:?}"
+    );
     let position = journal.append(Entry::new("later")).await.unwrap();
     let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
-    let end = journal.checkpoint(id).append(Entry::new("state")).await.unwrap().next();
-    journal.finish_checkpoint(id, crate::registered(position, end)).await.unwrap();
+    let end = journal
+        .checkpoint(id)
+        .append(Entry::new("state"))
+        .await
+        .unwrap()
+        .next();
+    journal
+        .finish_checkpoint(id, crate::registered(position, end))
+        .await
+        .unwrap();
     let held = entries(&*journal).await;
     assert_eq!((held[0].time_ms, &*held[0].writer), (77, "alice"));
     lost.stop();
@@ -131,17 +160,37 @@ async fn an_interrupted_restore_is_invisible_and_can_be_repeated() {
     let filling = new.listed().await.remove(0);
     assert!(filling.starts_with("audit.filling-"), "{filling}");
     for name in [name(), filling.parse().unwrap()] {
-        assert_eq!(reason(new.client.journal(&name).await), Some(Reason::NoSuchJournal), "{name}");
+        assert_eq!(
+            reason(new.client.journal(&name).await),
+            Some(Reason::NoSuchJournal),
+            "{name}"
+        );
     }
     let status = new.tool(&["status"]);
-    assert!(status.contains(&format!("! unfinished-filling: {filling} is incomplete")), "{status}");
+    assert!(
+        status.contains(&format!("! unfinished-filling: {filling} is incomplete")),
+        "{status}"
+    );
 
     let output = new.tool(&["restore", "audit", "--from", lost.data_dir()]);
-    assert!(output.contains("audit is restored with 2 entries"), "{output}");
-    assert!(output.contains("the checkpoints of audit are not restored"), "{output}");
-    assert!(output.contains("also has these journals: ready"), "{output}");
+    assert!(
+        output.contains("audit is restored with 2 entries"),
+        "{output}"
+    );
+    assert!(
+        output.contains("the checkpoints of audit are not restored"),
+        "{output}"
+    );
+    assert!(
+        output.contains("also has these journals: ready"),
+        "{output}"
+    );
     assert_eq!(new.listed().await, ["audit"]);
-    assert_eq!(entries(&*new.journal("audit", TrimPolicy::Free).await).await, held, "positions, times and writers");
+    assert_eq!(
+        entries(&*new.journal("audit", TrimPolicy::Free).await).await,
+        held,
+        "positions, times and writers"
+    );
     let restored = new.described().await;
 
     // Even with --replace, a repetition must not discard what was appended since.
@@ -157,12 +206,31 @@ async fn a_source_with_another_last_entry_is_not_taken_for_restored() {
     let (lost, held) = lost_node().await;
     let new = Node::ready().await;
     let last = held.last().unwrap();
-    let ending_in =
-        async |entry: TailEntry| Source { committed: last.position, last_in_doubt: Some(entry), ..lost.source().await };
-    new.replace_from(ending_in(last.clone()).await).await.unwrap();
-    let repeated = new.replace_from(ending_in(last.clone()).await).await.unwrap_err();
-    assert!(repeated.to_string().contains("already restored"), "{repeated}");
-    new.replace_from(ending_in(TailEntry { payload: "other".into(), ..last.clone() }).await).await.unwrap();
+    let ending_in = async |entry: TailEntry| Source {
+        committed: last.position,
+        last_in_doubt: Some(entry),
+        ..lost.source().await
+    };
+    new.replace_from(ending_in(last.clone()).await)
+        .await
+        .unwrap();
+    let repeated = new
+        .replace_from(ending_in(last.clone()).await)
+        .await
+        .unwrap_err();
+    assert!(
+        repeated.to_string().contains("already restored"),
+        "{repeated}"
+    );
+    new.replace_from(
+        ending_in(TailEntry {
+            payload: "other".into(),
+            ..last.clone()
+        })
+        .await,
+    )
+    .await
+    .unwrap();
 }
 
 /// Each attempt is dropped one step later than the one before, until an attempt completes.
@@ -172,7 +240,10 @@ async fn a_restore_may_be_killed_at_any_point() {
     let new = Node::ready().await;
     let old = new.journal("audit", TrimPolicy::Free).await;
     let position = old.append(Entry::new("old")).await.unwrap();
-    assert!(new.refused(&["restore", "audit", "--from", lost.data_dir()]).contains("audit exists already"));
+    assert!(
+        new.refused(&["restore", "audit", "--from", lost.data_dir()])
+            .contains("audit exists already")
+    );
     let old_id = old.describe().await.unwrap().id;
     for steps in 1.. {
         let mut attempt = Box::pin(new.replace_from(lost.source().await));
@@ -183,7 +254,9 @@ async fn a_restore_may_be_killed_at_any_point() {
                 Poll::Pending if left > 0 => Poll::Pending,
                 Poll::Pending => Poll::Ready(false),
                 // An earlier attempt may have been dropped after it had published the journal.
-                Poll::Ready(Err(error)) => Poll::Ready(error.to_string().contains("already restored")),
+                Poll::Ready(Err(error)) => {
+                    Poll::Ready(error.to_string().contains("already restored"))
+                }
                 Poll::Ready(Ok(())) => Poll::Ready(true),
             }
         });
@@ -210,25 +283,52 @@ async fn two_restores_of_one_directory_have_different_identities() {
     let (second, _) = lost.restore("audit").await;
     let earlier = first.described().await;
     let later = second.described().await;
-    assert_eq!((earlier.lineage, earlier.filled_from), (later.lineage, later.filled_from));
+    assert_eq!(
+        (earlier.lineage, earlier.filled_from),
+        (later.lineage, later.filled_from)
+    );
     assert_ne!(earlier.identity().key, later.identity().key);
-    assert!(later.is_replacement_of(&earlier.identity()) && !earlier.is_replacement_of(&later.identity()));
+    assert!(
+        later.is_replacement_of(&earlier.identity())
+            && !earlier.is_replacement_of(&later.identity())
+    );
 
-    // A client that is bound to the first cluster finds the later journal, and stays with the second cluster then.
-    let both = Cluster::new([&first.address, &second.address], connector(), Timers::Calm.client_settings()).unwrap();
-    assert_eq!(both.admin().list().await.unwrap()[0].generation, earlier.generation);
-    let (journal, found) = both.latest(&name(), Some(&earlier.identity())).await.unwrap();
+    // A client that is bound to the first cluster finds the later journal, and stays with the
+    // second cluster then.
+    let both = Cluster::new(
+        [&first.address, &second.address],
+        connector(),
+        Timers::Calm.client_settings(),
+    )
+    .unwrap();
+    assert_eq!(
+        both.admin().list().await.unwrap()[0].generation,
+        earlier.generation
+    );
+    let (journal, found) = both
+        .latest(&name(), Some(&earlier.identity()))
+        .await
+        .unwrap();
     assert_eq!(found.identity(), later.identity());
     let position = journal.append(Entry::new("new")).await.unwrap();
-    assert_eq!((first.described().await.tail, second.described().await.tail), (earlier.tail, position.next()));
+    assert_eq!(
+        (first.described().await.tail, second.described().await.tail),
+        (earlier.tail, position.next())
+    );
 }
 
 #[tokio::test]
 async fn publishing_a_replacement_closes_the_journal() {
     let node = Node::ready().await;
     let old = node.journal("audit", TrimPolicy::Free).await;
-    let copy = NewFilling { kind: FillingKind::Copy, ..replacement() };
-    assert_eq!(reason(node.client.admin().begin_filling(copy).await), Some(Reason::Exists));
+    let copy = NewFilling {
+        kind: FillingKind::Copy,
+        ..replacement()
+    };
+    assert_eq!(
+        reason(node.client.admin().begin_filling(copy).await),
+        Some(Reason::Exists)
+    );
     let filling = node.begin().await;
     let mut published = None;
     let publish = async { published = Some(filling.publish().await.unwrap()) };
@@ -236,11 +336,20 @@ async fn publishing_a_replacement_closes_the_journal() {
     let published = published.unwrap();
     let old = old.describe().await.unwrap();
     let closed = published.closed.unwrap();
-    assert_eq!((closed.name, closed.tail), (format!("audit.closed-{}", old.id), old.tail));
+    assert_eq!(
+        (closed.name, closed.tail),
+        (format!("audit.closed-{}", old.id), old.tail)
+    );
     assert!(published.description.is_replacement_of(&old.identity()));
-    assert_eq!(node.described().await.identity(), published.description.identity());
+    assert_eq!(
+        node.described().await.identity(),
+        published.description.identity()
+    );
     let status = node.tool(&["status"]);
-    assert!(status.contains(&old.name) && !status.contains("unfinished-filling"), "{status}");
+    assert!(
+        status.contains(&old.name) && !status.contains("unfinished-filling"),
+        "{status}"
+    );
     node.tool(&["delete", &old.name, "--yes"]);
 }
 
@@ -249,16 +358,28 @@ async fn a_publication_is_refused_if_the_name_has_changed_hands() {
     let node = Node::ready().await;
     let before_creation = node.begin().await;
     let first = node.journal("audit", TrimPolicy::Free).await;
-    assert_eq!(reason(before_creation.publish().await), Some(Reason::Exists));
+    assert_eq!(
+        reason(before_creation.publish().await),
+        Some(Reason::Exists)
+    );
 
     let displaced = node.begin().await;
     let before_deletion = node.begin().await;
-    assert_eq!(reason(displaced.publish().await), Some(Reason::NoSuchJournal));
-    first.append(Entry::new("a displaced filling must close nothing")).await.unwrap();
+    assert_eq!(
+        reason(displaced.publish().await),
+        Some(Reason::NoSuchJournal)
+    );
+    first
+        .append(Entry::new("a displaced filling must close nothing"))
+        .await
+        .unwrap();
 
     node.client.admin().delete(&name()).await.unwrap();
     let second = node.journal("audit", TrimPolicy::Free).await;
-    assert_eq!(reason(before_deletion.publish().await), Some(Reason::Exists));
+    assert_eq!(
+        reason(before_deletion.publish().await),
+        Some(Reason::Exists)
+    );
     second.append(Entry::new("still open")).await.unwrap();
 }
 
@@ -268,20 +389,54 @@ async fn a_closed_journal_without_its_replacement_is_a_problem() {
     let node = Node::ready().await;
     let old = node.journal("audit", TrimPolicy::Free).await;
     fill_and_checkpoint(&*old, "a").await;
-    let mut raw = JournalClient::new(channel(&node.address, connector(), &ChannelOptions::default()).unwrap());
-    let tail = raw.close(CloseRequest { journal_id: node.described().await.id.0 }).await.unwrap().into_inner().tail;
+    let mut raw = JournalClient::new(
+        channel(&node.address, connector(), &ChannelOptions::default()).unwrap(),
+    );
+    let tail = raw
+        .close(CloseRequest {
+            journal_id: node.described().await.id.0,
+        })
+        .await
+        .unwrap()
+        .into_inner()
+        .tail;
     let status = node.tool(&["status"]);
-    assert!(status.contains("! unfinished-filling: audit is closed, and its replacement is not"), "{status}");
-    assert!(node.refused(&["delete", "audit", "--yes"]).contains("replacement is not published"));
-    assert_eq!(node.begin().await.publish().await.unwrap().closed.unwrap().tail, Position(tail));
+    assert!(
+        status.contains("! unfinished-filling: audit is closed, and its replacement is not"),
+        "{status}"
+    );
+    assert!(
+        node.refused(&["delete", "audit", "--yes"])
+            .contains("replacement is not published")
+    );
+    assert_eq!(
+        node.begin()
+            .await
+            .publish()
+            .await
+            .unwrap()
+            .closed
+            .unwrap()
+            .tail,
+        Position(tail)
+    );
     assert!(!node.tool(&["status"]).contains("unfinished-filling"));
 }
 
 #[tokio::test]
 async fn a_journal_in_use_is_deleted_only_by_force() {
     let node = Node::ready().await;
-    let _reader = node.journal("read", TrimPolicy::Free).await.tail(Position(1)).await.unwrap();
-    node.journal("written", TrimPolicy::Free).await.append(Entry::new("a")).await.unwrap();
+    let _reader = node
+        .journal("read", TrimPolicy::Free)
+        .await
+        .tail(Position(1))
+        .await
+        .unwrap();
+    node.journal("written", TrimPolicy::Free)
+        .await
+        .append(Entry::new("a"))
+        .await
+        .unwrap();
     for name in ["read", "written"] {
         let error = node.refused(&["delete", name, "--yes"]);
         assert!(error.contains(&format!("{name} is in use")), "{error}");

@@ -16,7 +16,9 @@ use std::process::{Child, Command, Output};
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
-use journal_client::{Cluster, ContentHash, Entry, Journal, NodeStatus, Registered, TcpConnector, TrimPolicy};
+use journal_client::{
+    Cluster, ContentHash, Entry, Journal, NodeStatus, Registered, TcpConnector, TrimPolicy,
+};
 use local_cluster::{Timers, eventually};
 use proto::{JournalId, Position};
 
@@ -35,15 +37,30 @@ impl Node {
         let process = Node::spawn(dir.path(), &address);
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let client = Cluster::new([&address], connector, Timers::Calm.client_settings()).unwrap();
-        Node { process, address, client, dir }
+        Node {
+            process,
+            address,
+            client,
+            dir,
+        }
     }
 
     fn spawn(dir: &Path, address: &str) -> Child {
         let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
-        command.args(["--name=alone", "--segment-size=1MiB", "--entry-max=256KiB", "--log-level=error"]);
+        command.args([
+            "--name=alone",
+            "--segment-size=1MiB",
+            "--entry-max=256KiB",
+            "--log-level=error",
+        ]);
         command.envs(Timers::Calm.variables());
-        command.arg(format!("--data-dir={}", dir.display())).arg(format!("--listen={address}"));
-        command.arg(format!("--initial-cluster=alone={address}")).spawn().unwrap()
+        command
+            .arg(format!("--data-dir={}", dir.display()))
+            .arg(format!("--listen={address}"));
+        command
+            .arg(format!("--initial-cluster=alone={address}"))
+            .spawn()
+            .unwrap()
     }
 
     fn restart(&mut self) {
@@ -62,7 +79,11 @@ impl Node {
     }
 
     fn run_tool(&self, args: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_journal")).env("JOURNAL_ENDPOINTS", &self.address).args(args).output().unwrap()
+        Command::new(env!("CARGO_BIN_EXE_journal"))
+            .env("JOURNAL_ENDPOINTS", &self.address)
+            .args(args)
+            .output()
+            .unwrap()
     }
 
     /// Runs a command of the operator's tool that must be refused. Returns its standard error.
@@ -72,7 +93,8 @@ impl Node {
         String::from_utf8(output.stderr).unwrap()
     }
 
-    /// Runs a command of the operator's tool that must succeed. Returns its standard output and standard error.
+    /// Runs a command of the operator's tool that must succeed. Returns its standard output and
+    /// standard error.
     fn tool(&self, args: &[&str]) -> String {
         let output = self.run_tool(args);
         assert!(output.status.success(), "{output:?}");
@@ -83,8 +105,8 @@ impl Node {
         self.dir.path().to_str().unwrap()
     }
 
-    /// Starts a new cluster and restores a journal of this stopped node into it. Returns the new cluster's node, and
-    /// the output of `journal restore`.
+    /// Starts a new cluster and restores a journal of this stopped node into it. Returns the new
+    /// cluster's node, and the output of `journal restore`.
     async fn restore(&self, name: &str) -> (Node, String) {
         let new = Node::start().await;
         new.journal("ready", TrimPolicy::Free).await;
@@ -108,13 +130,31 @@ impl Drop for Node {
 async fn fill_and_checkpoint(journal: &dyn Journal, state: &str) -> JournalId {
     let entries = vec![Entry::new(vec![7; 100 << 10]); 30];
     let tickets = journal.appender().await.unwrap().append(entries).await;
-    let positions: Vec<Position> = stream::iter(tickets).then(|ticket| async { ticket.await.unwrap() }).collect().await;
+    let positions: Vec<Position> = stream::iter(tickets)
+        .then(|ticket| async { ticket.await.unwrap() })
+        .collect()
+        .await;
     let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
-    let end = journal.checkpoint(id).append(Entry::new(state.to_owned())).await.unwrap().next();
-    journal.finish_checkpoint(id, registered(positions[29], end)).await.unwrap();
+    let end = journal
+        .checkpoint(id)
+        .append(Entry::new(state.to_owned()))
+        .await
+        .unwrap()
+        .next();
+    journal
+        .finish_checkpoint(id, registered(positions[29], end))
+        .await
+        .unwrap();
     id
 }
 
 fn registered(position: Position, end: Position) -> Registered {
-    Registered { position, end, bytes: 9, hash: ContentHash(7 << 100), registered_ms: 0, tail_bytes: 0 }
+    Registered {
+        position,
+        end,
+        bytes: 9,
+        hash: ContentHash(7 << 100),
+        registered_ms: 0,
+        tail_bytes: 0,
+    }
 }

@@ -1,4 +1,5 @@
-//! Times and retention on a real node. The simulation's scenario `wrong-clock` has several nodes and wrong clocks.
+//! Times and retention on a real node. The simulation's scenario `wrong-clock` has several nodes
+//! and wrong clocks.
 
 use std::time::UNIX_EPOCH;
 
@@ -10,13 +11,20 @@ use crate::Node;
 use crate::fillings::entries;
 
 impl Node {
-    /// Makes the journal `audit` with one entry for each of these ages, in hours. Each entry's text is its age.
+    /// Makes the journal `audit` with one entry for each of these ages, in hours. Each entry's text
+    /// is its age.
     pub async fn aged(&self, hours: impl IntoIterator<Item = u64>) {
         let filling = self.begin().await;
         let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         for hours in hours {
-            let origin = Origin { time_ms: now_ms - hours * 3_600_000, writer: format!("writer-{hours}").into() };
-            let entry = Entry { origin: Some(Box::new(origin)), ..Entry::new(hours.to_string()) };
+            let origin = Origin {
+                time_ms: now_ms - hours * 3_600_000,
+                writer: format!("writer-{hours}").into(),
+            };
+            let entry = Entry {
+                origin: Some(Box::new(origin)),
+                ..Entry::new(hours.to_string())
+            };
             filling.journal().append(entry).await.unwrap();
             // A position without an entry.
             filling.journal().trim(Position::NONE).await.unwrap();
@@ -26,7 +34,11 @@ impl Node {
 }
 
 async fn wait_start_above(journal: &dyn Journal, position: Position) {
-    eventually("the journal is trimmed", async || journal.check_tail().await.unwrap().start > position).await.unwrap();
+    eventually("the journal is trimmed", async || {
+        journal.check_tail().await.unwrap().start > position
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -52,17 +64,32 @@ async fn a_limit_by_age_is_confirmed_applied_and_removed() {
         String::from_utf8(output.stderr).unwrap()
     };
     assert!(unconfirmed("30m").contains("of the last 30 minutes"));
-    assert!(unconfirmed("0").contains("write `none`") && unconfirmed("30ms").contains("write `none`"));
-    assert!(node.refused(&["create", "audit", "--max-age=1d"]).contains("`journal retention audit`"));
-    assert_eq!(node.tool(&["retention", "audit"]), "audit has no limit by age or size\n");
+    assert!(
+        unconfirmed("0").contains("write `none`") && unconfirmed("30ms").contains("write `none`")
+    );
+    assert!(
+        node.refused(&["create", "audit", "--max-age=1d"])
+            .contains("`journal retention audit`")
+    );
+    assert_eq!(
+        node.tool(&["retention", "audit"]),
+        "audit has no limit by age or size\n"
+    );
 
     node.tool(&["retention", "audit", "--max-age=1d", "--yes"]);
     wait_start_above(&*journal, held[0].position).await;
     assert_eq!(entries(&*journal).await, held[2..]);
     assert!(node.tool(&["list"]).contains(" 1 day ") && node.tool(&["status"]).contains(" 1 day "));
     unconfirmed("23h");
-    assert!(node.tool(&["retention", "audit", "--max-age=2d"]).contains("2 days"), "a higher limit deletes nothing");
-    assert!(node.tool(&["retention", "audit", "--max-age=none"]).contains("has no limit"));
+    assert!(
+        node.tool(&["retention", "audit", "--max-age=2d"])
+            .contains("2 days"),
+        "a higher limit deletes nothing"
+    );
+    assert!(
+        node.tool(&["retention", "audit", "--max-age=none"])
+            .contains("has no limit")
+    );
 
     node.tool(&["create", "brief", "--max-age=1s"]);
     let brief = node.journal("brief", TrimPolicy::Free).await;
@@ -73,26 +100,57 @@ async fn a_limit_by_age_is_confirmed_applied_and_removed() {
 #[tokio::test]
 async fn a_limit_by_size_keeps_the_newest_entries() {
     let node = Node::ready().await;
-    assert!(node.refused(&["create", "audit", "--max-size=100"]).contains("the minimum is 1MiB"));
-    assert!(node.refused(&["create", "audit", "--max-size=3MiB", "--quota=4MiB"]).contains("raise the quota"));
+    assert!(
+        node.refused(&["create", "audit", "--max-size=100"])
+            .contains("the minimum is 1MiB")
+    );
+    assert!(
+        node.refused(&["create", "audit", "--max-size=3MiB", "--quota=4MiB"])
+            .contains("raise the quota")
+    );
     node.tool(&["create", "large", "--max-size=3MiB"]);
-    assert!(node.refused(&["quota", "large", "4MiB"]).contains("raise the quota"));
-    assert!(node.refused(&["create", "large", "--quota=1GiB"]).contains("journal quota large SIZE"));
+    assert!(
+        node.refused(&["quota", "large", "4MiB"])
+            .contains("raise the quota")
+    );
+    assert!(
+        node.refused(&["create", "large", "--quota=1GiB"])
+            .contains("journal quota large SIZE")
+    );
     node.tool(&["create", "audit", "--max-size=1MiB"]);
     let journal = node.journal("audit", TrimPolicy::Free).await;
     let mut positions = Vec::new();
     for _ in 0..30 {
-        positions.push(journal.append(Entry::new(vec![7; 100 << 10])).await.unwrap());
+        positions.push(
+            journal
+                .append(Entry::new(vec![7; 100 << 10]))
+                .await
+                .unwrap(),
+        );
     }
     wait_start_above(&*journal, positions[15]).await;
-    assert!(journal.check_tail().await.unwrap().start <= positions[20], "ten entries take less than the limit");
+    assert!(
+        journal.check_tail().await.unwrap().start <= positions[20],
+        "ten entries take less than the limit"
+    );
 }
 
 #[tokio::test]
 async fn a_checkpointed_journal_refuses_a_limit() {
     let node = Node::ready().await;
     let why = "cannot have a limit by age or size";
-    assert!(node.refused(&["create", "kubernetes", "--policy=checkpointed", "--max-age=30d"]).contains(why));
+    assert!(
+        node.refused(&[
+            "create",
+            "kubernetes",
+            "--policy=checkpointed",
+            "--max-age=30d"
+        ])
+        .contains(why)
+    );
     node.tool(&["create", "kubernetes", "--policy=checkpointed"]);
-    assert!(node.refused(&["retention", "kubernetes", "--max-size=1GiB", "--yes"]).contains(why));
+    assert!(
+        node.refused(&["retention", "kubernetes", "--max-size=1GiB", "--yes"])
+            .contains(why)
+    );
 }

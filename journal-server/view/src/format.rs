@@ -14,13 +14,20 @@ impl Table {
     pub fn new(header: &[&'static str]) -> Table {
         Table {
             right: header.iter().map(|name| name.starts_with('>')).collect(),
-            header: header.iter().map(|name| name.trim_start_matches('>')).collect(),
+            header: header
+                .iter()
+                .map(|name| name.trim_start_matches('>'))
+                .collect(),
             rows: Vec::new(),
         }
     }
 
     pub fn row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.header.len(), "a row has a cell for every column");
+        assert_eq!(
+            cells.len(),
+            self.header.len(),
+            "a row has a cell for every column"
+        );
         self.rows.push(cells);
     }
 
@@ -35,7 +42,11 @@ impl Table {
         };
         let widths: Vec<usize> = (0..self.header.len()).map(width_of).collect();
         let header: Vec<String> = self.header.iter().map(|name| (*name).to_owned()).collect();
-        [&header].into_iter().chain(&self.rows).map(|row| self.line(row, &widths)).collect()
+        [&header]
+            .into_iter()
+            .chain(&self.rows)
+            .map(|row| self.line(row, &widths))
+            .collect()
     }
 
     fn line(&self, row: &[String], widths: &[usize]) -> String {
@@ -79,7 +90,8 @@ pub fn bytes(bytes: u64) -> String {
 pub fn time(ms: u64) -> String {
     let days = ms / 86_400_000;
     let ms_of_day = ms % 86_400_000;
-    // Count years from March, so that the leap day comes last. Every era of 400 years has the same number of days.
+    // Count years from March, so that the leap day comes last. Every era of 400 years has the same
+    // number of days.
     let days = days + 719_468;
     let era = days / 146_097;
     let day = days % 146_097;
@@ -87,7 +99,11 @@ pub fn time(ms: u64) -> String {
     let day_of_year = day - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let from_march = (5 * day_of_year + 2) / 153;
     let day_of_month = day_of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
+    let month = if from_march < 10 {
+        from_march + 3
+    } else {
+        from_march - 9
+    };
     let year = era * 400 + year_of_era + u64::from(month <= 2);
     let seconds = ms_of_day / 1000;
     let ms = ms_of_day % 1000;
@@ -99,7 +115,9 @@ pub fn time(ms: u64) -> String {
 
 pub fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    digits
+        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
+        .collect()
 }
 
 /// Writes an entry as one line of JSON, for `journal tail --json` and for readers over HTTP.
@@ -121,12 +139,19 @@ pub fn write_json_line(
         hex: Option<String>,
     }
     let text = std::str::from_utf8(payload).ok();
-    let line = Line { position, time: time(time_ms), writer, text, hex: text.is_none().then(|| hex(payload)) };
+    let line = Line {
+        position,
+        time: time(time_ms),
+        writer,
+        text,
+        hex: text.is_none().then(|| hex(payload)),
+    };
     serde_json::to_writer(&mut *out, &line)?;
     out.write_all(b"\n")
 }
 
-/// A generation as the time of its restore, to the second. `-` for a journal that was created or imported.
+/// A generation as the time of its restore, to the second. `-` for a journal that was created or
+/// imported.
 pub fn generation(generation: u64) -> String {
     match generation {
         0 => "-".into(),
@@ -137,14 +162,28 @@ pub fn generation(generation: u64) -> String {
 /// Formats as `30 days` or `90 minutes`. The unit is a word, so that `30m` is not read as months.
 pub fn period(seconds: u64) -> String {
     let units = [(86_400, "day"), (3600, "hour"), (60, "minute")];
-    let (length, unit) = units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, "second"));
-    format!("{} {unit}{}", seconds / length, if seconds == length { "" } else { "s" })
+    let (length, unit) = units
+        .into_iter()
+        .find(|(length, _)| seconds.is_multiple_of(*length))
+        .unwrap_or((1, "second"));
+    format!(
+        "{} {unit}{}",
+        seconds / length,
+        if seconds == length { "" } else { "s" }
+    )
 }
 
 /// A journal's limits by age and by size, as `30 days, 10 GiB`. `-` if it has none.
 pub fn limits(age_seconds: u64, size_bytes: u64) -> String {
-    let limits = [(age_seconds > 0).then(|| period(age_seconds)), (size_bytes > 0).then(|| bytes(size_bytes))];
-    limits.into_iter().flatten().reduce(|age, size| format!("{age}, {size}")).unwrap_or_else(|| "-".into())
+    let limits = [
+        (age_seconds > 0).then(|| period(age_seconds)),
+        (size_bytes > 0).then(|| bytes(size_bytes)),
+    ];
+    limits
+        .into_iter()
+        .flatten()
+        .reduce(|age, size| format!("{age}, {size}"))
+        .unwrap_or_else(|| "-".into())
 }
 
 /// Formats microseconds as milliseconds: `0.14`.
@@ -201,7 +240,10 @@ mod tests {
         let mut table = Table::new(&["NAME", ">TAIL"]);
         table.row(vec!["a".into(), "7".into()]);
         table.row(vec!["longer".into(), "12345".into()]);
-        assert_eq!(table.lines(), ["NAME     TAIL", "a           7", "longer  12345"]);
+        assert_eq!(
+            table.lines(),
+            ["NAME     TAIL", "a           7", "longer  12345"]
+        );
     }
 
     #[test]

@@ -1,9 +1,11 @@
-//! Combines the status reports of all nodes into one view of the cluster, and shows it to people. This crate owns that
-//! view, its [`Verdict`], and the [`live`] page. It may not know how a node works, because adapters show the view, too.
+//! Combines the status reports of all nodes into one view of the cluster, and shows it to people.
+//! This crate owns that view, its [`Verdict`], and the [`live`] page. It may not know how a node
+//! works, because adapters show the view, too.
 //!
-//! Reports may contradict each other for a moment, and the report of a removed node may stay wrong for ever. So each
-//! fact comes from its best source: a journal's state from its leader (the one with the newest term, if several nodes
-//! claim to lead), the member list from the leader of the catalogue, and a node's own state from that node.
+//! Reports may contradict each other for a moment, and the report of a removed node may stay wrong
+//! for ever. So each fact comes from its best source: a journal's state from its leader (the one
+//! with the newest term, if several nodes claim to lead), the member list from the leader of the
+//! catalogue, and a node's own state from that node.
 
 pub mod format;
 pub mod live;
@@ -57,8 +59,8 @@ pub struct Node {
     pub newest_level: u32,
     pub uptime_ms: u64,
     pub leads: usize,
-    /// Median commit latency of appends to the journals that this node leads. 0 if there were no appends in the last
-    /// minute.
+    /// Median commit latency of appends to the journals that this node leads. 0 if there were no
+    /// appends in the last minute.
     pub append_p50_us: u64,
     /// The 99th percentile of the same latency.
     pub append_p99_us: u64,
@@ -117,9 +119,11 @@ pub struct Journal {
     pub checkpoints: Vec<Checkpoint>,
     /// The clients that follow the journal.
     pub readers: Vec<Reader>,
-    /// What the next trim is waiting for, such as "a second checkpoint"; empty if it is not waiting.
+    /// What the next trim is waiting for, such as "a second checkpoint"; empty if it is not
+    /// waiting.
     pub trim_waits_for: String,
-    /// The time of the last archived entry, or 0 if there is none. `None` if no archiver has reported to these nodes.
+    /// The time of the last archived entry, or 0 if there is none. `None` if no archiver has
+    /// reported to these nodes.
     pub archived_ms: Option<u64>,
 }
 
@@ -137,9 +141,11 @@ pub enum JournalState {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub id: u64,
-    /// The position of the last entry that the checkpoint covers. `None` while the checkpoint is being written.
+    /// The position of the last entry that the checkpoint covers. `None` while the checkpoint is
+    /// being written.
     pub position: Option<u64>,
-    /// When the checkpoint was registered, in milliseconds since 1970. For an unfinished checkpoint, when it was begun.
+    /// When the checkpoint was registered, in milliseconds since 1970. For an unfinished
+    /// checkpoint, when it was begun.
     pub since_ms: u64,
     /// Its size on the disk of the journal's leader.
     pub disk_bytes: u64,
@@ -199,7 +205,8 @@ impl View {
         View::ask(admin).await.map(View::of)
     }
 
-    /// Asks the configured nodes for their status, and then all other members that their answers list.
+    /// Asks the configured nodes for their status, and then all other members that their answers
+    /// list.
     pub async fn ask(admin: &Admin) -> anyhow::Result<Answers> {
         let answers = admin.status_of_all().await;
         // No node answered: report one of the errors.
@@ -207,13 +214,16 @@ impl View {
             let error = answers.into_values().find_map(Result::err);
             return Err(error.map_or_else(|| anyhow::anyhow!("no endpoints"), Into::into));
         }
-        // `Error::Unavailable` would print as "unavailable" followed by the reason. Keep only the reason, because
-        // the view shows each error next to the one node that it concerns.
+        // `Error::Unavailable` would print as "unavailable" followed by the reason. Keep only the
+        // reason, because the view shows each error next to the one node that it concerns.
         let reason = |error| match error {
             Error::Unavailable(why) => why,
             error => error.to_string(),
         };
-        Ok(answers.into_iter().map(|(address, answer)| (address, answer.map_err(reason))).collect())
+        Ok(answers
+            .into_iter()
+            .map(|(address, answer)| (address, answer.map_err(reason)))
+            .collect())
     }
 
     pub fn of(answers: Answers) -> View {
@@ -221,14 +231,33 @@ impl View {
         let names = names(&statuses);
         let member_reports = member_list_sources(&statuses);
         let mut view = View {
-            cluster_id: statuses.iter().map(|status| status.cluster_id.clone()).max().unwrap_or_default(),
-            level: member_reports.iter().map(|status| status.level).max().unwrap_or_default(),
-            change: member_reports.iter().map(|status| status.change.clone()).find(|change| !change.is_empty()),
+            cluster_id: statuses
+                .iter()
+                .map(|status| status.cluster_id.clone())
+                .max()
+                .unwrap_or_default(),
+            level: member_reports
+                .iter()
+                .map(|status| status.level)
+                .max()
+                .unwrap_or_default(),
+            change: member_reports
+                .iter()
+                .map(|status| status.change.clone())
+                .find(|change| !change.is_empty()),
             ..View::default()
         };
-        let steps = member_reports.iter().map(|status| &status.steps).max_by_key(|it| it.last().map(|it| it.time_ms));
+        let steps = member_reports
+            .iter()
+            .map(|status| &status.steps)
+            .max_by_key(|it| it.last().map(|it| it.time_ms));
         let steps = steps.into_iter().flatten();
-        view.steps = steps.map(|step| ExchangeStep { time_ms: step.time_ms, text: step.text.clone() }).collect();
+        view.steps = steps
+            .map(|step| ExchangeStep {
+                time_ms: step.time_ms,
+                text: step.text.clone(),
+            })
+            .collect();
         view.journals = journals(&statuses, &names);
         view.nodes = nodes(&answers, &member_reports, &view.journals);
         view.problems = problems(&view, &statuses);
@@ -236,20 +265,28 @@ impl View {
         view
     }
 
-    /// Finds a node by name, address or id, or by a unique prefix of its id. If a member and a node outside the cluster
-    /// share a name or an address, the member is returned. If several members have the same name, that name matches no
-    /// node, because an operator could otherwise remove the wrong member.
+    /// Finds a node by name, address or id, or by a unique prefix of its id. If a member and a node
+    /// outside the cluster share a name or an address, the member is returned. If several members
+    /// have the same name, that name matches no node, because an operator could otherwise remove
+    /// the wrong member.
     pub fn node(&self, query: &str) -> Option<&Node> {
-        let matches = |node: &&Node| node.name == query || node.address == query || node.id.as_deref() == Some(query);
+        let matches = |node: &&Node| {
+            node.name == query || node.address == query || node.id.as_deref() == Some(query)
+        };
         let exact: Vec<&Node> = self.nodes.iter().filter(matches).collect();
-        let mut members = exact.iter().copied().filter(|node| node.role != NOT_A_MEMBER);
+        let mut members = exact
+            .iter()
+            .copied()
+            .filter(|node| node.role != NOT_A_MEMBER);
         match (members.next(), members.next()) {
             (Some(member), None) => return Some(member),
             (Some(_), Some(_)) => return None,
             (None, _) => {}
         }
         let by_prefix = || {
-            let begins = |node: &&Node| query.len() >= 4 && node.id.as_ref().is_some_and(|id| id.starts_with(query));
+            let begins = |node: &&Node| {
+                query.len() >= 4 && node.id.as_ref().is_some_and(|id| id.starts_with(query))
+            };
             let mut found = self.nodes.iter().filter(begins);
             found.next().filter(|_| found.next().is_none())
         };
@@ -263,37 +300,60 @@ impl Node {
     }
 }
 
-/// Selects the reports from which the member list is taken. Normally this is only the report of the catalogue's leader.
-/// If several nodes claim to lead, the newest term wins. If no node does, all reports are used.
+/// Selects the reports from which the member list is taken. Normally this is only the report of the
+/// catalogue's leader. If several nodes claim to lead, the newest term wins. If no node does, all
+/// reports are used.
 fn member_list_sources<'a>(statuses: &[&'a NodeStatus]) -> Vec<&'a NodeStatus> {
-    let term_led =
-        |status: &NodeStatus| status.group(JournalId::SYSTEM).filter(|system| system.leads()).map(|system| system.term);
-    let leader = statuses.iter().filter(|status| term_led(status).is_some()).max_by_key(|status| term_led(status));
+    let term_led = |status: &NodeStatus| {
+        status
+            .group(JournalId::SYSTEM)
+            .filter(|system| system.leads())
+            .map(|system| system.term)
+    };
+    let leader = statuses
+        .iter()
+        .filter(|status| term_led(status).is_some())
+        .max_by_key(|status| term_led(status));
     leader.map_or_else(|| statuses.to_vec(), |leader| vec![*leader])
 }
 
 /// The display names of the nodes.
 fn names(statuses: &[&NodeStatus]) -> BTreeMap<u64, String> {
     let members = statuses.iter().flat_map(|status| &status.members);
-    let mut names: BTreeMap<u64, String> = members.map(|member| (member.node_id, member.name.clone())).collect();
-    names.extend(statuses.iter().map(|status| (status.node_id, status.name.clone())));
+    let mut names: BTreeMap<u64, String> = members
+        .map(|member| (member.node_id, member.name.clone()))
+        .collect();
+    names.extend(
+        statuses
+            .iter()
+            .map(|status| (status.node_id, status.name.clone())),
+    );
     names.retain(|_, name| !name.is_empty());
     names
 }
 
 fn name_of(names: &BTreeMap<u64, String>, id: u64) -> String {
-    names.get(&id).cloned().unwrap_or_else(|| NodeId(id).to_string())
+    names
+        .get(&id)
+        .cloned()
+        .unwrap_or_else(|| NodeId(id).to_string())
 }
 
 fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]) -> Vec<Node> {
     // Members by id, so that an old address of a member is not shown as a second node.
-    let members: BTreeMap<u64, _> =
-        member_reports.iter().flat_map(|status| &status.members).map(|member| (member.node_id, member)).collect();
+    let members: BTreeMap<u64, _> = member_reports
+        .iter()
+        .flat_map(|status| &status.members)
+        .map(|member| (member.node_id, member))
+        .collect();
     let mut nodes = Vec::new();
     for (address, answer) in answers {
         let member = match answer {
             Ok(status) => members.get(&status.node_id).copied(),
-            Err(_) => members.values().copied().find(|member| member.address == *address),
+            Err(_) => members
+                .values()
+                .copied()
+                .find(|member| member.address == *address),
         };
         let mut node = Node {
             address: address.clone(),
@@ -321,13 +381,23 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
                 node.append_p99_us = status.append_p99_us;
                 node.disk = status.disk.as_ref().map(disk);
                 let dir = status.disk.as_ref().map_or("", |disk| &disk.path);
-                node.retired = status.retired.iter().map(|it| format!("{dir}/retired/{}", it.name)).collect();
+                node.retired = status
+                    .retired
+                    .iter()
+                    .map(|it| format!("{dir}/retired/{}", it.name))
+                    .collect();
             }
             Err(why) => node.troubles = vec![down(why)],
         }
-        node.leads = journals.iter().filter(|journal| journal.leader.as_ref() == Some(&node.name)).count();
+        node.leads = journals
+            .iter()
+            .filter(|journal| journal.leader.as_ref() == Some(&node.name))
+            .count();
         // A node that answers at two addresses is shown once.
-        if !nodes.iter().any(|other: &Node| other.id.is_some() && other.id == node.id) {
+        if !nodes
+            .iter()
+            .any(|other: &Node| other.id.is_some() && other.id == node.id)
+        {
             nodes.push(node);
         }
     }
@@ -341,8 +411,8 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
     nodes
 }
 
-/// Describes a member that did not answer. Another node may answer at the member's address, because a node that lost
-/// its disk comes back with a new id.
+/// Describes a member that did not answer. Another node may answer at the member's address, because
+/// a node that lost its disk comes back with a new id.
 fn unreachable_member(
     id: Option<String>,
     member: &proto::journal::MemberStatus,
@@ -351,7 +421,10 @@ fn unreachable_member(
     let why = match at_its_address {
         Some(Ok(status)) => {
             let there = NodeId(status.node_id);
-            format!("another node, {there}, answers at {}: if the disk was lost, replace it", member.address)
+            format!(
+                "another node, {there}, answers at {}: if the disk was lost, replace it",
+                member.address
+            )
         }
         Some(Err(why)) => why.clone(),
         None => "its address is unknown".to_owned(),
@@ -389,9 +462,12 @@ fn disk(disk: &proto::journal::DiskStatus) -> Disk {
 }
 
 fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Journal> {
-    // Each checkpoint has a Raft group of its own. Skip these groups below, because the view shows a checkpoint as part
-    // of the journal that it belongs to.
-    let checkpoints = statuses.iter().flat_map(|status| &status.groups).flat_map(|group| &group.checkpoints);
+    // Each checkpoint has a Raft group of its own. Skip these groups below, because the view shows
+    // a checkpoint as part of the journal that it belongs to.
+    let checkpoints = statuses
+        .iter()
+        .flat_map(|status| &status.groups)
+        .flat_map(|group| &group.checkpoints);
     let checkpoints: BTreeSet<u64> = checkpoints.map(|checkpoint| checkpoint.id).collect();
     let mut best: BTreeMap<u64, (&NodeStatus, &proto::journal::GroupStatus)> = BTreeMap::new();
     for status in statuses {
@@ -400,8 +476,12 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
             if checkpoints.contains(&id) {
                 continue;
             }
-            let rank = |group: &proto::journal::GroupStatus| (group.role == "leader", group.term, group.tail);
-            let better = best.get(&id).is_none_or(|(_, known)| rank(group) > rank(known));
+            let rank = |group: &proto::journal::GroupStatus| {
+                (group.role == "leader", group.term, group.tail)
+            };
+            let better = best
+                .get(&id)
+                .is_none_or(|(_, known)| rank(group) > rank(known));
             if better {
                 best.insert(id, (status, group));
             }
@@ -411,8 +491,12 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
         .into_iter()
         .map(|(id, (status, group))| {
             let info = group.journal.clone().unwrap_or_default();
-            // A follower still names a leader that has died, and a leader keeps its role without a majority.
-            let is_cut_off = status.troubles.iter().any(|it| it.starts_with(&Trouble::NO_MAJORITY.to_string()));
+            // A follower still names a leader that has died, and a leader keeps its role without a
+            // majority.
+            let is_cut_off = status
+                .troubles
+                .iter()
+                .any(|it| it.starts_with(&Trouble::NO_MAJORITY.to_string()));
             let named = |ids: &[u64]| {
                 let mut named: Vec<_> = ids.iter().map(|id| name_of(names, *id)).collect();
                 named.sort();
@@ -424,14 +508,19 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 .map(|peer| Peer {
                     name: name_of(names, peer.node_id),
                     lag: peer.lag,
-                    connected: peer.connected && statuses.iter().any(|it| it.node_id == peer.node_id),
+                    connected: peer.connected
+                        && statuses.iter().any(|it| it.node_id == peer.node_id),
                     quarantined: peer.quarantined,
                 })
                 .collect();
             peers.sort_by(|a, b| a.name.cmp(&b.name));
             Journal {
                 id,
-                name: if info.name.is_empty() { "system".into() } else { info.name.clone() },
+                name: if info.name.is_empty() {
+                    "system".into()
+                } else {
+                    info.name.clone()
+                },
                 policy: policy(&info, id),
                 quota_bytes: info.quota_bytes,
                 is_over_quota: group.is_over_quota,
@@ -462,7 +551,10 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 checkpoints: group.checkpoints.iter().map(Checkpoint::from).collect(),
                 readers: readers(statuses, id, group.tail),
                 trim_waits_for: group.trim_waits_for.clone(),
-                archived_ms: statuses.iter().filter_map(|it| it.group(JournalId(id))?.archived_ms).max(),
+                archived_ms: statuses
+                    .iter()
+                    .filter_map(|it| it.group(JournalId(id))?.archived_ms)
+                    .max(),
             }
         })
         .collect();
@@ -471,9 +563,16 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
 }
 
 fn readers(statuses: &[&NodeStatus], journal: u64, tail: u64) -> Vec<Reader> {
-    let all = statuses.iter().flat_map(|status| &status.readers).filter(|reader| reader.journal_id == journal);
-    let mut readers: Vec<Reader> =
-        all.map(|reader| Reader { name: reader.name.clone(), lag: tail.saturating_sub(reader.next) }).collect();
+    let all = statuses
+        .iter()
+        .flat_map(|status| &status.readers)
+        .filter(|reader| reader.journal_id == journal);
+    let mut readers: Vec<Reader> = all
+        .map(|reader| Reader {
+            name: reader.name.clone(),
+            lag: tail.saturating_sub(reader.next),
+        })
+        .collect();
     readers.sort_by(|a, b| (&a.name, a.lag).cmp(&(&b.name, b.lag)));
     readers
 }
@@ -487,12 +586,20 @@ fn policy(info: &proto::journal::JournalInfo, id: u64) -> String {
     }
 }
 
-/// Whether leaders refuse ordinary entries for lack of disk space. Applies the leaders' own rule: at least one voter
-/// reports a shortage, and at most half of the voters report enough space.
+/// Whether leaders refuse ordinary entries for lack of disk space. Applies the leaders' own rule:
+/// at least one voter reports a shortage, and at most half of the voters report enough space.
 fn is_out_of_space(nodes: &[Node]) -> bool {
-    let voters: Vec<_> = nodes.iter().filter(|node| node.role == "voter").map(|node| node.disk.as_ref()).collect();
+    let voters: Vec<_> = nodes
+        .iter()
+        .filter(|node| node.role == "voter")
+        .map(|node| node.disk.as_ref())
+        .collect();
     let has_space = |disk: &&Disk| disk.space_level == "ok";
-    let with_space = voters.iter().flatten().filter(|disk| has_space(disk)).count();
+    let with_space = voters
+        .iter()
+        .flatten()
+        .filter(|disk| has_space(disk))
+        .count();
     !voters.iter().flatten().all(has_space) && with_space * 2 <= voters.len()
 }
 
@@ -504,22 +611,49 @@ fn down(why: &str) -> String {
 fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
     if is_out_of_space(&view.nodes) {
-        problems.push(format!("{}: too few nodes have free disk space", Trouble::WRITES_REFUSED));
+        problems.push(format!(
+            "{}: too few nodes have free disk space",
+            Trouble::WRITES_REFUSED
+        ));
     }
     let over_quota = view.journals.iter().filter(|journal| journal.is_over_quota);
-    problems.extend(over_quota.map(|it| format!("{}: {} has used up its quota", Trouble::WRITES_REFUSED, it.name)));
-    let leaderless = view.journals.iter().filter(|journal| journal.leader.is_none());
+    problems.extend(over_quota.map(|it| {
+        format!(
+            "{}: {} has used up its quota",
+            Trouble::WRITES_REFUSED,
+            it.name
+        )
+    }));
+    let leaderless = view
+        .journals
+        .iter()
+        .filter(|journal| journal.leader.is_none());
     problems.extend(leaderless.map(|journal| format!("{}: {}", Trouble::NO_LEADER, journal.name)));
     problems.extend(view.journals.iter().filter_map(unfinished));
     problems.extend(view.nodes.iter().flat_map(problems_of));
-    let peers = view.journals.iter().flat_map(|journal| journal.peers.iter().map(move |peer| (&journal.name, peer)));
+    let peers = view
+        .journals
+        .iter()
+        .flat_map(|journal| journal.peers.iter().map(move |peer| (&journal.name, peer)));
     let quarantined = peers.filter(|(_, peer)| peer.quarantined);
     problems.extend(quarantined.map(|(journal, peer)| {
-        format!("{}: {} needs a new id: {journal} lost entries there", Trouble::NODE_QUARANTINED, peer.name)
+        format!(
+            "{}: {} needs a new id: {journal} lost entries there",
+            Trouble::NODE_QUARANTINED,
+            peer.name
+        )
     }));
-    let clusters: BTreeSet<_> = statuses.iter().map(|status| &status.cluster_id).filter(|id| !id.is_empty()).collect();
+    let clusters: BTreeSet<_> = statuses
+        .iter()
+        .map(|status| &status.cluster_id)
+        .filter(|id| !id.is_empty())
+        .collect();
     if clusters.len() > 1 {
-        problems.push(format!("{}: the endpoints belong to {} clusters", Trouble::SEVERAL_CLUSTERS, clusters.len()));
+        problems.push(format!(
+            "{}: the endpoints belong to {} clusters",
+            Trouble::SEVERAL_CLUSTERS,
+            clusters.len()
+        ));
     }
     problems
 }
@@ -533,7 +667,9 @@ fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
              `journal delete {name}`"
         ),
         JournalState::AwaitsReplacement => {
-            format!("{name} is closed, and its replacement is not published: run the restore again, with --replace")
+            format!(
+                "{name} is closed, and its replacement is not published: run the restore again, with --replace"
+            )
         }
     };
     Some(format!("{}: {what}", Trouble::UNFINISHED_FILLING))
@@ -542,7 +678,11 @@ fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
 fn problems_of(node: &Node) -> Vec<String> {
     let state = match node {
         node if node.removed => {
-            return vec![format!("{}: {} still runs, and may be shut down", Trouble::NODE_REMOVED, node.name)];
+            return vec![format!(
+                "{}: {} still runs, and may be shut down",
+                Trouble::NODE_REMOVED,
+                node.name
+            )];
         }
         node if !node.answers => " does not answer",
         // The state of a node outside the cluster does not matter.
@@ -552,11 +692,20 @@ fn problems_of(node: &Node) -> Vec<String> {
         _ => "",
     };
     let damaged = node.disk.as_ref().map_or(0, |disk| disk.segments_damaged);
-    let damaged = (damaged > 0).then(|| format!("{}: {}: {damaged} damaged segments", Trouble::DAMAGED, node.name));
-    let troubles = node.troubles.iter().map(|trouble| match trouble.split_once(": ") {
-        Some((trouble, why)) => format!("{trouble}: {}{state}: {why}", node.name),
-        None => format!("{trouble}: {}{state}", node.name),
+    let damaged = (damaged > 0).then(|| {
+        format!(
+            "{}: {}: {damaged} damaged segments",
+            Trouble::DAMAGED,
+            node.name
+        )
     });
+    let troubles = node
+        .troubles
+        .iter()
+        .map(|trouble| match trouble.split_once(": ") {
+            Some((trouble, why)) => format!("{trouble}: {}{state}: {why}", node.name),
+            None => format!("{trouble}: {}{state}", node.name),
+        });
     troubles.chain(damaged).collect()
 }
 
@@ -592,7 +741,12 @@ mod tests {
 
     fn group(role: &str, term: u64, leader: u64, tail: u64) -> GroupStatus {
         GroupStatus {
-            journal: Some(JournalInfo { id: 4, name: "audit".into(), policy: 1, ..JournalInfo::default() }),
+            journal: Some(JournalInfo {
+                id: 4,
+                name: "audit".into(),
+                policy: 1,
+                ..JournalInfo::default()
+            }),
             role: role.into(),
             term,
             leader,
@@ -603,16 +757,26 @@ mod tests {
     }
 
     fn answers(statuses: Vec<NodeStatus>) -> BTreeMap<String, Result<NodeStatus, String>> {
-        let mut answers: BTreeMap<_, _> =
-            (1..=3).map(|id| (format!("h{id}:1"), Err("no connection".to_owned()))).collect();
-        answers.extend(statuses.into_iter().map(|status| (status.address.clone(), Ok(status))));
+        let mut answers: BTreeMap<_, _> = (1..=3)
+            .map(|id| (format!("h{id}:1"), Err("no connection".to_owned())))
+            .collect();
+        answers.extend(
+            statuses
+                .into_iter()
+                .map(|status| (status.address.clone(), Ok(status))),
+        );
         answers
     }
 
     #[test]
     fn a_journals_state_comes_from_its_leader() {
         let mut leading = group("leader", 5, 2, 100);
-        leading.peers = vec![PeerProgress { node_id: 3, lag: 7, connected: true, ..PeerProgress::default() }];
+        leading.peers = vec![PeerProgress {
+            node_id: 3,
+            lag: 7,
+            connected: true,
+            ..PeerProgress::default()
+        }];
         let view = View::of(answers(vec![
             status(1, vec![group("follower", 5, 2, 90)]),
             status(2, vec![leading]),
@@ -621,7 +785,10 @@ mod tests {
         let journal = &view.journals[0];
         assert_eq!((journal.leader.as_deref(), journal.tail), (Some("n2"), 100));
         assert_eq!(journal.voters, ["n1", "n2", "n3"]);
-        assert_eq!((journal.peers[0].name.as_str(), journal.peers[0].lag), ("n3", 7));
+        assert_eq!(
+            (journal.peers[0].name.as_str(), journal.peers[0].lag),
+            ("n3", 7)
+        );
         assert_eq!(view.node("n2").unwrap().leads, 1);
         assert!(view.problems.is_empty(), "{:?}", view.problems);
     }
@@ -629,13 +796,29 @@ mod tests {
     #[test]
     fn a_silent_node_neither_leads_nor_has_a_known_lag() {
         let follower = status(1, vec![group("follower", 5, 2, 90)]);
-        assert_eq!(View::of(answers(vec![follower.clone()])).journals[0].leader, None);
+        assert_eq!(
+            View::of(answers(vec![follower.clone()])).journals[0].leader,
+            None
+        );
 
         let mut leading = group("leader", 5, 2, 90);
-        leading.peers = [1, 3].map(|node_id| PeerProgress { node_id, connected: true, ..Default::default() }).into();
+        leading.peers = [1, 3]
+            .map(|node_id| PeerProgress {
+                node_id,
+                connected: true,
+                ..Default::default()
+            })
+            .into();
         let mut leader = status(2, vec![leading]);
         let view = View::of(answers(vec![follower, leader.clone()]));
-        assert_eq!(view.journals[0].peers.iter().map(|peer| peer.connected).collect::<Vec<_>>(), [true, false]);
+        assert_eq!(
+            view.journals[0]
+                .peers
+                .iter()
+                .map(|peer| peer.connected)
+                .collect::<Vec<_>>(),
+            [true, false]
+        );
         leader.troubles = vec!["no-majority: audit".into()];
         assert_eq!(View::of(answers(vec![leader])).journals[0].leader, None);
     }
@@ -646,27 +829,50 @@ mod tests {
         assert_eq!(view.nodes.len(), 3);
         let silent = view.node("n3").unwrap();
         assert!(!silent.answers);
-        assert_eq!(view.problems, ["node-down: n3 does not answer: no connection"]);
+        assert_eq!(
+            view.problems,
+            ["node-down: n3 does not answer: no connection"]
+        );
     }
 
     #[test]
     fn a_member_is_found_before_a_new_node_at_its_address() {
-        let mut new_node = NodeStatus { ready: false, members: Vec::new(), ..status(9, vec![]) };
+        let mut new_node = NodeStatus {
+            ready: false,
+            members: Vec::new(),
+            ..status(9, vec![])
+        };
         (new_node.name, new_node.address) = ("n2".into(), "h2:1".into());
-        let view = View::of(answers(vec![status(1, vec![]), new_node, status(3, vec![])]));
+        let view = View::of(answers(vec![
+            status(1, vec![]),
+            new_node,
+            status(3, vec![]),
+        ]));
         assert_eq!(view.nodes.len(), 4);
         for query in ["n2", "h2:1", "0000000000000002"] {
             let member = view.node(query).unwrap();
-            assert_eq!((member.node_id(), member.answers), (Some(NodeId(2)), false), "{query}");
+            assert_eq!(
+                (member.node_id(), member.answers),
+                (Some(NodeId(2)), false),
+                "{query}"
+            );
         }
         assert_eq!(view.node("0000000000000009").unwrap().role, NOT_A_MEMBER);
-        let why = "another node, 0000000000000009, answers at h2:1: if the disk was lost, replace it";
-        assert_eq!(view.problems, [format!("node-down: n2 does not answer: {why}")]);
+        let why =
+            "another node, 0000000000000009, answers at h2:1: if the disk was lost, replace it";
+        assert_eq!(
+            view.problems,
+            [format!("node-down: n2 does not answer: {why}")]
+        );
     }
 
     #[test]
     fn reports_of_a_removed_node_do_not_count() {
-        let system = |role: &str| GroupStatus { role: role.into(), term: 7, ..GroupStatus::default() };
+        let system = |role: &str| GroupStatus {
+            role: role.into(),
+            term: 7,
+            ..GroupStatus::default()
+        };
         let mut leader = status(1, vec![system("leader")]);
         leader.members.truncate(2);
         let mut removed = status(3, vec![system("candidate")]);
@@ -680,13 +886,20 @@ mod tests {
 
     #[test]
     fn a_removed_node_that_still_runs_is_one_problem() {
-        let system = |role: &str| GroupStatus { role: role.into(), term: 7, ..GroupStatus::default() };
+        let system = |role: &str| GroupStatus {
+            role: role.into(),
+            term: 7,
+            ..GroupStatus::default()
+        };
         let mut leader = status(1, vec![system("leader")]);
         leader.members.truncate(2);
         let mut removed = status(3, vec![system("stopped")]);
         (removed.removed, removed.ready) = (true, false);
         let view = View::of(answers(vec![leader, status(2, vec![]), removed]));
-        assert_eq!(view.problems, ["node-removed: n3 still runs, and may be shut down"]);
+        assert_eq!(
+            view.problems,
+            ["node-removed: n3 still runs, and may be shut down"]
+        );
     }
 
     #[test]
@@ -695,21 +908,44 @@ mod tests {
         waiting.ready = false;
         waiting.troubles = vec!["no-leader: audit: an election is under way".into()];
         let view = View::of(answers(vec![waiting, status(2, vec![]), status(3, vec![])]));
-        assert_eq!(view.problems, ["no-leader: audit", "no-leader: n1 is not ready: audit: an election is under way"]);
+        assert_eq!(
+            view.problems,
+            [
+                "no-leader: audit",
+                "no-leader: n1 is not ready: audit: an election is under way"
+            ]
+        );
     }
 
     #[test]
     fn refused_writes_are_the_first_problem() {
         let with = |id, space_level: &str| NodeStatus {
-            disk: Some(proto::journal::DiskStatus { space_level: space_level.into(), ..Default::default() }),
+            disk: Some(proto::journal::DiskStatus {
+                space_level: space_level.into(),
+                ..Default::default()
+            }),
             ..status(id, vec![])
         };
         let refuses = |levels: &[&str]| {
-            let view = View::of(answers((1..).zip(levels).map(|(id, level)| with(id, level)).collect()));
-            view.problems.first().is_some_and(|problem| problem.starts_with("writes-refused: "))
+            let view = View::of(answers(
+                (1..)
+                    .zip(levels)
+                    .map(|(id, level)| with(id, level))
+                    .collect(),
+            ));
+            view.problems
+                .first()
+                .is_some_and(|problem| problem.starts_with("writes-refused: "))
         };
-        assert!(!refuses(&["ok", "ok", "ok"]) && !refuses(&["ok", "ok", "low"]) && refuses(&["ok", "low", "low"]));
-        assert!(!refuses(&["ok", "ok"]) && refuses(&["ok", "low"]), "one node does not answer");
+        assert!(
+            !refuses(&["ok", "ok", "ok"])
+                && !refuses(&["ok", "ok", "low"])
+                && refuses(&["ok", "low", "low"])
+        );
+        assert!(
+            !refuses(&["ok", "ok"]) && refuses(&["ok", "low"]),
+            "one node does not answer"
+        );
     }
 
     #[test]
@@ -721,7 +957,8 @@ mod tests {
         assert_eq!(view.node("n9"), None);
     }
 
-    /// Two members have the same name if one of them was started with the configuration of the other.
+    /// Two members have the same name if one of them was started with the configuration of the
+    /// other.
     #[test]
     fn a_name_of_two_members_finds_neither() {
         let mut copied = status(2, vec![]);

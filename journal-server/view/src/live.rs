@@ -1,5 +1,5 @@
-//! The live view of the cluster: an HTML page and its JSON data. The data is what `journal status` shows to the same
-//! caller, plus each node's latencies of the last minutes.
+//! The live view of the cluster: an HTML page and its JSON data. The data is what `journal status`
+//! shows to the same caller, plus each node's latencies of the last minutes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,20 @@ use crate::{Answers, View};
 /// The HTML page. It loads only `status.json`, from the server that served the page.
 pub const PAGE: &str = include_str!("page.html");
 
-/// The page with further sections, for a server that shows more than the nodes. `extension` is HTML with a script that
-/// defines `showExtension(view)`, which the page calls with each new `status.json`.
+/// The page with further sections, for a server that shows more than the nodes. `extension` is HTML
+/// with a script that defines `showExtension(view)`, which the page calls with each new
+/// `status.json`.
 pub fn page_with(extension: &str) -> String {
     PAGE.replace("<!-- extension -->", extension)
 }
 
-/// The Content Security Policy of [`PAGE`]: it may run its inline script and fetch data from its own server, but may
-/// load nothing else.
+/// The Content Security Policy of [`PAGE`]: it may run its inline script and fetch data from its
+/// own server, but may load nothing else.
 pub const PAGE_POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
 
-/// How long the answers of the nodes are cached. Without the cache, every open page would cause its own queries to all
-/// nodes.
+/// How long the answers of the nodes are cached. Without the cache, every open page would cause its
+/// own queries to all nodes.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The answers of the nodes, or why there are none.
@@ -42,10 +43,14 @@ pub struct LiveView {
 
 impl LiveView {
     pub fn new(admin: Admin) -> LiveView {
-        LiveView { admin, last: Arc::default() }
+        LiveView {
+            admin,
+            last: Arc::default(),
+        }
     }
 
-    /// The view as JSON, or why there is none. `limit` removes from each node's status what the caller may not see.
+    /// The view as JSON, or why there is none. `limit` removes from each node's status what the
+    /// caller may not see.
     pub async fn json(&self, limit: impl Fn(&mut NodeStatus)) -> Result<String, String> {
         let mut answers = self.answers().await?;
         answers.values_mut().flatten().for_each(limit);
@@ -59,10 +64,13 @@ impl LiveView {
         {
             return answers.clone();
         }
-        // Ask in a task of its own, because callers that hang up before the end would otherwise bypass the cache.
+        // Ask in a task of its own, because callers that hang up before the end would otherwise
+        // bypass the cache.
         let admin = self.admin.clone();
         let asking = tokio::spawn(async move {
-            let answers = View::ask(&admin).await.map_err(|error| format!("{error:#}"));
+            let answers = View::ask(&admin)
+                .await
+                .map_err(|error| format!("{error:#}"));
             *last = Some((Instant::now(), answers.clone()));
             answers
         });
@@ -70,11 +78,19 @@ impl LiveView {
     }
 }
 
-/// The content of `status.json`: the view that `combine` makes of the answers, and each node's latencies.
-pub fn page_data<V: Serialize>(answers: Answer, combine: impl FnOnce(Answer) -> V) -> Result<String, String> {
+/// The content of `status.json`: the view that `combine` makes of the answers, and each node's
+/// latencies.
+pub fn page_data<V: Serialize>(
+    answers: Answer,
+    combine: impl FnOnce(Answer) -> V,
+) -> Result<String, String> {
     let mut histories = serde_json::Map::new();
     for (address, answer) in answers.iter().flatten() {
-        if let Ok(NodeStatus { history: Some(history), .. }) = answer {
+        if let Ok(NodeStatus {
+            history: Some(history),
+            ..
+        }) = answer
+        {
             let history = json!({ "sync_p99_us": history.sync_p99_us, "append_p99_us": history.append_p99_us });
             histories.insert(address.clone(), history);
         }

@@ -1,8 +1,8 @@
 //! The sentence that begins every status: whether writes work, and what to do.
 //!
-//! Silence alone does not prove an outage, because the observer may be the one that is cut off. So the verdict is
-//! "unknown" while a node that answers still reports a leader. Only a ready voter counts as a reserve, because ready
-//! means that the next machine may be restarted.
+//! Silence alone does not prove an outage, because the observer may be the one that is cut off. So
+//! the verdict is "unknown" while a node that answers still reports a leader. Only a ready voter
+//! counts as a reserve, because ready means that the next machine may be restarted.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,11 @@ pub struct Verdict {
 
 impl Verdict {
     pub fn at_risk(why: &str, advice: &str) -> Verdict {
-        Verdict::new(Writes::AtRisk, format!("Writes work, but a failure would stop them: {why}."), advice)
+        Verdict::new(
+            Writes::AtRisk,
+            format!("Writes work, but a failure would stop them: {why}."),
+            advice,
+        )
     }
 
     pub fn unknown(why: &str, advice: &str) -> Verdict {
@@ -42,17 +46,31 @@ impl Verdict {
 
     /// `which` is `Writes`, or names some of them, as in `Writes to audit`.
     pub fn stopped(which: &str, why: &str, advice: &str) -> Verdict {
-        Verdict::new(Writes::Stopped, format!("{which} have stopped: {why}."), advice)
+        Verdict::new(
+            Writes::Stopped,
+            format!("{which} have stopped: {why}."),
+            advice,
+        )
     }
 
-    /// The first of the worst findings. Without any, the sentence depends on the number of problems.
+    /// The first of the worst findings. Without any, the sentence depends on the number of
+    /// problems.
     pub fn worst(findings: impl IntoIterator<Item = Verdict>, problems: usize) -> Verdict {
-        let worst = findings.into_iter().reduce(|worst, next| if next.writes > worst.writes { next } else { worst });
+        let worst = findings.into_iter().reduce(|worst, next| {
+            if next.writes > worst.writes {
+                next
+            } else {
+                worst
+            }
+        });
         worst.unwrap_or_else(|| match problems {
             0 => Verdict::new(Writes::Work, "All is well.".into(), ""),
             _ => Verdict::new(
                 Writes::Work,
-                format!("Writes work and would survive a failure, despite {}.", plural(problems, "problem")),
+                format!(
+                    "Writes work and would survive a failure, despite {}.",
+                    plural(problems, "problem")
+                ),
                 "Look up the name of each problem in troubles.md.",
             ),
         })
@@ -61,42 +79,78 @@ impl Verdict {
     /// Rewords the verdict "unknown" for a caller that has other proof that writes work.
     #[must_use]
     pub fn despite_writes(self) -> Verdict {
-        let sentence = self.sentence.replace(UNKNOWN, "Writes work, but it is unknown whether they survive a failure");
+        let sentence = self.sentence.replace(
+            UNKNOWN,
+            "Writes work, but it is unknown whether they survive a failure",
+        );
         Verdict { sentence, ..self }
     }
 
     fn new(writes: Writes, sentence: String, advice: &str) -> Verdict {
-        Verdict { writes, sentence, advice: advice.to_owned() }
+        Verdict {
+            writes,
+            sentence,
+            advice: advice.to_owned(),
+        }
     }
 }
 
 impl View {
-    /// Whether a check passes. A cluster that is too small to survive a failure does, because nothing in it is broken.
+    /// Whether a check passes. A cluster that is too small to survive a failure does, because
+    /// nothing in it is broken.
     pub fn is_sound(&self) -> bool {
         self.problems.is_empty() && self.verdict.writes <= Writes::AtRisk
     }
 
-    /// The verdict on all journals that clients can append to, or on the catalogue if there are none.
+    /// The verdict on all journals that clients can append to, or on the catalogue if there are
+    /// none.
     pub(crate) fn judge(&self) -> Verdict {
-        let takes_writes = |it: &&Journal| matches!(it.state, JournalState::Open | JournalState::AwaitsReplacement);
-        let named: Vec<&Journal> = self.journals.iter().filter(takes_writes).filter(|it| it.id != 0).collect();
-        let judged = if named.is_empty() { self.journals.iter().take(1).collect() } else { named };
-        let has_stopped = |it: &&Journal| self.finding(it, "").is_some_and(|it| it.writes == Writes::Stopped);
+        let takes_writes = |it: &&Journal| {
+            matches!(
+                it.state,
+                JournalState::Open | JournalState::AwaitsReplacement
+            )
+        };
+        let named: Vec<&Journal> = self
+            .journals
+            .iter()
+            .filter(takes_writes)
+            .filter(|it| it.id != 0)
+            .collect();
+        let judged = if named.is_empty() {
+            self.journals.iter().take(1).collect()
+        } else {
+            named
+        };
+        let has_stopped = |it: &&Journal| {
+            self.finding(it, "")
+                .is_some_and(|it| it.writes == Writes::Stopped)
+        };
         let have_all_stopped = judged.iter().all(has_stopped);
-        let which = |it: &Journal| if have_all_stopped { "Writes".into() } else { format!("Writes to {}", it.name) };
+        let which = |it: &Journal| {
+            if have_all_stopped {
+                "Writes".into()
+            } else {
+                format!("Writes to {}", it.name)
+            }
+        };
         let findings = judged.iter().filter_map(|it| self.finding(it, &which(it)));
         let advice = "Start all nodes of `initial-cluster`. The problems below say what each node waits for.";
-        let unformed = judged.is_empty().then(|| Verdict::stopped("Writes", "the nodes have no cluster", advice));
+        let unformed = judged
+            .is_empty()
+            .then(|| Verdict::stopped("Writes", "the nodes have no cluster", advice));
         Verdict::worst(findings.chain(unformed), self.problems.len())
     }
 
-    /// What keeps the writes to this journal from working, or from surviving the loss of a node. `None` if nothing
-    /// does. `which` is as for [`Verdict::stopped`].
+    /// What keeps the writes to this journal from working, or from surviving the loss of a node.
+    /// `None` if nothing does. `which` is as for [`Verdict::stopped`].
     pub fn finding(&self, journal: &Journal, which: &str) -> Option<Verdict> {
         let members = || self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
         let lacking = |has: fn(&Node) -> bool| -> Vec<&str> {
             let names = journal.voters.iter().map(String::as_str);
-            names.filter(|name| !members().any(|node| node.name == *name && has(node))).collect()
+            names
+                .filter(|name| !members().any(|node| node.name == *name && has(node)))
+                .collect()
         };
         let silent = lacking(|node| node.answers);
         let unready = lacking(|node| node.ready);
@@ -107,18 +161,31 @@ impl View {
 
         if journal.state == JournalState::AwaitsReplacement {
             let advice = "Wait for the restore or recovery. If it was interrupted, run it again.";
-            return stopped("the journal is closed, and its replacement is not published", advice);
+            return stopped(
+                "the journal is closed, and its replacement is not published",
+                advice,
+            );
         }
         if journal.leader.is_none() || lacks_majority {
             let names = silent.join(" and ");
-            return match members().find(|node| node.ready).filter(|_| !silent.is_empty()) {
+            return match members()
+                .find(|node| node.ready)
+                .filter(|_| !silent.is_empty())
+            {
                 Some(ready) => Some(Verdict::unknown(
-                    &format!("{} still reports a leader, but there is no answer from {names}", ready.name),
-                    &format!("Look again in a few seconds. If this lasts, check the network from here to {names}."),
+                    &format!(
+                        "{} still reports a leader, but there is no answer from {names}",
+                        ready.name
+                    ),
+                    &format!(
+                        "Look again in a few seconds. If this lasts, check the network from here to {names}."
+                    ),
                 )),
                 None if lacks_majority => stopped(
                     &format!("{} of {voters} voters cannot be reached", silent.len()),
-                    &format!("Start {names}, or repair the network. If their data is lost, follow lost-majority.md."),
+                    &format!(
+                        "Start {names}, or repair the network. If their data is lost, follow lost-majority.md."
+                    ),
                 ),
                 None => stopped(
                     "the nodes have no leader",
@@ -128,7 +195,10 @@ impl View {
             };
         }
         if is_out_of_space(&self.nodes) {
-            return stopped("too few nodes have free disk space", "Free space, as disk-full.md describes.");
+            return stopped(
+                "too few nodes have free disk space",
+                "Free space, as disk-full.md describes.",
+            );
         }
         if journal.is_over_quota {
             let advice = "Trim the journal or raise its quota, as disk-full.md describes.";
@@ -138,10 +208,19 @@ impl View {
             None
         } else if unready.is_empty() {
             let why = format!("the journal has only {}", plural(voters, "voter"));
-            Some(Verdict::at_risk(&why, "To survive a failure, run three nodes or members."))
+            Some(Verdict::at_risk(
+                &why,
+                "To survive a failure, run three nodes or members.",
+            ))
         } else {
-            let why = format!("only {} of {voters} voters are ready", voters - unready.len());
-            let advice = format!("Start or repair {}. Until then, restart no other node.", unready.join(" and "));
+            let why = format!(
+                "only {} of {voters} voters are ready",
+                voters - unready.len()
+            );
+            let advice = format!(
+                "Start or repair {}. Until then, restart no other node.",
+                unready.join(" and ")
+            );
             Some(Verdict::at_risk(&why, &advice))
         }
     }
@@ -169,7 +248,13 @@ mod tests {
             voters: voters.clone(),
             ..Journal::default()
         };
-        View { journals: leaders.iter().zip(1..).map(journal).collect(), nodes, ..View::default() }.judge().sentence
+        View {
+            journals: leaders.iter().zip(1..).map(journal).collect(),
+            nodes,
+            ..View::default()
+        }
+        .judge()
+        .sentence
     }
 
     #[test]
@@ -179,15 +264,53 @@ mod tests {
         let table = [
             ("rrr", &[led][..], "All is well.".to_owned()),
             ("rrrrs", &[led], "All is well.".into()),
-            ("rrs", &[led], format!("{at_risk}: only 2 of 3 voters are ready.")),
-            ("rru", &[led], format!("{at_risk}: only 2 of 3 voters are ready.")),
-            ("rrrs", &[led], format!("{at_risk}: only 3 of 4 voters are ready.")),
-            ("r", &[led], format!("{at_risk}: the journal has only 1 voter.")),
-            ("uss", &[None, None], "Writes have stopped: 2 of 3 voters cannot be reached.".into()),
-            ("uuu", &[led, None], "Writes to j2 have stopped: the nodes have no leader.".into()),
-            ("uuu", &[], "Writes have stopped: the nodes have no cluster.".into()),
-            ("rss", &[led], format!("{UNKNOWN}: a still reports a leader, but there is no answer from b and c.")),
-            ("rrs", &[None], format!("{UNKNOWN}: a still reports a leader, but there is no answer from c.")),
+            (
+                "rrs",
+                &[led],
+                format!("{at_risk}: only 2 of 3 voters are ready."),
+            ),
+            (
+                "rru",
+                &[led],
+                format!("{at_risk}: only 2 of 3 voters are ready."),
+            ),
+            (
+                "rrrs",
+                &[led],
+                format!("{at_risk}: only 3 of 4 voters are ready."),
+            ),
+            (
+                "r",
+                &[led],
+                format!("{at_risk}: the journal has only 1 voter."),
+            ),
+            (
+                "uss",
+                &[None, None],
+                "Writes have stopped: 2 of 3 voters cannot be reached.".into(),
+            ),
+            (
+                "uuu",
+                &[led, None],
+                "Writes to j2 have stopped: the nodes have no leader.".into(),
+            ),
+            (
+                "uuu",
+                &[],
+                "Writes have stopped: the nodes have no cluster.".into(),
+            ),
+            (
+                "rss",
+                &[led],
+                format!(
+                    "{UNKNOWN}: a still reports a leader, but there is no answer from b and c."
+                ),
+            ),
+            (
+                "rrs",
+                &[None],
+                format!("{UNKNOWN}: a still reports a leader, but there is no answer from c."),
+            ),
         ];
         for (nodes, leaders, expected) in table {
             assert_eq!(sentence(nodes, leaders), expected, "{nodes}");

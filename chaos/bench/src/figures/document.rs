@@ -1,5 +1,5 @@
-//! The page of all figures. It has one table for each run that still has the newest value of a figure, so every value
-//! stands below the commit and the machine that it was measured on.
+//! The page of all figures. It has one table for each run that still has the newest value of a
+//! figure, so every value stands below the commit and the machine that it was measured on.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,8 +13,10 @@ const RUN: &str = "\nCommit ";
 
 /// Adds the text of a run to a document, and removes the earlier rows of the same figures.
 pub fn write_into(document: &Path, run: &str) -> anyhow::Result<()> {
-    let old = std::fs::read_to_string(document).with_context(|| format!("cannot read {}", document.display()))?;
-    let new = with_run(&old, run).with_context(|| format!("{} has no place for figures", document.display()))?;
+    let old = std::fs::read_to_string(document)
+        .with_context(|| format!("cannot read {}", document.display()))?;
+    let new = with_run(&old, run)
+        .with_context(|| format!("{} has no place for figures", document.display()))?;
     std::fs::write(document, new).with_context(|| format!("cannot write {}", document.display()))
 }
 
@@ -54,7 +56,11 @@ mod tests {
             value: Some(1.0),
             note: String::new(),
         };
-        Table { figures: names.iter().map(figure).collect(), ..Table::default() }.markdown("", commit, "")
+        Table {
+            figures: names.iter().map(figure).collect(),
+            ..Table::default()
+        }
+        .markdown("", commit, "")
     }
 
     fn document(runs: &[String]) -> String {
@@ -64,7 +70,11 @@ mod tests {
     #[test]
     fn a_partial_run_leaves_other_figures_below_their_commit() {
         let old = document(&[run("1", &["put", "put_p99"]), run("2", &["get"])]);
-        let new = document(&[run("1", &["put_p99"]), run("2", &["get"]), run("3", &["put"])]);
+        let new = document(&[
+            run("1", &["put_p99"]),
+            run("2", &["get"]),
+            run("3", &["put"]),
+        ]);
         assert_eq!(with_run(&old, &run("3", &["put"])), Some(new));
     }
 

@@ -1,5 +1,5 @@
-//! How long automatic exchange takes with the default settings, and what the clients of an adapter notice. The node
-//! that fails is the leader of the adapter's journal.
+//! How long automatic exchange takes with the default settings, and what the clients of an adapter
+//! notice. The node that fails is the leader of the adapter's journal.
 
 use std::time::Duration;
 
@@ -32,9 +32,27 @@ struct Case {
 }
 
 const CASES: [Case; 3] = [
-    Case { name: "replace_killed", what: "voter killed", wiped: false, filled: false, target_s: 40.0 },
-    Case { name: "replace_small", what: "voter with little data wiped", wiped: true, filled: false, target_s: 20.0 },
-    Case { name: "replace_wiped", what: "voter with 1 GB wiped", wiped: true, filled: true, target_s: 150.0 },
+    Case {
+        name: "replace_killed",
+        what: "voter killed",
+        wiped: false,
+        filled: false,
+        target_s: 40.0,
+    },
+    Case {
+        name: "replace_small",
+        what: "voter with little data wiped",
+        wiped: true,
+        filled: false,
+        target_s: 20.0,
+    },
+    Case {
+        name: "replace_wiped",
+        what: "voter with 1 GB wiped",
+        wiped: true,
+        filled: true,
+        target_s: 150.0,
+    },
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
@@ -45,9 +63,20 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 }
 
 async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Result<()> {
-    print_step(format!("{}, under the puts of {CLIENTS} clients", case.what));
-    let nodes = Options { extra_nodes: 1, ..Options::default() };
-    let deployment = Deployment::separate(1).timers(Timers::Production).below(&plan.dir).nodes(nodes).start().await?;
+    print_step(format!(
+        "{}, under the puts of {CLIENTS} clients",
+        case.what
+    ));
+    let nodes = Options {
+        extra_nodes: 1,
+        ..Options::default()
+    };
+    let deployment = Deployment::separate(1)
+        .timers(Timers::Production)
+        .below(&plan.dir)
+        .nodes(nodes)
+        .start()
+        .await?;
     let cluster = deployment.cluster();
     let adapter = &deployment[0];
     if case.filled {
@@ -56,14 +85,25 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     if !case.wiped {
         start(cluster, 3).await?;
         let address = cluster.node(3).endpoint().to_string();
-        cluster.client()?.admin().change_members(Change::AddLearner { address }).await?;
+        cluster
+            .client()?
+            .admin()
+            .change_members(Change::AddLearner { address })
+            .await?;
     }
-    let workload =
-        Workload { clients: CLIENTS, pause: PAUSE, timeout: TIMEOUT, value_bytes: 256, ..Workload::default() };
+    let workload = Workload {
+        clients: CLIENTS,
+        pause: PAUSE,
+        timeout: TIMEOUT,
+        value_bytes: 256,
+        ..Workload::default()
+    };
     let recorder = Recorder::start(&deployment, workload);
     sleep(if case.wiped { WARM_UP_WIPED } else { WARM_UP }).await;
 
-    let leader = cluster.leader_of(cluster.journal("kubernetes").await?.id()).await?;
+    let leader = cluster
+        .leader_of(cluster.journal("kubernetes").await?.id())
+        .await?;
     let failed = Instant::now();
     cluster.node(leader).kill9();
     let successor = if case.wiped {
@@ -81,7 +121,8 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     let puts = written.acknowledged();
     let wait = written.longest_wait();
 
-    // Read from a store that is built anew from the journal, because the old store would hide a loss in the journal.
+    // Read from a store that is built anew from the journal, because the old store would hide a
+    // loss in the journal.
     adapter.stop().await?;
     adapter.wipe()?;
     adapter.start()?;
@@ -91,8 +132,20 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     let figures = [
         ("", "until its successor votes", "s", case.target_s, seconds),
         // The target allows for an election by Raft's timers.
-        ("_wait", "longest wait of a put", "s", 3.0, wait.as_secs_f64()),
-        ("_lost", "acknowledged puts that are lost", "", 0.0, lost as f64),
+        (
+            "_wait",
+            "longest wait of a put",
+            "s",
+            3.0,
+            wait.as_secs_f64(),
+        ),
+        (
+            "_lost",
+            "acknowledged puts that are lost",
+            "",
+            0.0,
+            lost as f64,
+        ),
     ];
     for (suffix, what, unit, target, value) in figures {
         table.push(Figure {
@@ -115,7 +168,10 @@ async fn start(cluster: &Cluster, number: usize) -> anyhow::Result<NodeId> {
     loop {
         match cluster.status(number).await {
             Ok(status) => return Ok(NodeId(status.node_id)),
-            Err(error) => ensure!(begun.elapsed() < TIMEOUT, "the node does not start: {error}"),
+            Err(error) => ensure!(
+                begun.elapsed() < TIMEOUT,
+                "the node does not start: {error}"
+            ),
         }
         sleep(PAUSE).await;
     }
@@ -127,10 +183,20 @@ async fn wait_for_vote(cluster: &Cluster, id: NodeId) -> anyhow::Result<()> {
     let begun = Instant::now();
     loop {
         let view = View::take(&admin).await?;
-        if view.change.is_none() && view.nodes.iter().any(|node| node.node_id() == Some(id) && node.role == "voter") {
+        if view.change.is_none()
+            && view
+                .nodes
+                .iter()
+                .any(|node| node.node_id() == Some(id) && node.role == "voter")
+        {
             return Ok(());
         }
-        ensure!(begun.elapsed() < TIMEOUT, "{id} does not vote: {:?}, {:?}", view.steps, view.problems);
+        ensure!(
+            begun.elapsed() < TIMEOUT,
+            "{id} does not vote: {:?}, {:?}",
+            view.steps,
+            view.problems
+        );
         sleep(Duration::from_millis(200)).await;
     }
 }

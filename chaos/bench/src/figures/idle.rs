@@ -15,17 +15,23 @@ use local_cluster::{Cluster, Options, Timers};
 pub const NAMES: [&str; 2] = ["idle_cpu", "idle_memory"];
 
 const JOURNALS: usize = 8;
-/// Bytes to append to each journal. A node keeps each journal's newest entries in memory, in a ring buffer. This amount
-/// slightly overfills the ring, so that the memory figure includes full rings.
+/// Bytes to append to each journal. A node keeps each journal's newest entries in memory, in a ring
+/// buffer. This amount slightly overfills the ring, so that the memory figure includes full rings.
 const FILL_BYTES: usize = 20 << 20;
 const ENTRY_BYTES: usize = 64 << 10;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("idle")?;
-    let cluster =
-        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
-            .await?;
-    print_step(format!("{JOURNALS} journals, their rings filled once, then idle for {} s", plan.idle_s));
+    let cluster = Cluster::start(Options {
+        dir: Some(dir.path().to_owned()),
+        timers: Timers::Production,
+        ..Options::default()
+    })
+    .await?;
+    print_step(format!(
+        "{JOURNALS} journals, their rings filled once, then idle for {} s",
+        plan.idle_s
+    ));
     let mut ids = Vec::new();
     for number in 0..JOURNALS {
         let journal = cluster.journal(&format!("idle-{number}")).await?;
@@ -96,6 +102,9 @@ async fn gather(cluster: &Cluster, ids: &[JournalId]) -> anyhow::Result<usize> {
         if elsewhere == 0 {
             return Ok(target);
         }
-        anyhow::ensure!(Instant::now() < deadline, "the leaderships did not move to one node in time");
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "the leaderships did not move to one node in time"
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! The figures. A figure is one measured value, usually with a target. This module measures the figures and writes them
-//! as a table.
+//! The figures. A figure is one measured value, usually with a target. This module measures the
+//! figures and writes them as a table.
 //!
-//! Each figure has one line in the table, which also says how the figure was measured. A figure that cannot be measured
-//! on this machine counts as skipped, never as passed.
+//! Each figure has one line in the table, which also says how the figure was measured. A figure
+//! that cannot be measured on this machine counts as skipped, never as passed.
 
 mod adapters;
 mod disks;

@@ -13,37 +13,48 @@ pub(super) const ADAPTER_WARM_UP: Duration = Duration::from_secs(2);
 pub struct Plan {
     /// A directory on the disk to be measured.
     pub dir: PathBuf,
-    /// The root of the repository. Its scripts build etcd and the other external programs that the benchmarks run.
+    /// The root of the repository. Its scripts build etcd and the other external programs that the
+    /// benchmarks run.
     pub repository: PathBuf,
     /// If not empty, measure only the figures whose name begins with one of these prefixes.
     pub only: Vec<String>,
     pub warm_up_s: u64,
     pub duration_s: u64,
-    /// How often each comparison is repeated. A repetition is a pair of runs, one for each side. The median is
-    /// reported.
+    /// How often each comparison is repeated. A repetition is a pair of runs, one for each side.
+    /// The median is reported.
     pub pairs: usize,
     /// Number of leaders to kill, and number of leadership transfers.
     pub kills: usize,
     pub idle_s: u64,
-    /// The duration of each load on adapters. There are many such loads, so they have their own setting, which can be
-    /// shorter than `duration_s`.
+    /// The duration of each load on adapters. There are many such loads, so they have their own
+    /// setting, which can be shorter than `duration_s`.
     pub adapter_duration_s: u64,
     /// Size of the journal for the restart figures.
     pub restart_bytes: u64,
     /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
-    /// Size and length of the figures `large_*` and `undelete`, in percent. Less than 100 is for a rehearsal.
+    /// Size and length of the figures `large_*` and `undelete`, in percent. Less than 100 is for a
+    /// rehearsal.
     pub large_percent: u32,
 }
 
 impl Plan {
     pub(super) fn wants(&self, names: &[&str]) -> bool {
-        self.only.is_empty() || names.iter().any(|name| self.only.iter().any(|only| name.starts_with(only)))
+        self.only.is_empty()
+            || names
+                .iter()
+                .any(|name| self.only.iter().any(|only| name.starts_with(only)))
     }
 
     /// Describes the lengths of the loads.
     pub fn lengths(&self) -> String {
-        let Plan { pairs, warm_up_s, duration_s, adapter_duration_s, .. } = self;
+        let Plan {
+            pairs,
+            warm_up_s,
+            duration_s,
+            adapter_duration_s,
+            ..
+        } = self;
         let adapter_warm_up_s = ADAPTER_WARM_UP.as_secs();
         format!(
             "{pairs} pairs, loads of {duration_s} s after a warm-up of {warm_up_s} s, on adapters \
@@ -53,9 +64,12 @@ impl Plan {
 
     /// A fresh directory for one cluster.
     pub(super) fn fresh(&self, name: &str) -> anyhow::Result<tempfile::TempDir> {
-        std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
+        std::fs::create_dir_all(&self.dir)
+            .with_context(|| format!("cannot create {}", self.dir.display()))?;
         let prefix = format!("figures-{name}-");
-        Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in(&self.dir)?)
+        Ok(tempfile::Builder::new()
+            .prefix(&prefix)
+            .tempdir_in(&self.dir)?)
     }
 }
 

@@ -19,11 +19,17 @@ const ROUNDS: usize = 3;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("restart")?;
-    let cluster =
-        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
-            .await?;
+    let cluster = Cluster::start(Options {
+        dir: Some(dir.path().to_owned()),
+        timers: Timers::Production,
+        ..Options::default()
+    })
+    .await?;
     let journal = cluster.journal("figures").await?;
-    print_step(format!("filling a journal with {} MiB", plan.restart_bytes >> 20));
+    print_step(format!(
+        "filling a journal with {} MiB",
+        plan.restart_bytes >> 20
+    ));
     fill(&journal, plan.restart_bytes).await?;
 
     print_step("restarting one node of three, without page cache");
@@ -35,7 +41,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         let begun = Instant::now();
         node.start()?;
         while let Err(why) = node.ready().await {
-            anyhow::ensure!(begun.elapsed() < Duration::from_secs(120), "the node does not become ready: {why}");
+            anyhow::ensure!(
+                begun.elapsed() < Duration::from_secs(120),
+                "the node does not become ready: {why}"
+            );
             sleep(Duration::from_millis(2)).await;
         }
         one.push(begun.elapsed().as_secs_f64());
@@ -43,7 +52,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     }
     table.push(Figure {
         name: NAMES[0].into(),
-        what: "1 GB of journal, page cache dropped: one node from process start to ready, worst".into(),
+        what: "1 GB of journal, page cache dropped: one node from process start to ready, worst"
+            .into(),
         unit: "s",
         comparison: Comparison::Below,
         target: 2.0,
@@ -84,7 +94,9 @@ pub(super) async fn fill(journal: &RemoteJournal, bytes: u64) -> anyhow::Result<
     let stream = journal.appender().await?;
     let payload = bytes::Bytes::from(vec![0x5a; ENTRY_BYTES]);
     for _ in 0..bytes / (ENTRY_BYTES * IN_FLIGHT) as u64 {
-        let entries = (0..IN_FLIGHT).map(|_| Entry::new(payload.clone())).collect();
+        let entries = (0..IN_FLIGHT)
+            .map(|_| Entry::new(payload.clone()))
+            .collect();
         for ticket in stream.append(entries).await {
             ticket.await.context("cannot fill the journal")?;
         }
@@ -92,11 +104,14 @@ pub(super) async fn fill(journal: &RemoteJournal, bytes: u64) -> anyhow::Result<
     Ok(())
 }
 
-/// Appends one entry, and retries until that succeeds. Uses a new client, because the old one may still be backing off
-/// after its failed connections, and that wait would count as startup time.
+/// Appends one entry, and retries until that succeeds. Uses a new client, because the old one may
+/// still be backing off after its failed connections, and that wait would count as startup time.
 async fn first_append(cluster: &Cluster, journal: &RemoteJournal) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(60);
-    let settings = Settings { leader_timeout: Duration::from_secs(60), ..Settings::default() };
+    let settings = Settings {
+        leader_timeout: Duration::from_secs(60),
+        ..Settings::default()
+    };
     let client = cluster.client_with(settings)?;
     loop {
         let append = client.journal_with_id(journal.id());

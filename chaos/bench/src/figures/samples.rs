@@ -14,13 +14,18 @@ pub(super) fn worst(values: &[f64]) -> f64 {
 }
 
 pub(super) fn list(values: &[f64], digits: usize) -> String {
-    let texts: Vec<_> = values.iter().map(|value| format!("{value:.digits$}")).collect();
+    let texts: Vec<_> = values
+        .iter()
+        .map(|value| format!("{value:.digits$}"))
+        .collect();
     texts.join(", ")
 }
 
 /// The lowest and the highest value.
 pub(super) fn range(values: &[f64], digits: usize) -> String {
-    let ends = [f64::min, f64::max].into_iter().filter_map(|end| values.iter().copied().reduce(end));
+    let ends = [f64::min, f64::max]
+        .into_iter()
+        .filter_map(|end| values.iter().copied().reduce(end));
     let mut texts: Vec<_> = ends.map(|value| format!("{value:.digits$}")).collect();
     texts.dedup();
     texts.join("–")

@@ -8,7 +8,8 @@ pub enum Comparison {
     AtMost,
     Below,
     AtLeast,
-    /// The figure is worth showing, but has no target, so it never fails. Its field `target` is not read.
+    /// The figure is worth showing, but has no target, so it never fails. Its field `target` is not
+    /// read.
     NoTarget,
 }
 
@@ -49,7 +50,8 @@ pub struct Figure {
 
 impl Figure {
     pub fn passes(&self) -> bool {
-        self.value.is_some_and(|value| value.is_finite() && self.comparison.holds(value, self.target))
+        self.value
+            .is_some_and(|value| value.is_finite() && self.comparison.holds(value, self.target))
     }
 
     fn verdict(&self) -> &'static str {
@@ -60,20 +62,36 @@ impl Figure {
         }
     }
 
-    /// Formats as `figure NAME VALUE target OP TARGET pass|fail`, or as `figure NAME VALUE` if there is no target.
+    /// Formats as `figure NAME VALUE target OP TARGET pass|fail`, or as `figure NAME VALUE` if
+    /// there is no target.
     pub fn line(&self) -> String {
         let value = self.value.map_or("-".into(), number);
-        let target =
-            self.comparison.sign().map(|sign| format!(" target {sign} {} {}", number(self.target), self.verdict()));
+        let target = self
+            .comparison
+            .sign()
+            .map(|sign| format!(" target {sign} {} {}", number(self.target), self.verdict()));
         format!("figure {} {value}{}", self.name, target.unwrap_or_default())
     }
 
     fn row(&self) -> String {
-        let Figure { name, what, unit, comparison, note, .. } = self;
+        let Figure {
+            name,
+            what,
+            unit,
+            comparison,
+            note,
+            ..
+        } = self;
         let with_unit = |value| format!("{} {unit}", number(value)).trim_end().to_owned();
         let value = self.value.map_or("skipped".into(), with_unit);
-        let missed = if self.value.is_none() || self.passes() { "" } else { " **fails**" };
-        let target = comparison.sign().map_or("none".into(), |sign| format!("{sign} {}", with_unit(self.target)));
+        let missed = if self.value.is_none() || self.passes() {
+            ""
+        } else {
+            " **fails**"
+        };
+        let target = comparison.sign().map_or("none".into(), |sign| {
+            format!("{sign} {}", with_unit(self.target))
+        });
         format!("| `{name}` | {what} | {value}{missed} | {target} | {note} |\n")
     }
 }
@@ -94,8 +112,9 @@ impl Table {
         self.figures.push(figure);
     }
 
-    /// If one part of the run has failed, records its error in `missing`. The error does not end the run, because that
-    /// would lose the figures of the other parts, which take an hour to measure.
+    /// If one part of the run has failed, records its error in `missing`. The error does not end
+    /// the run, because that would lose the figures of the other parts, which take an hour to
+    /// measure.
     pub fn record_part(&mut self, part: &str, result: anyhow::Result<()>) {
         if let Err(error) = result {
             eprintln!("    {part}: not measured: {error:#}");
@@ -115,7 +134,9 @@ impl Table {
         let mut text = String::new();
         for (title, lines) in &self.appendix {
             text.push_str(&format!("\n{title}:\n\n"));
-            lines.iter().for_each(|line| text.push_str(&format!("    {line}\n")));
+            lines
+                .iter()
+                .for_each(|line| text.push_str(&format!("    {line}\n")));
         }
         text
     }
@@ -148,18 +169,36 @@ mod tests {
 
     #[test]
     fn a_line_has_value_target_and_verdict() {
-        assert_eq!(figure(Some(1.52)).line(), "figure failover_gap 1.52 target < 3 pass");
-        assert_eq!(figure(Some(3.0)).line(), "figure failover_gap 3 target < 3 fail");
-        assert_eq!(figure(None).line(), "figure failover_gap - target < 3 skipped");
+        assert_eq!(
+            figure(Some(1.52)).line(),
+            "figure failover_gap 1.52 target < 3 pass"
+        );
+        assert_eq!(
+            figure(Some(3.0)).line(),
+            "figure failover_gap 3 target < 3 fail"
+        );
+        assert_eq!(
+            figure(None).line(),
+            "figure failover_gap - target < 3 skipped"
+        );
         assert!(!figure(Some(f64::NAN)).passes());
     }
 
     #[test]
     fn a_figure_without_a_target_has_no_verdict() {
         let missed = figure(Some(4.0));
-        assert_eq!(missed.row(), "| `failover_gap` | longest gap | 4 s **fails** | < 3 s |  |\n");
-        let shown = Figure { comparison: Comparison::NoTarget, ..missed };
-        assert_eq!(shown.row(), "| `failover_gap` | longest gap | 4 s | none |  |\n");
+        assert_eq!(
+            missed.row(),
+            "| `failover_gap` | longest gap | 4 s **fails** | < 3 s |  |\n"
+        );
+        let shown = Figure {
+            comparison: Comparison::NoTarget,
+            ..missed
+        };
+        assert_eq!(
+            shown.row(),
+            "| `failover_gap` | longest gap | 4 s | none |  |\n"
+        );
         assert_eq!(shown.line(), "figure failover_gap 4");
     }
 }

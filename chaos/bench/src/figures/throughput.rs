@@ -25,16 +25,18 @@ pub const NAMES: [&str; 6] = [
     "tail_lag_p99",
 ];
 
-/// The pause between the loads at full speed and the measurement of a tail reader's lag. Those loads write gigabytes to
-/// each node, and the journal is trimmed when they end. The trim keeps the disk busy (on a virtual machine, the host's
-/// disk), so for a while every sync takes hundreds of milliseconds. The pause lets that time pass.
+/// The pause between the loads at full speed and the measurement of a tail reader's lag. Those
+/// loads write gigabytes to each node, and the journal is trimmed when they end. The trim keeps the
+/// disk busy (on a virtual machine, the host's disk), so for a while every sync takes hundreds of
+/// milliseconds. The pause lets that time pass.
 pub(super) const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(20);
 
 /// The results of one pair of runs.
 #[derive(Default)]
 struct Pair {
     p50_ratio: f64,
-    /// The journal's results divided by etcd's: (number of appenders, ratio of the rates, ratio of p99).
+    /// The journal's results divided by etcd's: (number of appenders, ratio of the rates, ratio of
+    /// p99).
     against_etcd: Vec<(u64, f64, f64)>,
     tail_lag_ms: f64,
 }
@@ -44,15 +46,25 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut pairs = Vec::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
-        print_step(format!("pair {number} of {}: disk, ping, journal, etcd", plan.pairs));
+        print_step(format!(
+            "pair {number} of {}: disk, ping, journal, etcd",
+            plan.pairs
+        ));
         pairs.push(pair(plan, etcd.as_ref(), &mut lines).await?);
     }
-    table.appendix.push(("Every load of the pairs".into(), lines));
+    table
+        .appendix
+        .push(("Every load of the pairs".into(), lines));
 
-    let all = |of: &dyn Fn(&Pair) -> Option<f64>| -> Vec<f64> { pairs.iter().filter_map(of).collect() };
+    let all =
+        |of: &dyn Fn(&Pair) -> Option<f64>| -> Vec<f64> { pairs.iter().filter_map(of).collect() };
     let mut push = |name, what, comparison, target, unit, values: Vec<f64>| {
         let value = (!values.is_empty()).then(|| median(values.clone()));
-        let note = if values.is_empty() { "etcd could not be built here".into() } else { range(&values, 2) };
+        let note = if values.is_empty() {
+            "etcd could not be built here".into()
+        } else {
+            range(&values, 2)
+        };
         table.push(Figure {
             name: Cow::Borrowed(name),
             what: Cow::Borrowed(what),
@@ -85,7 +97,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         "x",
         ratio(256, false),
     );
-    push(NAMES[2], "256 appenders, p99 relative to etcd's p99", Comparison::Below, 1.0, "x", ratio(256, true));
+    push(
+        NAMES[2],
+        "256 appenders, p99 relative to etcd's p99",
+        Comparison::Below,
+        1.0,
+        "x",
+        ratio(256, true),
+    );
     push(
         NAMES[3],
         "1000 appenders, appends/s relative to etcd's puts/s",
@@ -94,7 +113,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         "x",
         ratio(1000, false),
     );
-    push(NAMES[4], "1000 appenders, p99 relative to etcd's p99", Comparison::Below, 1.0, "x", ratio(1000, true));
+    push(
+        NAMES[4],
+        "1000 appenders, p99 relative to etcd's p99",
+        Comparison::Below,
+        1.0,
+        "x",
+        ratio(1000, true),
+    );
     push(
         NAMES[5],
         "tail reader at a follower, p99 after the acknowledgement, at half of the 256-appender rate",
@@ -122,14 +148,39 @@ async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> any
     .await?;
     let id = cluster.journal("figures").await?.id();
     let leader = cluster.leader_of(id).await?;
-    let follower = cluster.others(leader).next().context("three nodes run")?.1.endpoint().to_string();
-    let server_pids = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
-    let bench =
-        Bench { endpoints: cluster.endpoints(), journal: id, plan: journal::Plan { warm_up, duration, server_pids } };
+    let follower = cluster
+        .others(leader)
+        .next()
+        .context("three nodes run")?
+        .1
+        .endpoint()
+        .to_string();
+    let server_pids = cluster
+        .nodes()
+        .iter()
+        .filter_map(|node| node.pid())
+        .collect();
+    let bench = Bench {
+        endpoints: cluster.endpoints(),
+        journal: id,
+        plan: journal::Plan {
+            warm_up,
+            duration,
+            server_pids,
+        },
+    };
     let mut closed = async |appenders| {
         let load = bench.closed(appenders).await?;
-        note(lines, format!("journal, {appenders} appenders: {}", load.line()));
-        ensure!(load.failed == 0, "{} entries failed: {:?}", load.failed, load.first_failure);
+        note(
+            lines,
+            format!("journal, {appenders} appenders: {}", load.line()),
+        );
+        ensure!(
+            load.failed == 0,
+            "{} entries failed: {:?}",
+            load.failed,
+            load.first_failure
+        );
         Ok(load)
     };
     let appender_1 = closed(1).await?;
@@ -139,13 +190,24 @@ async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> any
     let half = (appenders_256.per_second / 2.0) as u64;
     let (open, tail_lag) = bench.open(half, follower).await?;
     note(lines, format!("journal, {half}/s due: {}", open.line()));
-    note(lines, format!("  tail lag after the acknowledgement: {}", tail_lag.line()));
+    note(
+        lines,
+        format!("  tail lag after the acknowledgement: {}", tail_lag.line()),
+    );
     let killed = cluster.stop().await;
-    ensure!(killed.is_empty(), "nodes did not stop after the load: {}", killed.join(", "));
+    ensure!(
+        killed.is_empty(),
+        "nodes did not stop after the load: {}",
+        killed.join(", ")
+    );
     drop(cluster);
 
     let p50_ratio = appender_1.latency.p50_us as f64 / (sync_us + 2.0 * ping.p50_us as f64);
-    let mut pair = Pair { p50_ratio, tail_lag_ms: tail_lag.p99_us as f64 / 1000.0, ..Pair::default() };
+    let mut pair = Pair {
+        p50_ratio,
+        tail_lag_ms: tail_lag.p99_us as f64 / 1000.0,
+        ..Pair::default()
+    };
     let Some(etcd) = etcd else { return Ok(pair) };
     let members = scene::etcd(plan, etcd).await?;
     for (appenders, ours) in [(256, appenders_256), (1000, appenders_1000)] {
@@ -156,10 +218,24 @@ async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> any
             ..closed_loop(Profile::Put, appenders, 100_000, 256, plan.duration_s)
         };
         let theirs = tokio::task::spawn_blocking(move || etcd_load::run(&theirs)).await??;
-        ensure!(theirs.failed == 0, "{} puts failed: {:?}", theirs.failed, theirs.first_failure);
-        lines.extend(theirs.lines().into_iter().map(|line| format!("etcd: {line}")));
-        let ratios = (ours.per_second / theirs.per_second, ours.latency.p99_us as f64 / theirs.all.p99_us as f64);
-        pair.against_etcd.push((appenders as u64, ratios.0, ratios.1));
+        ensure!(
+            theirs.failed == 0,
+            "{} puts failed: {:?}",
+            theirs.failed,
+            theirs.first_failure
+        );
+        lines.extend(
+            theirs
+                .lines()
+                .into_iter()
+                .map(|line| format!("etcd: {line}")),
+        );
+        let ratios = (
+            ours.per_second / theirs.per_second,
+            ours.latency.p99_us as f64 / theirs.all.p99_us as f64,
+        );
+        pair.against_etcd
+            .push((appenders as u64, ratios.0, ratios.1));
     }
     members.stop().await?;
     Ok(pair)
@@ -168,17 +244,28 @@ async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> any
 /// Measures the disk of `dir` with `journal bench`. Returns the p50 of three concurrent streams.
 async fn sync_p50_us(plan: &Plan, dir: &Path, lines: &mut Vec<String>) -> anyhow::Result<f64> {
     let output = Command::new(sibling_program("journal")?)
-        .args(["bench", "--json", "--duration", &format!("{}s", plan.duration_s), "--disk-dir"])
+        .args([
+            "bench",
+            "--json",
+            "--duration",
+            &format!("{}s", plan.duration_s),
+            "--disk-dir",
+        ])
         .arg(dir)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output()
         .await
         .context("cannot run journal bench")?;
-    String::from_utf8_lossy(&output.stderr).lines().for_each(|line| note(lines, format!("disk: {line}")));
+    String::from_utf8_lossy(&output.stderr)
+        .lines()
+        .for_each(|line| note(lines, format!("disk: {line}")));
     ensure!(output.status.success(), "journal bench failed");
-    let report: Value = serde_json::from_slice(&output.stdout).context("journal bench did not print JSON")?;
-    report[1]["p50_us"].as_f64().context("a number is missing in the report of journal bench")
+    let report: Value =
+        serde_json::from_slice(&output.stdout).context("journal bench did not print JSON")?;
+    report[1]["p50_us"]
+        .as_f64()
+        .context("a number is missing in the report of journal bench")
 }
 
 /// Shows a line as progress, and keeps it for the table's appendix.

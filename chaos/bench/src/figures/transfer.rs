@@ -1,4 +1,5 @@
-//! How long appends are interrupted when leadership is transferred. The load is an open loop of 1,000 appends per second.
+//! How long appends are interrupted when leadership is transferred. The load is an open loop of
+//! 1,000 appends per second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,18 @@ const AFTER_TRANSFER: Duration = Duration::from_millis(1_500);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("transfer")?;
-    let cluster =
-        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
-            .await?;
+    let cluster = Cluster::start(Options {
+        dir: Some(dir.path().to_owned()),
+        timers: Timers::Production,
+        ..Options::default()
+    })
+    .await?;
     let journal = Arc::new(cluster.journal("figures").await?);
 
-    print_step(format!("{} planned transfers at {RATE} appends per second", plan.kills));
+    print_step(format!(
+        "{} planned transfers at {RATE} appends per second",
+        plan.kills
+    ));
     let mut gaps = Vec::new();
     let mut failures = 0;
     for _ in 0..plan.kills {
@@ -53,27 +60,39 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn transfer(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Result<(Duration, usize)> {
+async fn transfer(
+    cluster: &Cluster,
+    journal: &Arc<RemoteJournal>,
+) -> anyhow::Result<(Duration, usize)> {
     let traffic = OpenLoop::start(journal.clone(), RATE, 256);
     sleep(Duration::from_millis(500)).await;
     let begun = Instant::now();
-    cluster.client()?.admin().transfer_leader(journal.id(), None).await?;
+    cluster
+        .client()?
+        .admin()
+        .transfer_leader(journal.id(), None)
+        .await?;
     sleep(AFTER_TRANSFER).await;
     let history = traffic.stop().await;
     verify(journal, &history).await?;
-    let failed = history.appends.iter().filter(|append| !matches!(append.outcome, Outcome::Committed(_))).count();
+    let failed = history
+        .appends
+        .iter()
+        .filter(|append| !matches!(append.outcome, Outcome::Committed(_)))
+        .count();
     Ok((history.longest_gap(begun, begun + AFTER_TRANSFER), failed))
 }
 
-/// Checks the answers that the client recorded in `history` against the journal's entries, because a figure is valid
-/// only if the answers were correct.
+/// Checks the answers that the client recorded in `history` against the journal's entries, because
+/// a figure is valid only if the answers were correct.
 pub async fn verify(journal: &RemoteJournal, history: &History) -> anyhow::Result<()> {
     use journal_client::{Journal, ReadJournal};
     let entries = read_all(journal).await?;
     if let Err(violations) = local_cluster::check::check(history, &entries) {
         anyhow::bail!("the journal violated its contract: {violations:?}");
     }
-    // Trim the journal, so that the next round's history is compared only with that round's entries.
+    // Trim the journal, so that the next round's history is compared only with that round's
+    // entries.
     let tail = journal.check_tail().await?.tail;
     journal.trim(tail).await?;
     Ok(())

@@ -1,7 +1,8 @@
-//! Three servers of NATS with one replicated JetStream stream, under the same load generator as a journal.
+//! Three servers of NATS with one replicated JetStream stream, under the same load generator as a
+//! journal.
 //!
-//! The client speaks NATS's text protocol itself, so that it costs the shared processors as little as ours does. It
-//! connects to the stream's leader, and writes all waiting messages at once.
+//! The client speaks NATS's text protocol itself, so that it costs the shared processors as little
+//! as ours does. It connects to the stream's leader, and writes all waiting messages at once.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -40,9 +41,15 @@ pub enum Syncs {
     Periodically,
 }
 
-/// Starts the servers in `dir`, and runs `appenders` publishers, each of which waits for its acknowledgement before it
-/// sends the next message. `plan.server_pids` is not read.
-pub async fn closed(program: &Path, dir: &Path, syncs: Syncs, appenders: usize, plan: &Plan) -> anyhow::Result<Load> {
+/// Starts the servers in `dir`, and runs `appenders` publishers, each of which waits for its
+/// acknowledgement before it sends the next message. `plan.server_pids` is not read.
+pub async fn closed(
+    program: &Path,
+    dir: &Path,
+    syncs: Syncs,
+    appenders: usize,
+    plan: &Plan,
+) -> anyhow::Result<Load> {
     let ports = Ports::claim()?;
     let servers = (0..SERVERS).map(|number| start(program, dir, syncs, &ports, number));
     let servers = servers.collect::<anyhow::Result<Vec<_>>>()?;
@@ -51,19 +58,35 @@ pub async fn closed(program: &Path, dir: &Path, syncs: Syncs, appenders: usize, 
         let created = timeout(Duration::from_secs(3), create_stream(ports.of(0, 0))).await;
         match created.context("no answer").flatten() {
             Ok(leader) => break leader,
-            Err(error) if Instant::now() > deadline => return Err(error.context("JetStream does not start")),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context("JetStream does not start"));
+            }
             Err(_) => sleep(Duration::from_millis(200)).await,
         }
     };
     let connections = (0..STREAMS).map(|number| Connection::open(ports.of(leader, 0), number));
-    let publishers = Publishers { connections: futures::future::try_join_all(connections).await?, value: value() };
-    let plan = Plan { server_pids: servers.iter().map(Process::pid).collect(), ..*plan };
+    let publishers = Publishers {
+        connections: futures::future::try_join_all(connections).await?,
+        value: value(),
+    };
+    let plan = Plan {
+        server_pids: servers.iter().map(Process::pid).collect(),
+        ..*plan
+    };
     Ok(load::closed(Arc::new(publishers), appenders, &plan).await)
 }
 
-fn start(program: &Path, dir: &Path, syncs: Syncs, ports: &Ports, number: usize) -> anyhow::Result<Process> {
+fn start(
+    program: &Path,
+    dir: &Path,
+    syncs: Syncs,
+    ports: &Ports,
+    number: usize,
+) -> anyhow::Result<Process> {
     let address = |number, which| format!("127.0.0.1:{}", ports.of(number, which));
-    let routes: Vec<_> = (0..SERVERS).map(|other| format!("nats://{}", address(other, 1))).collect();
+    let routes: Vec<_> = (0..SERVERS)
+        .map(|other| format!("nats://{}", address(other, 1)))
+        .collect();
     let mut config = json!({
         "server_name": format!("n{number}"),
         "listen": address(number, 0),
@@ -80,16 +103,28 @@ fn start(program: &Path, dir: &Path, syncs: Syncs, ports: &Ports, number: usize)
     Ok(Process::spawn(command, &file.with_extension("log"))?)
 }
 
-/// Creates the stream unless it exists. Returns the number of its leader, once both followers are up to date.
+/// Creates the stream unless it exists. Returns the number of its leader, once both followers are
+/// up to date.
 async fn create_stream(port: u16) -> anyhow::Result<usize> {
     let connection = Connection::open(port, STREAMS).await?;
-    let config = json!({ "name": STREAM, "subjects": [STREAM], "storage": "file", "num_replicas": SERVERS });
-    connection.request(&format!("$JS.API.STREAM.CREATE.{STREAM}"), config.to_string().as_bytes()).await?;
-    let info = connection.request(&format!("$JS.API.STREAM.INFO.{STREAM}"), b"").await?;
+    let config =
+        json!({ "name": STREAM, "subjects": [STREAM], "storage": "file", "num_replicas": SERVERS });
+    connection
+        .request(
+            &format!("$JS.API.STREAM.CREATE.{STREAM}"),
+            config.to_string().as_bytes(),
+        )
+        .await?;
+    let info = connection
+        .request(&format!("$JS.API.STREAM.INFO.{STREAM}"), b"")
+        .await?;
     let info: Value = serde_json::from_slice(&info)?;
-    let are_current = (0..SERVERS - 1).all(|follower| info["cluster"]["replicas"][follower]["current"] == true);
+    let are_current =
+        (0..SERVERS - 1).all(|follower| info["cluster"]["replicas"][follower]["current"] == true);
     ensure!(are_current, "the stream is not replicated: {info}");
-    let leader = info["cluster"]["leader"].as_str().and_then(|name| name.strip_prefix('n')?.parse().ok());
+    let leader = info["cluster"]["leader"]
+        .as_str()
+        .and_then(|name| name.strip_prefix('n')?.parse().ok());
     leader.with_context(|| format!("the stream has no leader: {info}"))
 }
 
@@ -101,9 +136,17 @@ struct Publishers {
 impl Target for Publishers {
     async fn put(&self, worker: usize) -> Result<(), String> {
         let connection = &self.connections[worker % self.connections.len()];
-        let answer = connection.request(STREAM, &self.value).await.map_err(|error| error.to_string())?;
-        // An acknowledgement is `{"stream":"figures","seq":7}`, and a refusal begins with `{"error":`.
-        if answer.starts_with(br#"{"stream":"#) { Ok(()) } else { Err(String::from_utf8_lossy(&answer).into_owned()) }
+        let answer = connection
+            .request(STREAM, &self.value)
+            .await
+            .map_err(|error| error.to_string())?;
+        // An acknowledgement is `{"stream":"figures","seq":7}`, and a refusal begins with
+        // `{"error":`.
+        if answer.starts_with(br#"{"stream":"#) {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&answer).into_owned())
+        }
     }
 }
 
@@ -131,23 +174,38 @@ impl Connection {
     async fn open(port: u16, number: usize) -> anyhow::Result<Connection> {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
         socket.set_nodelay(true)?;
-        socket.write_all(format!("CONNECT {{\"verbose\":false}}\r\nSUB inbox.{number}.* 1\r\n").as_bytes()).await?;
+        socket
+            .write_all(
+                format!("CONNECT {{\"verbose\":false}}\r\nSUB inbox.{number}.* 1\r\n").as_bytes(),
+            )
+            .await?;
         let (reader, writer) = socket.into_split();
         let shared = Arc::<Shared>::default();
         let mut tasks = JoinSet::new();
         tasks.spawn(read(reader, shared.clone()));
         tasks.spawn(write(writer, shared.clone()));
-        Ok(Connection { number, shared, _tasks: tasks })
+        Ok(Connection {
+            number,
+            shared,
+            _tasks: tasks,
+        })
     }
 
-    /// Never returns if the connection breaks. The load counts such a request as failed when it ends.
+    /// Never returns if the connection breaks. The load counts such a request as failed when it
+    /// ends.
     async fn request(&self, subject: &str, body: &[u8]) -> anyhow::Result<Vec<u8>> {
         let (send, answer) = oneshot::channel();
         {
             let state = &mut *self.shared.state.lock();
             state.requests += 1;
             state.unanswered.insert(state.requests, send);
-            write!(state.unsent, "PUB {subject} inbox.{}.{} {}\r\n", self.number, state.requests, body.len())?;
+            write!(
+                state.unsent,
+                "PUB {subject} inbox.{}.{} {}\r\n",
+                self.number,
+                state.requests,
+                body.len()
+            )?;
             state.unsent.extend_from_slice(body);
             state.unsent.extend_from_slice(b"\r\n");
         }

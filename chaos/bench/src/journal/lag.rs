@@ -1,4 +1,5 @@
-//! Measures the time between an entry's acknowledgement and its arrival at a tail reader on another node.
+//! Measures the time between an entry's acknowledgement and its arrival at a tail reader on another
+//! node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ pub struct Lag(Mutex<Pairs>);
 
 #[derive(Default)]
 struct Pairs {
-    /// Positions for which only one of the two events, acknowledgement or arrival, was seen so far. The value is the
-    /// time of that event, and whether it was the acknowledgement.
+    /// Positions for which only one of the two events, acknowledgement or arrival, was seen so far.
+    /// The value is the time of that event, and whether it was the acknowledgement.
     unmatched: HashMap<Position, (Instant, bool)>,
     latencies: Option<Histogram<u64>>,
 }
@@ -41,8 +42,9 @@ impl Lag {
         latency(&pairs.latencies.take().unwrap_or_else(histogram))
     }
 
-    /// Notes one event for the position: its acknowledgement if `answer` is true, otherwise its arrival at the reader.
-    /// Once both are known, records the lag. An entry that arrives before its acknowledgement has zero lag.
+    /// Notes one event for the position: its acknowledgement if `answer` is true, otherwise its
+    /// arrival at the reader. Once both are known, records the lag. An entry that arrives before
+    /// its acknowledgement has zero lag.
     fn pair(&self, position: Position, at: Instant, answer: bool) {
         let mut pairs = self.0.lock();
         let Some((other, other_is_answer)) = pairs.unmatched.remove(&position) else {
@@ -54,7 +56,10 @@ impl Lag {
         }
         let (answered, seen) = if answer { (at, other) } else { (other, at) };
         let lag = seen.saturating_duration_since(answered);
-        pairs.latencies.get_or_insert_with(histogram).saturating_record(lag.as_micros() as u64);
+        pairs
+            .latencies
+            .get_or_insert_with(histogram)
+            .saturating_record(lag.as_micros() as u64);
     }
 }
 
@@ -75,25 +80,36 @@ impl Reader {
         let (ready, is_ready) = std::sync::mpsc::channel();
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
             runtime.block_on(async {
                 let journal = connect()?.journal_with_id(id);
                 let from = journal.check_tail().await?.tail;
                 let mut tail = journal.tail(from).await.context("cannot read the tail")?;
                 let _ = ready.send(());
                 while !stopped.load(Ordering::Relaxed) {
-                    let Ok(run) = tokio::time::timeout(Duration::from_millis(100), tail.next()).await else { continue };
+                    let Ok(run) =
+                        tokio::time::timeout(Duration::from_millis(100), tail.next()).await
+                    else {
+                        continue;
+                    };
                     let now = Instant::now();
                     let run = run.context("the tail stream ended")??;
-                    run.entries.iter().for_each(|entry| lag.seen(entry.position, now));
+                    run.entries
+                        .iter()
+                        .for_each(|entry| lag.seen(entry.position, now));
                 }
                 Ok(())
             })
         });
-        // `recv` fails if the thread ended before it was ready. Ignore that here, because `Reader::stop` returns the
-        // thread's error.
+        // `recv` fails if the thread ended before it was ready. Ignore that here, because
+        // `Reader::stop` returns the thread's error.
         let _ = is_ready.recv();
-        Ok(Reader { stop, thread: Some(thread) })
+        Ok(Reader {
+            stop,
+            thread: Some(thread),
+        })
     }
 
     pub fn stop(mut self) -> anyhow::Result<()> {

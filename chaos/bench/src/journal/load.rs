@@ -1,7 +1,8 @@
 //! Generates load for any target, in a closed or an open loop.
 //!
-//! The generator shares the machine with what it measures, so it must be cheap. It uses single-threaded runtimes and
-//! one histogram per load. A closed loop has one task per appender, and an open loop has one task per entry.
+//! The generator shares the machine with what it measures, so it must be cheap. It uses
+//! single-threaded runtimes and one histogram per load. A closed loop has one task per appender,
+//! and an open loop has one task per entry.
 
 use std::future::Future;
 use std::ops::Range;
@@ -16,7 +17,8 @@ use tokio::sync::mpsc;
 
 /// A system that stores values and acknowledges each.
 pub trait Target: Send + Sync + 'static {
-    /// Stores one value. `worker` identifies the appender, for targets that spread appenders over connections.
+    /// Stores one value. `worker` identifies the appender, for targets that spread appenders over
+    /// connections.
     fn put(&self, worker: usize) -> impl Future<Output = Result<(), String>> + Send;
 }
 
@@ -43,27 +45,40 @@ pub struct Load {
 
 impl Load {
     pub fn line(&self) -> String {
-        let Load { per_second, failed, client_cpu_us, server_cpu_us, .. } = self;
-        let cpu = format!("CPU time per answer: client {client_cpu_us:.1} µs, servers {server_cpu_us:.1} µs");
-        format!("{per_second:.0}/s   {}   failed {failed}   {cpu}", self.latency.line())
+        let Load {
+            per_second,
+            failed,
+            client_cpu_us,
+            server_cpu_us,
+            ..
+        } = self;
+        let cpu = format!(
+            "CPU time per answer: client {client_cpu_us:.1} µs, servers {server_cpu_us:.1} µs"
+        );
+        format!(
+            "{per_second:.0}/s   {}   failed {failed}   {cpu}",
+            self.latency.line()
+        )
     }
 }
 
-/// How long to wait for outstanding answers after the measurement has ended. Entries without an answer by then count as
-/// failed.
+/// How long to wait for outstanding answers after the measurement has ended. Entries without an
+/// answer by then count as failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and their latency still
-/// counts from when they were due.
+/// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and
+/// their latency still counts from when they were due.
 const IN_FLIGHT_MAX: usize = 100_000;
-/// The shortest sleep of the pacer, the thread that announces which entries are due. Entries that become due meanwhile
-/// are sent together, and their latency counts from when they were due. Without this minimum, the pacer would wake up
-/// once per entry, tens of thousands of times a second, and take much of a core from the system under test.
+/// The shortest sleep of the pacer, the thread that announces which entries are due. Entries that
+/// become due meanwhile are sent together, and their latency counts from when they were due.
+/// Without this minimum, the pacer would wake up once per entry, tens of thousands of times a
+/// second, and take much of a core from the system under test.
 const PACER_SLEEP_MIN: Duration = Duration::from_micros(200);
-/// How long an appender waits after a failure, because its loop would otherwise spin while the target refuses every
-/// call at once.
+/// How long an appender waits after a failure, because its loop would otherwise spin while the
+/// target refuses every call at once.
 const AFTER_FAILURE: Duration = Duration::from_millis(5);
 
-/// Closed loop: `appenders` tasks, each of which waits for its answer before it sends the next entry.
+/// Closed loop: `appenders` tasks, each of which waits for its answer before it sends the next
+/// entry.
 pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) -> Load {
     let counters = Arc::new(Counters::default());
     let workers: Vec<_> = (0..appenders)
@@ -94,15 +109,19 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
     counters.load(window)
 }
 
-/// Open loop: `rate` entries are due per second, whether or not earlier ones were answered. Latency counts
-/// from the time at which an entry was due, so that a stall counts for all entries due during it (no
-/// coordinated omission).
+/// Open loop: `rate` entries are due per second, whether or not earlier ones were answered. Latency
+/// counts from the time at which an entry was due, so that a stall counts for all entries due
+/// during it (no coordinated omission).
 pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
     let counters = Arc::new(Counters::default());
-    // The pacer thread sends the numbers of due entries through this queue. A full queue delays the pacer, but does not
-    // hide the delay, because latency counts from the due time. So a short queue suffices.
+    // The pacer thread sends the numbers of due entries through this queue. A full queue delays the
+    // pacer, but does not hide the delay, because latency counts from the due time. So a short
+    // queue suffices.
     let (due, mut due_numbers) = mpsc::channel::<Range<u64>>(64);
-    let pace = Pace { begun: Instant::now(), every: Duration::from_nanos(1_000_000_000 / rate.max(1)) };
+    let pace = Pace {
+        begun: Instant::now(),
+        every: Duration::from_nanos(1_000_000_000 / rate.max(1)),
+    };
     let pacer = {
         let counters = counters.clone();
         std::thread::spawn(move || pace.run(&counters.over, &due))
@@ -156,8 +175,8 @@ impl Pace {
         self.begun + Duration::from_nanos((self.every.as_nanos() as u64).saturating_mul(number))
     }
 
-    /// Sends the numbers of due entries. It runs on its own thread, because timers of the runtime round to
-    /// milliseconds.
+    /// Sends the numbers of due entries. It runs on its own thread, because timers of the runtime
+    /// round to milliseconds.
     fn run(&self, over: &AtomicBool, due: &mpsc::Sender<Range<u64>>) {
         let mut next = 0;
         while !over.load(Ordering::Relaxed) {
@@ -213,8 +232,8 @@ impl Counters {
         self.first_failure.lock().get_or_insert(why);
     }
 
-    /// Sleeps through the warm-up, counts outcomes for the planned duration, and then tells the load to stop. Entries
-    /// answered later are not counted.
+    /// Sleeps through the warm-up, counts outcomes for the planned duration, and then tells the
+    /// load to stop. Entries answered later are not counted.
     async fn watch(&self, plan: &Plan) -> Window {
         tokio::time::sleep(plan.warm_up).await;
         *self.latencies.lock() = Some(histogram());
@@ -250,7 +269,9 @@ impl Counters {
 
 /// Total CPU time of these processes. A process that has ended counts as zero.
 fn cpu_seconds(pids: &[u32]) -> f64 {
-    pids.iter().map(|pid| etcd_load::cpu_seconds(*pid).unwrap_or(0.0)).sum()
+    pids.iter()
+        .map(|pid| etcd_load::cpu_seconds(*pid).unwrap_or(0.0))
+        .sum()
 }
 
 #[cfg(test)]
@@ -267,17 +288,29 @@ mod tests {
         }
     }
 
-    const PLAN: Plan = Plan { warm_up: Duration::ZERO, duration: Duration::from_secs(1), server_pids: Vec::new() };
+    const PLAN: Plan = Plan {
+        warm_up: Duration::ZERO,
+        duration: Duration::from_secs(1),
+        server_pids: Vec::new(),
+    };
 
     #[tokio::test(start_paused = true)]
     async fn a_closed_loop_has_one_entry_in_flight_per_appender() {
-        let load = closed(Arc::new(Answers(Some(Duration::from_millis(300)))), 20, &PLAN).await;
+        let load = closed(
+            Arc::new(Answers(Some(Duration::from_millis(300)))),
+            20,
+            &PLAN,
+        )
+        .await;
         assert_eq!((load.latency.count, load.failed), (3 * 20, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn failures_are_not_counted_as_answers() {
         let load = closed(Arc::new(Answers(None)), 1, &PLAN).await;
-        assert_eq!((load.latency.count, load.first_failure.as_deref()), (0, Some("no")));
+        assert_eq!(
+            (load.latency.count, load.first_failure.as_deref()),
+            (0, Some("no"))
+        );
     }
 }

@@ -1,6 +1,6 @@
-//! Benchmarks of a journal, for the figures: appends in a closed or an open loop (`load`), the `lag` of a tail reader
-//! behind the acknowledgements, and the round trip of the network under them ([`ping`]). [`jetstream`] puts the
-//! same load on NATS.
+//! Benchmarks of a journal, for the figures: appends in a closed or an open loop (`load`), the
+//! `lag` of a tail reader behind the acknowledgements, and the round trip of the network under them
+//! ([`ping`]). [`jetstream`] puts the same load on NATS.
 
 pub mod jetstream;
 mod lag;
@@ -12,7 +12,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etcd_load::Latency;
-use journal_client::{Appender, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailFrom, TcpConnector};
+use journal_client::{
+    Appender, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailFrom, TcpConnector,
+};
 use proto::JournalId;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -27,7 +29,8 @@ const ENTRY_BYTES: usize = 256;
 /// Number of append streams that the appenders share.
 const STREAMS: usize = 4;
 
-/// A journal to be measured. Each load ends by trimming all its entries, to free the disk for the next load.
+/// A journal to be measured. Each load ends by trimming all its entries, to free the disk for the
+/// next load.
 pub struct Bench {
     pub endpoints: Vec<String>,
     pub journal: JournalId,
@@ -35,7 +38,8 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// Runs `appenders` appenders, each of which waits for its answer before it sends the next entry.
+    /// Runs `appenders` appenders, each of which waits for its answer before it sends the next
+    /// entry.
     pub async fn closed(&self, appenders: usize) -> anyhow::Result<Load> {
         let streams = self.streams(appenders.min(STREAMS), None)?;
         let load = load::closed(streams, appenders, &self.plan).await;
@@ -47,14 +51,26 @@ impl Bench {
     pub async fn pipelined(&self, in_flight: usize, is_conditional: bool) -> anyhow::Result<Load> {
         let journal = self.connect()?;
         let at = journal.check_tail().await?.tail;
-        let appender = if is_conditional { journal.appender_at(at).await? } else { journal.appender().await? };
-        let load = load::closed(Arc::new(Pipeline { appender, value: value() }), in_flight, &self.plan).await;
+        let appender = if is_conditional {
+            journal.appender_at(at).await?
+        } else {
+            journal.appender().await?
+        };
+        let load = load::closed(
+            Arc::new(Pipeline {
+                appender,
+                value: value(),
+            }),
+            in_flight,
+            &self.plan,
+        )
+        .await;
         self.trim().await?;
         Ok(load)
     }
 
-    /// Appends `rate` entries per second. Also returns how long after its acknowledgement an entry reached a tail
-    /// reader at the node with the address `tail_node`.
+    /// Appends `rate` entries per second. Also returns how long after its acknowledgement an entry
+    /// reached a tail reader at the node with the address `tail_node`.
     pub async fn open(&self, rate: u64, tail_node: String) -> anyhow::Result<(Load, Latency)> {
         let lag = Arc::new(Lag::default());
         let endpoints = self.endpoints.clone();
@@ -72,8 +88,14 @@ impl Bench {
     }
 
     fn streams(&self, count: usize, lag: Option<Arc<Lag>>) -> anyhow::Result<Arc<Streams>> {
-        let journals = (0..count).map(|_| self.connect()).collect::<anyhow::Result<_>>()?;
-        Ok(Arc::new(Streams { journals, value: value(), lag }))
+        let journals = (0..count)
+            .map(|_| self.connect())
+            .collect::<anyhow::Result<_>>()?;
+        Ok(Arc::new(Streams {
+            journals,
+            value: value(),
+            lag,
+        }))
     }
 
     /// Ignores a failed trim, because the next load reports it if space runs out.
@@ -94,11 +116,19 @@ fn value() -> Bytes {
 }
 
 fn connect(endpoints: &[String], tail_from: TailFrom) -> anyhow::Result<Cluster> {
-    let settings = Settings { tail_from, ..Settings::default() };
-    Ok(Cluster::new(endpoints.iter().map(String::as_str), Arc::new(TcpConnector::new(None, false)?), settings)?)
+    let settings = Settings {
+        tail_from,
+        ..Settings::default()
+    };
+    Ok(Cluster::new(
+        endpoints.iter().map(String::as_str),
+        Arc::new(TcpConnector::new(None, false)?),
+        settings,
+    )?)
 }
 
-/// A set of append streams, all of which go to the leader of one journal. Reports acknowledged positions to `lag`.
+/// A set of append streams, all of which go to the leader of one journal. Reports acknowledged
+/// positions to `lag`.
 struct Streams {
     journals: Vec<RemoteJournal>,
     value: Bytes,
@@ -108,7 +138,10 @@ struct Streams {
 impl Target for Streams {
     async fn put(&self, worker: usize) -> Result<(), String> {
         let journal = &self.journals[worker % self.journals.len()];
-        let position = journal.append(Entry::new(self.value.clone())).await.map_err(|error| error.to_string())?;
+        let position = journal
+            .append(Entry::new(self.value.clone()))
+            .await
+            .map_err(|error| error.to_string())?;
         if let Some(lag) = &self.lag {
             lag.answered(position, Instant::now());
         }
@@ -124,7 +157,11 @@ struct Pipeline {
 
 impl Target for Pipeline {
     async fn put(&self, _: usize) -> Result<(), String> {
-        let ticket = self.appender.append(vec![Entry::new(self.value.clone())]).await.remove(0);
+        let ticket = self
+            .appender
+            .append(vec![Entry::new(self.value.clone())])
+            .await
+            .remove(0);
         ticket.await.map(drop).map_err(|error| error.to_string())
     }
 }

@@ -1,5 +1,6 @@
-//! Measures the round trip of one message on this machine, over the network stack that the journal uses: one
-//! bidirectional stream, one message in flight, and the echo server in a separate process.
+//! Measures the round trip of one message on this machine, over the network stack that the journal
+//! uses: one bidirectional stream, one message in flight, and the echo server in a separate
+//! process.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -28,10 +29,18 @@ const WARM_UP: u32 = 500;
 
 pub async fn measure(duration: Duration) -> anyhow::Result<Latency> {
     let server = Echo::start()?;
-    let channel = Endpoint::from_shared(server.address.clone())?.tcp_nodelay(true).connect().await?;
+    let channel = Endpoint::from_shared(server.address.clone())?
+        .tcp_nodelay(true)
+        .connect()
+        .await?;
     let (send, balls) = mpsc::channel(1);
-    let mut back = PingClient::new(channel).ping(ReceiverStream::new(balls)).await?.into_inner();
-    let ball = Ball { payload: Bytes::from(vec![0x5a; BALL_BYTES]) };
+    let mut back = PingClient::new(channel)
+        .ping(ReceiverStream::new(balls))
+        .await?
+        .into_inner();
+    let ball = Ball {
+        payload: Bytes::from(vec![0x5a; BALL_BYTES]),
+    };
 
     let mut latencies = histogram();
     let mut begun = Instant::now();
@@ -52,7 +61,10 @@ pub async fn measure(duration: Duration) -> anyhow::Result<Latency> {
 
 /// Runs the echo server until standard input ends. Prints its port.
 pub fn serve() -> anyhow::Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(echo())
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(echo())
 }
 
 async fn echo() -> anyhow::Result<()> {
@@ -72,7 +84,8 @@ async fn echo() -> anyhow::Result<()> {
     }
 }
 
-/// The echo server's process. It ends when its standard input closes, so it never outlives the benchmark's process.
+/// The echo server's process. It ends when its standard input closes, so it never outlives the
+/// benchmark's process.
 struct Echo {
     child: Child,
     address: String,
@@ -89,7 +102,10 @@ impl Echo {
         let mut port = String::new();
         BufReader::new(child.stdout.take().expect("it was piped")).read_line(&mut port)?;
         ensure!(!port.trim().is_empty(), "the echo server did not start");
-        Ok(Echo { child, address: format!("http://127.0.0.1:{}", port.trim()) })
+        Ok(Echo {
+            child,
+            address: format!("http://127.0.0.1:{}", port.trim()),
+        })
     }
 }
 
@@ -106,7 +122,10 @@ struct Echoes;
 impl Ping for Echoes {
     type PingStream = std::pin::Pin<Box<dyn Stream<Item = Result<Ball, Status>> + Send>>;
 
-    async fn ping(&self, balls: Request<Streaming<Ball>>) -> Result<Response<Self::PingStream>, Status> {
+    async fn ping(
+        &self,
+        balls: Request<Streaming<Ball>>,
+    ) -> Result<Response<Self::PingStream>, Status> {
         Ok(Response::new(Box::pin(balls.into_inner())))
     }
 }

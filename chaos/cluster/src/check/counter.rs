@@ -1,7 +1,9 @@
-//! A race of conditional appends. Eight writers increment a counter: each reads the journal, and appends the next value
-//! on the condition that no entry has followed. An ordinary appender disturbs them now and then.
+//! A race of conditional appends. Eight writers increment a counter: each reads the journal, and
+//! appends the next value on the condition that no entry has followed. An ordinary appender
+//! disturbs them now and then.
 //!
-//! The values in the journal must rise by exactly one, and no entry may lie between an increment and its condition.
+//! The values in the journal must rise by exactly one, and no entry may lie between an increment
+//! and its condition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +22,14 @@ use crate::check::history::{Append, EntryId, History};
 use crate::check::traffic::{Load, Traffic, outcome_of};
 
 const WRITERS: u32 = 8;
-/// The appender id of the first writer. Other entries of the journal have ids outside the writers' range.
+/// The appender id of the first writer. Other entries of the journal have ids outside the writers'
+/// range.
 const FIRST_WRITER: u32 = 800_000;
-/// A writer trims after each value that is a multiple of this, so that slow writers find their position trimmed.
+/// A writer trims after each value that is a multiple of this, so that slow writers find their
+/// position trimmed.
 const TRIM_EVERY: u64 = 16;
-/// The pause of the ordinary appender. It lasts many round trips, because otherwise no increment could succeed.
+/// The pause of the ordinary appender. It lasts many round trips, because otherwise no increment
+/// could succeed.
 const ORDINARY_PAUSE: Duration = Duration::from_millis(400);
 /// How long the writers may take to stop, and the last read to end.
 const END_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,12 +48,14 @@ struct Record {
     history: History,
     /// The condition of each increment that was sent.
     conditions: BTreeMap<EntryId, Position>,
-    /// Every entry that a writer has read. No entry is missing, because a writer trims only what it has read.
+    /// Every entry that a writer has read. No entry is missing, because a writer trims only what it
+    /// has read.
     entries: BTreeMap<Position, Bytes>,
     acknowledged: u64,
     conflicts: u64,
     resent: u64,
-    /// Why a node took a writer's position for a mistake, although the writer had it from the journal.
+    /// Why a node took a writer's position for a mistake, although the writer had it from the
+    /// journal.
     invalid: Option<String>,
 }
 
@@ -64,19 +71,32 @@ pub struct Race {
 }
 
 impl Counter {
-    /// Spreads the writers over `journals`, which are clients of one journal. A writer pauses for `think_time` before
-    /// each read.
+    /// Spreads the writers over `journals`, which are clients of one journal. A writer pauses for
+    /// `think_time` before each read.
     pub fn start(journals: &[Arc<dyn Journal>], think_time: Duration) -> Counter {
         let record = Arc::<Mutex<Record>>::default();
         let stop = CancellationToken::new();
         let mut writers = JoinSet::new();
         for (id, journal) in (FIRST_WRITER..FIRST_WRITER + WRITERS).zip(journals.iter().cycle()) {
-            writers.spawn(Writer::new(id, journal.clone(), record.clone()).run(think_time, stop.clone()));
+            writers.spawn(
+                Writer::new(id, journal.clone(), record.clone()).run(think_time, stop.clone()),
+            );
         }
-        let load =
-            Load { appenders: 1, think_time: ORDINARY_PAUSE, streamers: 0, tail_checks: false, ..Load::default() };
+        let load = Load {
+            appenders: 1,
+            think_time: ORDINARY_PAUSE,
+            streamers: 0,
+            tail_checks: false,
+            ..Load::default()
+        };
         let ordinary = Traffic::start(journals[0].clone(), load, FIRST_WRITER + WRITERS);
-        Counter { journal: journals[0].clone(), record, stop, writers, ordinary }
+        Counter {
+            journal: journals[0].clone(),
+            record,
+            stop,
+            writers,
+            ordinary,
+        }
     }
 
     /// Number of acknowledged increments so far.
@@ -88,37 +108,67 @@ impl Counter {
     pub async fn end(self) -> anyhow::Result<Race> {
         self.stop.cancel();
         let stopped = futures::future::join(self.writers.join_all(), self.ordinary.stop());
-        let (_, ordinary) = timeout(END_TIMEOUT, stopped).await.context("an append got no answer")?;
+        let (_, ordinary) = timeout(END_TIMEOUT, stopped)
+            .await
+            .context("an append got no answer")?;
         let mut reader = Writer::new(0, self.journal, self.record.clone());
         let read = async {
             while reader.read().await.is_none() {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(END_TIMEOUT, read).await.context("the counter cannot be read")?;
+        timeout(END_TIMEOUT, read)
+            .await
+            .context("the counter cannot be read")?;
 
-        let Record { mut history, conditions, entries, conflicts, resent, invalid, .. } =
-            std::mem::take(&mut *self.record.lock());
-        ensure!(invalid.is_none(), "a valid condition was refused: {invalid:?}");
+        let Record {
+            mut history,
+            conditions,
+            entries,
+            conflicts,
+            resent,
+            invalid,
+            ..
+        } = std::mem::take(&mut *self.record.lock());
+        ensure!(
+            invalid.is_none(),
+            "a valid condition was refused: {invalid:?}"
+        );
         history.appends.extend(ordinary.appends);
         let mut value = 0;
         let mut previous = Position::NONE;
         for (position, payload) in &entries {
             if let Some((id, next)) = increment_of(payload) {
-                ensure!(next == value + 1, "the counter goes from {value} to {next} at position {position}");
-                let at = *conditions.get(&id).with_context(|| format!("no writer has sent {id:?}"))?;
-                ensure!(previous < at, "the entry at {position} has the condition {at}, but follows one at {previous}");
+                ensure!(
+                    next == value + 1,
+                    "the counter goes from {value} to {next} at position {position}"
+                );
+                let at = *conditions
+                    .get(&id)
+                    .with_context(|| format!("no writer has sent {id:?}"))?;
+                ensure!(
+                    previous < at,
+                    "the entry at {position} has the condition {at}, but follows one at {previous}"
+                );
                 value = next;
             }
             previous = *position;
         }
-        Ok(Race { history, entries: entries.into_iter().collect(), value, conflicts, resent })
+        Ok(Race {
+            history,
+            entries: entries.into_iter().collect(),
+            value,
+            conflicts,
+            resent,
+        })
     }
 }
 
-/// The id and the value of an increment. The id's number holds the value above the number of the writer's attempt.
+/// The id and the value of an increment. The id's number holds the value above the number of the
+/// writer's attempt.
 fn increment_of(payload: &[u8]) -> Option<(EntryId, u64)> {
-    let id = EntryId::of(payload).filter(|id| (FIRST_WRITER..FIRST_WRITER + WRITERS).contains(&id.appender))?;
+    let id = EntryId::of(payload)
+        .filter(|id| (FIRST_WRITER..FIRST_WRITER + WRITERS).contains(&id.appender))?;
     Some((id, id.number >> 32))
 }
 
@@ -135,13 +185,26 @@ struct Writer {
 
 impl Writer {
     fn new(id: u32, journal: Arc<dyn Journal>, record: Arc<Mutex<Record>>) -> Writer {
-        Writer { id, journal, record, runs: None, read_to: Position(1), value: 0, attempts: 0 }
+        Writer {
+            id,
+            journal,
+            record,
+            runs: None,
+            read_to: Position(1),
+            value: 0,
+            attempts: 0,
+        }
     }
 
     async fn run(mut self, think_time: Duration, stop: CancellationToken) {
         while !stop.is_cancelled() {
             sleep(think_time).await;
-            if stop.run_until_cancelled(self.read()).await.flatten().is_some() {
+            if stop
+                .run_until_cancelled(self.read())
+                .await
+                .flatten()
+                .is_some()
+            {
                 self.increment(&stop).await;
             }
         }
@@ -158,8 +221,12 @@ impl Writer {
             match runs.next().await? {
                 Ok(run) => {
                     for entry in run.entries {
-                        self.value = increment_of(&entry.payload).map_or(self.value, |(_, value)| value);
-                        self.record.lock().entries.insert(entry.position, entry.payload);
+                        self.value =
+                            increment_of(&entry.payload).map_or(self.value, |(_, value)| value);
+                        self.record
+                            .lock()
+                            .entries
+                            .insert(entry.position, entry.payload);
                     }
                     (self.read_to, self.runs) = (run.to, Some(runs));
                 }
@@ -174,8 +241,9 @@ impl Writer {
         Some(())
     }
 
-    /// Increments up to three times, without reading in between. After an unknown outcome, sends the same value again
-    /// under the same condition, so that the counter shows it if both attempts are appended.
+    /// Increments up to three times, without reading in between. After an unknown outcome, sends
+    /// the same value again under the same condition, so that the counter shows it if both attempts
+    /// are appended.
     async fn increment(&mut self, stop: &CancellationToken) {
         let mut at = self.read_to;
         let mut value = self.value + 1;
@@ -186,11 +254,23 @@ impl Writer {
             }
             let Some(stream) = &appender else { return };
             self.attempts += 1;
-            let id = EntryId { appender: self.id, number: (value << 32) | self.attempts };
+            let id = EntryId {
+                appender: self.id,
+                number: (value << 32) | self.attempts,
+            };
             let called = Instant::now();
             self.record.lock().conditions.insert(id, at);
-            let answer = stream.append(vec![Entry::new(id.payload(40))]).await.remove(0).await;
-            let append = Append { id, called, answered: Instant::now(), outcome: outcome_of(answer.clone()) };
+            let answer = stream
+                .append(vec![Entry::new(id.payload(40))])
+                .await
+                .remove(0)
+                .await;
+            let append = Append {
+                id,
+                called,
+                answered: Instant::now(),
+                outcome: outcome_of(answer.clone()),
+            };
             self.record.lock().history.appends.push(append);
             match answer {
                 Ok(position) => {

@@ -12,8 +12,8 @@ pub struct EntryId {
 }
 
 impl EntryId {
-    /// A payload of `size` bytes that contains this id. The id also determines the filler bytes after it, so that
-    /// [`EntryId::of`] can detect a change in any byte.
+    /// A payload of `size` bytes that contains this id. The id also determines the filler bytes
+    /// after it, so that [`EntryId::of`] can detect a change in any byte.
     pub fn payload(self, size: usize) -> Bytes {
         let mut payload = BytesMut::with_capacity(size.max(NAME_BYTES));
         payload.put_slice(MAGIC);
@@ -25,8 +25,8 @@ impl EntryId {
         payload.freeze()
     }
 
-    /// The id in a payload. Returns `None` if any byte differs from the payload that [`EntryId::payload`] makes for
-    /// that id.
+    /// The id in a payload. Returns `None` if any byte differs from the payload that
+    /// [`EntryId::payload`] makes for that id.
     pub fn of(payload: &[u8]) -> Option<EntryId> {
         let (magic, rest) = payload.split_at_checked(MAGIC.len())?;
         let appender = u32::from_be_bytes(rest.get(..4)?.try_into().ok()?);
@@ -37,7 +37,10 @@ impl EntryId {
     }
 
     fn filler(self, at: usize) -> u8 {
-        (self.number as usize).wrapping_mul(31).wrapping_add(self.appender as usize).wrapping_add(at) as u8
+        (self.number as usize)
+            .wrapping_mul(31)
+            .wrapping_add(self.appender as usize)
+            .wrapping_add(at) as u8
     }
 }
 
@@ -108,7 +111,11 @@ impl History {
             .collect();
         times.extend([from, to]);
         times.sort();
-        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        times
+            .windows(2)
+            .map(|pair| pair[1] - pair[0])
+            .max()
+            .unwrap_or_default()
     }
 }
 
@@ -118,7 +125,10 @@ mod tests {
 
     #[test]
     fn a_payload_identifies_its_entry_and_any_change_is_detected() {
-        let id = EntryId { appender: 7, number: 1 << 40 };
+        let id = EntryId {
+            appender: 7,
+            number: 1 << 40,
+        };
         let payload = id.payload(256);
         assert_eq!(payload.len(), 256);
         assert_eq!(EntryId::of(&payload), Some(id));
@@ -136,14 +146,29 @@ mod tests {
         let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
         let append = |ms| Append {
-            id: EntryId { appender: 0, number: ms },
+            id: EntryId {
+                appender: 0,
+                number: ms,
+            },
             called: begun,
             answered: at(ms),
             outcome: Outcome::Committed(Position(ms)),
         };
-        let history = History { appends: vec![append(10), append(30), append(90)], ..History::default() };
-        assert_eq!(history.longest_gap(begun, at(100)), Duration::from_millis(60));
-        assert_eq!(history.longest_gap(begun, at(300)), Duration::from_millis(210));
-        assert_eq!(history.longest_gap(at(50), at(60)), Duration::from_millis(10));
+        let history = History {
+            appends: vec![append(10), append(30), append(90)],
+            ..History::default()
+        };
+        assert_eq!(
+            history.longest_gap(begun, at(100)),
+            Duration::from_millis(60)
+        );
+        assert_eq!(
+            history.longest_gap(begun, at(300)),
+            Duration::from_millis(210)
+        );
+        assert_eq!(
+            history.longest_gap(at(50), at(60)),
+            Duration::from_millis(10)
+        );
     }
 }

@@ -47,19 +47,33 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Starts the appenders, with ids that count up from `first`. Give each `Traffic` on a journal its own range of
-    /// ids, so that no two entries get the same `EntryId`.
+    /// Starts the appenders, with ids that count up from `first`. Give each `Traffic` on a journal
+    /// its own range of ids, so that no two entries get the same `EntryId`.
     pub fn start(journal: Arc<dyn Journal>, load: Load, first: u32) -> Traffic {
         let stop = CancellationToken::new();
         let mut workers = JoinSet::new();
         for appender in first..first + load.appenders {
-            workers.spawn(append(journal.clone(), load.clone(), appender, stop.clone()));
+            workers.spawn(append(
+                journal.clone(),
+                load.clone(),
+                appender,
+                stop.clone(),
+            ));
         }
         for appender in first + load.appenders..first + load.appenders + load.streamers {
-            workers.spawn(stream(journal.clone(), load.clone(), appender, stop.clone()));
+            workers.spawn(stream(
+                journal.clone(),
+                load.clone(),
+                appender,
+                stop.clone(),
+            ));
         }
         if load.tail_checks {
-            workers.spawn(check_tails(journal.clone(), load.think_time.max(Duration::from_millis(5)), stop.clone()));
+            workers.spawn(check_tails(
+                journal.clone(),
+                load.think_time.max(Duration::from_millis(5)),
+                stop.clone(),
+            ));
         }
         Traffic { stop, workers }
     }
@@ -84,8 +98,9 @@ pub struct OpenLoop {
 }
 
 impl OpenLoop {
-    /// Sends `rate` entries per second. Each entry has its own appender id, because concurrent appends may commit in
-    /// any order, whereas the checker requires the entries of one appender to be in order.
+    /// Sends `rate` entries per second. Each entry has its own appender id, because concurrent
+    /// appends may commit in any order, whereas the checker requires the entries of one appender to
+    /// be in order.
     pub fn start(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize) -> OpenLoop {
         let stop = CancellationToken::new();
         let pacer = tokio::spawn(pace(journal, rate, entry_bytes, stop.clone()));
@@ -95,11 +110,18 @@ impl OpenLoop {
     /// Stops sending, waits for the remaining answers, and returns the history.
     pub async fn stop(self) -> History {
         self.stop.cancel();
-        self.pacer.await.expect("the pacer does not panic, and is not aborted")
+        self.pacer
+            .await
+            .expect("the pacer does not panic, and is not aborted")
     }
 }
 
-async fn pace(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize, stop: CancellationToken) -> History {
+async fn pace(
+    journal: Arc<dyn Journal>,
+    rate: u64,
+    entry_bytes: usize,
+    stop: CancellationToken,
+) -> History {
     let mut ticks = interval(Duration::from_millis(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let begun = Instant::now();
@@ -113,14 +135,23 @@ async fn pace(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize, stop: Ca
         }
         let due = (begun.elapsed().as_secs_f64() * rate as f64) as u64;
         while number < due {
-            // Use a new appender id for each entry, so that the checker expects no order among these concurrent calls.
-            let id = EntryId { appender: number as u32, number: 0 };
+            // Use a new appender id for each entry, so that the checker expects no order among
+            // these concurrent calls.
+            let id = EntryId {
+                appender: number as u32,
+                number: 0,
+            };
             number += 1;
             let journal = journal.clone();
             in_flight.spawn(async move {
                 let called = Instant::now();
                 let outcome = outcome_of(journal.append(Entry::new(id.payload(entry_bytes))).await);
-                Append { id, called, answered: Instant::now(), outcome }
+                Append {
+                    id,
+                    called,
+                    answered: Instant::now(),
+                    outcome,
+                }
             });
         }
     }
@@ -132,41 +163,74 @@ async fn pace(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize, stop: Ca
 
 /// Reads the whole journal, from its start to its linearizable tail.
 pub async fn read_all(journal: &dyn Journal) -> anyhow::Result<Vec<(Position, Bytes)>> {
-    let bounds = journal.check_tail().await.context("cannot read the journal's tail")?;
+    let bounds = journal
+        .check_tail()
+        .await
+        .context("cannot read the journal's tail")?;
     read_to(journal.tail(bounds.start).await?, bounds.tail).await
 }
 
 /// Reads all entries of a tail stream below `tail`.
-pub async fn read_to(mut stream: journal_client::TailStream, tail: Position) -> anyhow::Result<Vec<(Position, Bytes)>> {
+pub async fn read_to(
+    mut stream: journal_client::TailStream,
+    tail: Position,
+) -> anyhow::Result<Vec<(Position, Bytes)>> {
     let mut entries = Vec::new();
     loop {
         let run = timeout(Duration::from_secs(20), stream.next()).await;
-        let run = run.context("the tail stream stalled")?.context("the tail stream ended")??;
+        let run = run
+            .context("the tail stream stalled")?
+            .context("the tail stream ended")??;
         let below = |entry: &TailEntry| entry.position < tail;
-        entries.extend(run.entries.into_iter().filter(below).map(|entry| (entry.position, entry.payload)));
+        entries.extend(
+            run.entries
+                .into_iter()
+                .filter(below)
+                .map(|entry| (entry.position, entry.payload)),
+        );
         if run.to >= tail {
             return Ok(entries);
         }
     }
 }
 
-async fn append(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: CancellationToken) -> History {
+async fn append(
+    journal: Arc<dyn Journal>,
+    load: Load,
+    appender: u32,
+    stop: CancellationToken,
+) -> History {
     let mut history = History::default();
     let mut number = 0;
     while !stop.is_cancelled() {
         let id = EntryId { appender, number };
         number += 1;
         let called = Instant::now();
-        let outcome = outcome_of(journal.append(Entry::new(id.payload(load.entry_bytes))).await);
-        history.appends.push(Append { id, called, answered: Instant::now(), outcome });
+        let outcome = outcome_of(
+            journal
+                .append(Entry::new(id.payload(load.entry_bytes)))
+                .await,
+        );
+        history.appends.push(Append {
+            id,
+            called,
+            answered: Instant::now(),
+            outcome,
+        });
         sleep(load.think_time).await;
     }
     history
 }
 
-/// Appends batches of `in_flight` entries on a stream, one batch at a time. When the stream fails, records its entries
-/// in flight as rejected or unknown, and opens a new stream. No entry is sent twice.
-async fn stream(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: CancellationToken) -> History {
+/// Appends batches of `in_flight` entries on a stream, one batch at a time. When the stream fails,
+/// records its entries in flight as rejected or unknown, and opens a new stream. No entry is sent
+/// twice.
+async fn stream(
+    journal: Arc<dyn Journal>,
+    load: Load,
+    appender: u32,
+    stop: CancellationToken,
+) -> History {
     let mut history = History::default();
     let mut number = 0;
     'streams: while !stop.is_cancelled() {
@@ -176,18 +240,29 @@ async fn stream(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: Canc
         };
         while !stop.is_cancelled() {
             let called = Instant::now();
-            let ids: Vec<EntryId> =
-                (number..number + load.in_flight as u64).map(|number| EntryId { appender, number }).collect();
+            let ids: Vec<EntryId> = (number..number + load.in_flight as u64)
+                .map(|number| EntryId { appender, number })
+                .collect();
             number += load.in_flight as u64;
-            let entries = ids.iter().map(|id| Entry::new(id.payload(load.entry_bytes))).collect();
+            let entries = ids
+                .iter()
+                .map(|id| Entry::new(id.payload(load.entry_bytes)))
+                .collect();
             let tickets = stream.append(entries).await;
             let answered = futures::future::join_all(
-                tickets.into_iter().map(|ticket| ticket.map(|answer| (answer, Instant::now()))),
+                tickets
+                    .into_iter()
+                    .map(|ticket| ticket.map(|answer| (answer, Instant::now()))),
             );
             let mut stream_failed = false;
             for (id, (answer, answered)) in ids.into_iter().zip(answered.await) {
                 stream_failed |= answer.is_err();
-                history.appends.push(Append { id, called, answered, outcome: outcome_of(answer) });
+                history.appends.push(Append {
+                    id,
+                    called,
+                    answered,
+                    outcome: outcome_of(answer),
+                });
             }
             if stream_failed {
                 sleep(Duration::from_millis(10)).await;
@@ -199,12 +274,20 @@ async fn stream(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: Canc
     history
 }
 
-async fn check_tails(journal: Arc<dyn Journal>, think_time: Duration, stop: CancellationToken) -> History {
+async fn check_tails(
+    journal: Arc<dyn Journal>,
+    think_time: Duration,
+    stop: CancellationToken,
+) -> History {
     let mut history = History::default();
     while !stop.is_cancelled() {
         let called = Instant::now();
         if let Ok(tail) = journal.check_tail().await {
-            history.tail_checks.push(TailCheck { called, answered: Instant::now(), tail: tail.tail });
+            history.tail_checks.push(TailCheck {
+                called,
+                answered: Instant::now(),
+                tail: tail.tail,
+            });
         }
         sleep(think_time).await;
     }

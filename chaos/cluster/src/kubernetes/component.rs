@@ -26,11 +26,23 @@ pub(super) fn log(dir: &Path, name: &str) -> PathBuf {
 }
 
 impl Component {
-    pub(super) fn start(name: String, port: Option<u16>, command: Command, dir: &Path) -> anyhow::Result<Component> {
+    pub(super) fn start(
+        name: String,
+        port: Option<u16>,
+        command: Command,
+        dir: &Path,
+    ) -> anyhow::Result<Component> {
         let log = log(dir, &name);
         let started = Instant::now();
-        let process = Process::spawn(command, &log).with_context(|| format!("cannot start {name}"))?;
-        Ok(Component { name, port, log, started, process: Mutex::new(process) })
+        let process =
+            Process::spawn(command, &log).with_context(|| format!("cannot start {name}"))?;
+        Ok(Component {
+            name,
+            port,
+            log,
+            started,
+            process: Mutex::new(process),
+        })
     }
 
     pub fn name(&self) -> &str {
@@ -39,7 +51,9 @@ impl Component {
 
     /// The address at which it serves.
     pub fn url(&self) -> anyhow::Result<String> {
-        let port = self.port.with_context(|| format!("{} does not serve", self.name))?;
+        let port = self
+            .port
+            .with_context(|| format!("{} does not serve", self.name))?;
         Ok(format!("https://127.0.0.1:{port}"))
     }
 
@@ -61,7 +75,8 @@ impl Component {
         }
     }
 
-    /// Sends SIGTERM, and kills the process if it still runs after `grace`. Returns whether it had to be killed.
+    /// Sends SIGTERM, and kills the process if it still runs after `grace`. Returns whether it had
+    /// to be killed.
     pub async fn stop(&self, grace: Duration) -> bool {
         let signal = |signal| {
             let mut process = self.process.lock();

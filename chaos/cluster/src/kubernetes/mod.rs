@@ -1,9 +1,11 @@
-//! Runs Kubernetes' own control plane on this machine: API servers, a scheduler and a controller manager. A test
-//! chooses the storage of the API servers, such as adapters or etcd. This module also runs the driver: the Go program
-//! in `chaos/peers/kubernetes`, which sends requests to the API servers and checks the responses.
+//! Runs Kubernetes' own control plane on this machine: API servers, a scheduler and a controller
+//! manager. A test chooses the storage of the API servers, such as adapters or etcd. This module
+//! also runs the driver: the Go program in `chaos/peers/kubernetes`, which sends requests to the
+//! API servers and checks the responses.
 //!
-//! This module owns the private keys, ports, logs and processes of these components, and kills each process when its
-//! handle is dropped. The module uses the storage only through its etcd client endpoints.
+//! This module owns the private keys, ports, logs and processes of these components, and kills each
+//! process when its handle is dropped. The module uses the storage only through its etcd client
+//! endpoints.
 
 mod component;
 
@@ -40,22 +42,39 @@ impl Programs {
             .stderr(std::process::Stdio::inherit())
             .output()
             .with_context(|| format!("cannot run {}", script.display()))?;
-        ensure!(built.status.success(), "{} cannot build Kubernetes here", script.display());
+        ensure!(
+            built.status.success(),
+            "{} cannot build Kubernetes here",
+            script.display()
+        );
         let text = String::from_utf8_lossy(&built.stdout);
         let mut lines = text.lines().map(PathBuf::from);
         match (lines.next(), lines.next()) {
-            (Some(components), Some(client)) => Ok(Programs { components, client: Some(client) }),
-            _ => bail!("{} did not print the directories of the binaries", script.display()),
+            (Some(components), Some(client)) => Ok(Programs {
+                components,
+                client: Some(client),
+            }),
+            _ => bail!(
+                "{} did not print the directories of the binaries",
+                script.display()
+            ),
         }
     }
 
-    /// Installs conda-forge's binaries if they do not exist yet. `None` if that is not possible on this machine.
+    /// Installs conda-forge's binaries if they do not exist yet. `None` if that is not possible on
+    /// this machine.
     pub fn prebuilt(repository: &Path) -> anyhow::Result<Option<Programs>> {
         let script = repository.join(".ci/peers/conda");
-        let found = Command::new(&script).arg("kube-apiserver").stderr(std::process::Stdio::inherit()).output();
+        let found = Command::new(&script)
+            .arg("kube-apiserver")
+            .stderr(std::process::Stdio::inherit())
+            .output();
         let found = found.with_context(|| format!("cannot run {}", script.display()))?;
         let server = PathBuf::from(String::from_utf8_lossy(&found.stdout).trim());
-        Ok(server.parent().map(|components| Programs { components: components.to_owned(), client: None }))
+        Ok(server.parent().map(|components| Programs {
+            components: components.to_owned(),
+            client: None,
+        }))
     }
 }
 
@@ -71,7 +90,10 @@ pub struct Storage {
 impl Storage {
     /// Storage with one plaintext endpoint.
     pub fn at(endpoint: impl ToString) -> Storage {
-        Storage { endpoints: vec![format!("http://{}", endpoint.to_string())], certificate_files: None }
+        Storage {
+            endpoints: vec![format!("http://{}", endpoint.to_string())],
+            certificate_files: None,
+        }
     }
 }
 
@@ -80,14 +102,19 @@ impl Storage {
 pub struct Intervals {
     /// The time between two compactions.
     pub compaction: Duration,
-    /// How often the API server compares each watch cache with the storage. The server exits if it finds a difference.
+    /// How often the API server compares each watch cache with the storage. The server exits if it
+    /// finds a difference.
     pub comparison: Duration,
 }
 
 impl Default for Intervals {
-    /// Much shorter than in production, so that each task runs several times in a test of a few minutes.
+    /// Much shorter than in production, so that each task runs several times in a test of a few
+    /// minutes.
     fn default() -> Self {
-        Intervals { compaction: Duration::from_secs(30), comparison: Duration::from_secs(4) }
+        Intervals {
+            compaction: Duration::from_secs(30),
+            comparison: Duration::from_secs(4),
+        }
     }
 }
 
@@ -104,26 +131,41 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Creates keys, certificates and ports. Starts nothing.
     pub fn prepare(programs: Programs) -> anyhow::Result<ControlPlane> {
-        let temporary = tempfile::Builder::new().prefix("journal-kubernetes-").tempdir()?;
+        let temporary = tempfile::Builder::new()
+            .prefix("journal-kubernetes-")
+            .tempdir()?;
         let dir = temporary.path().canonicalize()?;
         issue(&dir, &["apiserver"])?;
         let accounts = KeyPair::generate()?;
         std::fs::write(dir.join("accounts.key"), accounts.serialize_pem())?;
         std::fs::write(dir.join("accounts.pub"), accounts.public_key_pem())?;
-        // A fixed token is safe, because only this control plane's processes accept it, and they listen only on the
-        // loopback address.
-        std::fs::write(dir.join("tokens.csv"), format!("{TOKEN},operator,1,\"system:masters\"\n"))?;
-        Ok(ControlPlane { programs, dir, ports: Ports::claim()?, temporary: Some(temporary) })
+        // A fixed token is safe, because only this control plane's processes accept it, and they
+        // listen only on the loopback address.
+        std::fs::write(
+            dir.join("tokens.csv"),
+            format!("{TOKEN},operator,1,\"system:masters\"\n"),
+        )?;
+        Ok(ControlPlane {
+            programs,
+            dir,
+            ports: Ports::claim()?,
+            temporary: Some(temporary),
+        })
     }
 
-    /// Gives the components that start from now on this text as their `/etc/hosts`, as a pod's `hostAliases` do. Each
-    /// then runs in a mount namespace of its own, which needs root.
+    /// Gives the components that start from now on this text as their `/etc/hosts`, as a pod's
+    /// `hostAliases` do. Each then runs in a mount namespace of its own, which needs root.
     pub fn set_hosts(&self, text: &str) -> std::io::Result<()> {
         std::fs::write(self.dir.join("hosts"), text)
     }
 
     /// Starts API server `number`, counted from 0. It is not ready yet when this returns.
-    pub fn api_server(&self, number: usize, storage: &Storage, intervals: &Intervals) -> anyhow::Result<Component> {
+    pub fn api_server(
+        &self,
+        number: usize,
+        storage: &Storage,
+        intervals: &Intervals,
+    ) -> anyhow::Result<Component> {
         self.api_server_with(number, storage, intervals, &[])
     }
 
@@ -141,13 +183,17 @@ impl ControlPlane {
         let serving = certificate_files(&self.dir, "apiserver");
         let mut flags = vec![
             format!("--etcd-servers={}", storage.endpoints.join(",")),
-            format!("--etcd-compaction-interval={}s", intervals.compaction.as_secs()),
+            format!(
+                "--etcd-compaction-interval={}s",
+                intervals.compaction.as_secs()
+            ),
             format!("--event-ttl={}s", EVENT_TTL.as_secs()),
             "--storage-media-type=application/vnd.kubernetes.protobuf".into(),
             "--bind-address=127.0.0.1".into(),
             format!("--secure-port={port}"),
-            // Kubernetes refuses to advertise a loopback address, so advertise an address that belongs to no machine
-            // (192.0.2.0/24 is reserved for documentation). The other components connect to 127.0.0.1 all the same.
+            // Kubernetes refuses to advertise a loopback address, so advertise an address that
+            // belongs to no machine (192.0.2.0/24 is reserved for documentation). The other
+            // components connect to 127.0.0.1 all the same.
             format!("--advertise-address=192.0.2.{}", number + 1),
             format!("--tls-cert-file={}", serving.cert.display()),
             format!("--tls-private-key-file={}", serving.key.display()),
@@ -156,26 +202,43 @@ impl ControlPlane {
             format!("--token-auth-file={}", file("tokens.csv")),
             "--service-account-issuer=https://kubernetes.default.svc".into(),
             format!("--service-account-key-file={}", file("accounts.pub")),
-            format!("--service-account-signing-key-file={}", file("accounts.key")),
+            format!(
+                "--service-account-signing-key-file={}",
+                file("accounts.key")
+            ),
             "--disable-admission-plugins=ServiceAccount".into(),
         ];
         if let Some(certificate_files) = &storage.certificate_files {
             flags.push(format!("--etcd-cafile={}", certificate_files.ca.display()));
-            flags.push(format!("--etcd-certfile={}", certificate_files.cert.display()));
-            flags.push(format!("--etcd-keyfile={}", certificate_files.key.display()));
+            flags.push(format!(
+                "--etcd-certfile={}",
+                certificate_files.cert.display()
+            ));
+            flags.push(format!(
+                "--etcd-keyfile={}",
+                certificate_files.key.display()
+            ));
         }
         flags.extend_from_slice(more);
         let mut command = self.command("kube-apiserver", &flags);
         command
             .env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true")
-            .env("WATCHCACHE_CONSISTENCY_PERIOD", format!("{}ms", intervals.comparison.as_millis()));
+            .env(
+                "WATCHCACHE_CONSISTENCY_PERIOD",
+                format!("{}ms", intervals.comparison.as_millis()),
+            );
         Component::start(name, Some(port), command, &self.dir)
     }
 
     /// Starts a scheduler that uses this API server.
     pub fn scheduler(&self, server: &Component) -> anyhow::Result<Component> {
         let flags = self.client_flags(server)?;
-        Component::start("scheduler".into(), None, self.command("kube-scheduler", &flags), &self.dir)
+        Component::start(
+            "scheduler".into(),
+            None,
+            self.command("kube-scheduler", &flags),
+            &self.dir,
+        )
     }
 
     /// Starts a controller manager that uses this API server.
@@ -184,11 +247,21 @@ impl ControlPlane {
     }
 
     /// Like `controller_manager`, with more flags.
-    pub fn controller_manager_with(&self, server: &Component, more: &[&str]) -> anyhow::Result<Component> {
+    pub fn controller_manager_with(
+        &self,
+        server: &Component,
+        more: &[&str],
+    ) -> anyhow::Result<Component> {
         let mut flags = self.client_flags(server)?;
         flags.extend(more.iter().map(|flag| flag.to_string()));
-        flags.push(format!("--service-account-private-key-file={}", self.dir.join("accounts.key").display()));
-        flags.push(format!("--root-ca-file={}", certificate_files(&self.dir, "apiserver").ca.display()));
+        flags.push(format!(
+            "--service-account-private-key-file={}",
+            self.dir.join("accounts.key").display()
+        ));
+        flags.push(format!(
+            "--root-ca-file={}",
+            certificate_files(&self.dir, "apiserver").ca.display()
+        ));
         let command = self.command("kube-controller-manager", &flags);
         Component::start("controller-manager".into(), None, command, &self.dir)
     }
@@ -202,36 +275,68 @@ impl ControlPlane {
     pub fn kubectl(&self, server: &Component, args: &[&str]) -> anyhow::Result<String> {
         let flags = [
             format!("--server={}", server.url()?),
-            format!("--certificate-authority={}", certificate_files(&self.dir, "apiserver").ca.display()),
+            format!(
+                "--certificate-authority={}",
+                certificate_files(&self.dir, "apiserver").ca.display()
+            ),
             format!("--token={TOKEN}"),
         ];
-        // With this `HOME`, kubectl does not read the user's configuration, and leaves no cache behind.
-        let output =
-            self.command("kubectl", &flags).args(args).env("HOME", &self.dir).env_remove("KUBECONFIG").output();
+        // With this `HOME`, kubectl does not read the user's configuration, and leaves no cache
+        // behind.
+        let output = self
+            .command("kubectl", &flags)
+            .args(args)
+            .env("HOME", &self.dir)
+            .env_remove("KUBECONFIG")
+            .output();
         let output = output.context("cannot run kubectl")?;
-        ensure!(output.status.success(), "kubectl {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "kubectl {args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(String::from_utf8(output.stdout)?)
     }
 
     /// Starts the driver with a subcommand and its arguments. The driver exits by itself.
-    pub fn driver(&self, servers: &[&Component], subcommand: &str, args: &[&str]) -> anyhow::Result<Driver> {
-        let mut command = Command::new(self.programs.client.as_ref().context("prebuilt programs have no driver")?);
+    pub fn driver(
+        &self,
+        servers: &[&Component],
+        subcommand: &str,
+        args: &[&str],
+    ) -> anyhow::Result<Driver> {
+        let mut command = Command::new(
+            self.programs
+                .client
+                .as_ref()
+                .context("prebuilt programs have no driver")?,
+        );
         let urls: anyhow::Result<Vec<_>> = servers.iter().map(|server| server.url()).collect();
         command
             .arg(subcommand)
             .arg(format!("--servers={}", urls?.join(",")))
-            .arg(format!("--ca={}", certificate_files(&self.dir, "apiserver").ca.display()))
+            .arg(format!(
+                "--ca={}",
+                certificate_files(&self.dir, "apiserver").ca.display()
+            ))
             .arg(format!("--token={TOKEN}"))
             .args(args);
         let name = format!("driver-{subcommand}");
         // Removes the output of an earlier run with the same name.
         let log = component::log(&self.dir, &name);
         std::fs::write(&log, "").with_context(|| format!("cannot write {}", log.display()))?;
-        Ok(Driver { component: Component::start(name, None, command, &self.dir)? })
+        Ok(Driver {
+            component: Component::start(name, None, command, &self.dir)?,
+        })
     }
 
     /// Runs the driver until it exits, and returns its output.
-    pub async fn drive(&self, servers: &[&Component], subcommand: &str, args: &[&str]) -> anyhow::Result<String> {
+    pub async fn drive(
+        &self,
+        servers: &[&Component],
+        subcommand: &str,
+        args: &[&str],
+    ) -> anyhow::Result<String> {
         self.driver(servers, subcommand, args)?.finish().await
     }
 
@@ -252,7 +357,14 @@ impl ControlPlane {
         let mut command = Command::new(&program);
         if self.dir.join("hosts").exists() {
             command = Command::new("unshare");
-            command.args(["--mount", "sh", "-c", r#"mount --bind hosts /etc/hosts && exec "$0" "$@""#]).arg(program);
+            command
+                .args([
+                    "--mount",
+                    "sh",
+                    "-c",
+                    r#"mount --bind hosts /etc/hosts && exec "$0" "$@""#,
+                ])
+                .arg(program);
         }
         command.args(flags).current_dir(&self.dir);
         command
@@ -275,7 +387,8 @@ impl ControlPlane {
             format!("--kubeconfig={file}"),
             format!("--authentication-kubeconfig={file}"),
             format!("--authorization-kubeconfig={file}"),
-            // The scheduler and the controller manager receive no requests, so they need not listen.
+            // The scheduler and the controller manager receive no requests, so they need not
+            // listen.
             "--secure-port=0".into(),
         ])
     }
@@ -285,7 +398,10 @@ impl Drop for ControlPlane {
     fn drop(&mut self) {
         // Keeps the directory of a failed test, because its files explain the failure.
         if let Some(temporary) = self.temporary.take_if(|_| std::thread::panicking()) {
-            eprintln!("the control plane's directory is kept: {}", temporary.keep().display());
+            eprintln!(
+                "the control plane's directory is kept: {}",
+                temporary.keep().display()
+            );
         }
     }
 }
@@ -299,17 +415,34 @@ pub struct Driver {
 impl Driver {
     /// Waits until the driver has printed a line that begins with `line`.
     pub async fn wait_for(&self, line: &str) -> anyhow::Result<()> {
-        let has_printed = || self.component.log().lines().any(|log| log.starts_with(line));
-        let waited = crate::eventually(line, async || has_printed() || self.component.end().is_some()).await;
-        ensure!(waited.is_ok() && has_printed(), "the driver did not print {line:?}: {}", self.component.log());
+        let has_printed = || {
+            self.component
+                .log()
+                .lines()
+                .any(|log| log.starts_with(line))
+        };
+        let waited = crate::eventually(line, async || {
+            has_printed() || self.component.end().is_some()
+        })
+        .await;
+        ensure!(
+            waited.is_ok() && has_printed(),
+            "the driver did not print {line:?}: {}",
+            self.component.log()
+        );
         Ok(())
     }
 
-    /// Waits for the driver to exit, and returns its output. The driver enforces its own time limit.
+    /// Waits for the driver to exit, and returns its output. The driver enforces its own time
+    /// limit.
     pub async fn finish(self) -> anyhow::Result<String> {
         let status: ExitStatus = self.component.wait_end().await;
         let log = self.component.log();
-        ensure!(status.success(), "{} ended with {status}:\n{log}", self.component.name());
+        ensure!(
+            status.success(),
+            "{} ended with {status}:\n{log}",
+            self.component.name()
+        );
         Ok(log)
     }
 }

@@ -1,13 +1,14 @@
 //! What clients were told, and the rules that it must obey. This module does no I/O.
 //!
-//! Every put has a number of its own, which is part of its value. So each acknowledgement, each value that is read, and
-//! each event of a watch states the same kind of fact: this put has that revision. The rules are:
+//! Every put has a number of its own, which is part of its value. So each acknowledgement, each
+//! value that is read, and each event of a watch states the same kind of fact: this put has that
+//! revision. The rules are:
 //!
 //! - a put has at most one revision, and a revision has at most one put. A refused put has none;
 //! - a put's revision is above every revision that any client had seen when the put was sent;
 //! - a key is not changed more often than puts were sent for it;
-//! - a read is not older than any revision that a client had seen when the read began, and it returns the latest put of
-//!   its key;
+//! - a read is not older than any revision that a client had seen when the read began, and it
+//!   returns the latest put of its key;
 //! - a watcher receives every revision once, in order.
 //!
 //! Without watchers, a read is compared only with the puts whose revisions some answer has shown.
@@ -102,7 +103,15 @@ impl History {
     pub fn send(&mut self, client: usize, key: usize) -> usize {
         let sent = Instant::now();
         let floor = self.newest;
-        self.puts.push(Put { client, key, sent, ended: sent, outcome: Outcome::Unknown, floor, revision: None });
+        self.puts.push(Put {
+            client,
+            key,
+            sent,
+            ended: sent,
+            outcome: Outcome::Unknown,
+            floor,
+            revision: None,
+        });
         self.keys.entry(key).or_default().sent += 1;
         self.puts.len() - 1
     }
@@ -118,17 +127,23 @@ impl History {
         }
     }
 
-    /// Records a read of one key, or of all keys if `key` is `None`. `floor` was `newest` when the read began, and
-    /// `revision` is from the answer's header.
+    /// Records a read of one key, or of all keys if `key` is `None`. `floor` was `newest` when the
+    /// read began, and `revision` is from the answer's header.
     pub fn read(&mut self, key: Option<usize>, floor: i64, revision: i64, found: &[Seen]) {
         if revision < floor {
-            self.violations.push(format!("a read is stale: it shows revision {revision}, after {floor} was seen"));
+            self.violations.push(format!(
+                "a read is stale: it shows revision {revision}, after {floor} was seen"
+            ));
         }
         self.newest = self.newest.max(revision);
         found.iter().for_each(|seen| self.see(*seen));
         let found: HashMap<_, _> = found.iter().map(|seen| (seen.key, seen.revision)).collect();
         let keys = key.map_or_else(|| self.keys.keys().copied().collect(), |key| vec![key]);
-        let read = |key| Read { key, revision: revision.max(floor), found: found.get(&key).copied() };
+        let read = |key| Read {
+            key,
+            revision: revision.max(floor),
+            found: found.get(&key).copied(),
+        };
         self.reads.extend(keys.into_iter().map(read));
     }
 
@@ -136,7 +151,9 @@ impl History {
     pub fn event(&mut self, watcher: usize, revision: i64, seen: Option<Seen>) {
         let last = std::mem::replace(&mut self.watched[watcher], revision);
         if revision != last + 1 {
-            self.violations.push(format!("watcher {watcher} skipped or repeated a revision: {revision} after {last}"));
+            self.violations.push(format!(
+                "watcher {watcher} skipped or repeated a revision: {revision} after {last}"
+            ));
         }
         match seen {
             Some(seen) => self.see(seen),
@@ -145,11 +162,19 @@ impl History {
     }
 
     fn see(&mut self, seen: Seen) {
-        if self.puts.get(seen.number).is_none_or(|put| put.key != seen.key) {
-            return self.violations.push(format!("a key has a value that was not sent for it: {seen:?}"));
+        if self
+            .puts
+            .get(seen.number)
+            .is_none_or(|put| put.key != seen.key)
+        {
+            return self.violations.push(format!(
+                "a key has a value that was not sent for it: {seen:?}"
+            ));
         }
         if seen.version > self.keys[&seen.key].sent && !self.is_recovered {
-            self.violations.push(format!("a key was changed more often than puts were sent for it: {seen:?}"));
+            self.violations.push(format!(
+                "a key was changed more often than puts were sent for it: {seen:?}"
+            ));
         }
         self.learn(seen.revision, Some(seen.number));
     }
@@ -159,7 +184,9 @@ impl History {
         self.newest = self.newest.max(revision);
         let known = *self.revisions.entry(revision).or_insert(number);
         if known != number {
-            self.violations.push(format!("revision {revision} is used twice: by the puts {known:?} and {number:?}"));
+            self.violations.push(format!(
+                "revision {revision} is used twice: by the puts {known:?} and {number:?}"
+            ));
         }
         let Some(number) = number else { return };
         let put = &mut self.puts[number];
@@ -170,16 +197,25 @@ impl History {
         } else if revision <= put.floor {
             "a put is ordered before an earlier answer"
         } else {
-            self.keys.entry(put.key).or_default().puts.insert(revision, number);
+            self.keys
+                .entry(put.key)
+                .or_default()
+                .puts
+                .insert(revision, number);
             return;
         };
-        self.violations.push(format!("{why}: revision {revision} for put {number}, {put:?}"));
+        self.violations.push(format!(
+            "{why}: revision {revision} for put {number}, {put:?}"
+        ));
     }
 
     /// The reads that did not return the latest put of their key, each with that put.
     fn wrong_reads(&self) -> impl Iterator<Item = (&Read, Option<&Put>)> {
         self.reads.iter().filter_map(|read| {
-            let latest = self.keys.get(&read.key).and_then(|key| key.puts.range(..=read.revision).next_back());
+            let latest = self
+                .keys
+                .get(&read.key)
+                .and_then(|key| key.puts.range(..=read.revision).next_back());
             let is_wrong = latest.map(|(revision, _)| *revision) != read.found;
             is_wrong.then(|| (read, latest.map(|(_, number)| &self.puts[*number])))
         })
@@ -187,12 +223,16 @@ impl History {
 
     /// The number of times that a read since the last check has missed an acknowledged put.
     pub fn lost(&self) -> usize {
-        self.wrong_reads().filter(|(_, latest)| latest.is_some_and(Put::is_acknowledged)).count()
+        self.wrong_reads()
+            .filter(|(_, latest)| latest.is_some_and(Put::is_acknowledged))
+            .count()
     }
 
     /// Fails if any answer so far breaks a rule.
     pub fn check(&mut self) -> anyhow::Result<()> {
-        let describe = |(read, latest)| format!("a put is lost, or a read is wrong: {read:?} instead of {latest:?}");
+        let describe = |(read, latest)| {
+            format!("a put is lost, or a read is wrong: {read:?} instead of {latest:?}")
+        };
         let wrong: Vec<_> = self.wrong_reads().map(describe).collect();
         self.violations.extend(wrong);
         let complete = self.watched.iter().copied().max().unwrap_or(i64::MAX);
@@ -200,7 +240,10 @@ impl History {
         let count = self.violations.len();
         let shown = &self.violations[..self.violations.len().min(SHOWN_MAX)];
         ensure!(count == 0, "{count} violations:\n{}", shown.join("\n"));
-        ensure!(self.puts.iter().any(Put::is_acknowledged), "no put was acknowledged");
+        ensure!(
+            self.puts.iter().any(Put::is_acknowledged),
+            "no put was acknowledged"
+        );
         Ok(())
     }
 }
@@ -209,14 +252,33 @@ impl History {
 mod tests {
     use super::*;
 
-    const FIRST: Seen = Seen { key: 0, number: 0, revision: 2, version: 1 };
-    const SECOND: Seen = Seen { key: 0, number: 1, revision: 3, version: 2 };
+    const FIRST: Seen = Seen {
+        key: 0,
+        number: 0,
+        revision: 2,
+        version: 1,
+    };
+    const SECOND: Seen = Seen {
+        key: 0,
+        number: 1,
+        revision: 3,
+        version: 2,
+    };
     /// The effect that the put without an answer may have.
-    const OPEN: Seen = Seen { key: 1, number: 2, revision: 4, version: 1 };
+    const OPEN: Seen = Seen {
+        key: 1,
+        number: 2,
+        revision: 4,
+        version: 1,
+    };
 
-    /// Two acknowledged puts of key 0, and then a put of key 1 that has no answer yet. One watcher has seen nothing.
+    /// Two acknowledged puts of key 0, and then a put of key 1 that has no answer yet. One watcher
+    /// has seen nothing.
     fn history() -> History {
-        let mut history = History { watched: vec![1], ..History::default() };
+        let mut history = History {
+            watched: vec![1],
+            ..History::default()
+        };
         for revision in [2, 3] {
             let number = history.send(0, 0);
             history.answer(number, Outcome::Acknowledged { revision });
@@ -239,7 +301,9 @@ mod tests {
         history.read(None, 3, 3, &[SECOND]);
         history.read(None, 3, 4, &[SECOND, OPEN]);
         history.read(Some(0), 2, 2, &[FIRST]);
-        [FIRST, SECOND, OPEN].into_iter().for_each(|seen| history.event(0, seen.revision, Some(seen)));
+        [FIRST, SECOND, OPEN]
+            .into_iter()
+            .for_each(|seen| history.event(0, seen.revision, Some(seen)));
         history.event(0, 5, None);
         history.check().unwrap();
     }
@@ -261,15 +325,33 @@ mod tests {
 
     #[test]
     fn a_changed_reused_or_falling_revision_is_found() {
-        assert_found("changed its revision", |history| history.read(None, 3, 9, &[Seen { revision: 9, ..SECOND }]));
-        assert_found("used twice", |history| history.answer(2, Outcome::Acknowledged { revision: 3 }));
-        assert_found("ordered before", |history| history.answer(2, Outcome::Acknowledged { revision: 1 }));
+        assert_found("changed its revision", |history| {
+            history.read(
+                None,
+                3,
+                9,
+                &[Seen {
+                    revision: 9,
+                    ..SECOND
+                }],
+            )
+        });
+        assert_found("used twice", |history| {
+            history.answer(2, Outcome::Acknowledged { revision: 3 })
+        });
+        assert_found("ordered before", |history| {
+            history.answer(2, Outcome::Acknowledged { revision: 1 })
+        });
     }
 
     #[test]
     fn a_repeated_refused_or_invented_put_is_found() {
-        assert_found("more often", |history| history.read(Some(1), 3, 5, &[Seen { version: 2, ..OPEN }]));
-        assert_found("not sent for it", |history| history.read(Some(1), 3, 3, &[Seen { key: 1, ..SECOND }]));
+        assert_found("more often", |history| {
+            history.read(Some(1), 3, 5, &[Seen { version: 2, ..OPEN }])
+        });
+        assert_found("not sent for it", |history| {
+            history.read(Some(1), 3, 3, &[Seen { key: 1, ..SECOND }])
+        });
         assert_found("a refused put", |history| {
             history.read(Some(1), 3, 4, &[OPEN]);
             history.answer(2, Outcome::Refused);
@@ -279,19 +361,27 @@ mod tests {
     #[test]
     fn a_stale_or_wrong_read_is_found() {
         assert_found("is stale", |history| history.read(Some(0), 3, 2, &[FIRST]));
-        assert_found("read is wrong", |history| history.read(Some(0), 2, 2, &[SECOND]));
+        assert_found("read is wrong", |history| {
+            history.read(Some(0), 2, 2, &[SECOND])
+        });
         // Only the watcher shows, after a first check, that the read has missed a put.
         assert_found("read is wrong", |history| {
             history.read(Some(1), 3, 4, &[]);
             history.check().unwrap();
-            [FIRST, SECOND, OPEN].into_iter().for_each(|seen| history.event(0, seen.revision, Some(seen)));
+            [FIRST, SECOND, OPEN]
+                .into_iter()
+                .for_each(|seen| history.event(0, seen.revision, Some(seen)));
         });
     }
 
     #[test]
     fn a_watcher_that_skips_repeats_or_disagrees_is_found() {
-        assert_found("skipped or repeated", |history| history.event(0, 3, Some(SECOND)));
-        assert_found("skipped or repeated", |history| (0..2).for_each(|_| history.event(0, 2, Some(FIRST))));
+        assert_found("skipped or repeated", |history| {
+            history.event(0, 3, Some(SECOND))
+        });
+        assert_found("skipped or repeated", |history| {
+            (0..2).for_each(|_| history.event(0, 2, Some(FIRST)))
+        });
         assert_found("used twice", |history| history.event(0, 2, None));
     }
 }

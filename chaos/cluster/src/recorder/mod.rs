@@ -1,5 +1,6 @@
-//! The recording client. It writes through etcd's API while a test injects faults, records every answer, and checks
-//! afterwards that no acknowledged write is lost, and that all answers agree. `history.rs` has the rules.
+//! The recording client. It writes through etcd's API while a test injects faults, records every
+//! answer, and checks afterwards that no acknowledged write is lost, and that all answers agree.
+//! `history.rs` has the rules.
 
 mod history;
 
@@ -28,10 +29,14 @@ use history::{History, Outcome, Put, Seen};
 
 /// The pause after a failed call, so that a server that is down causes no busy loop.
 const RETRY: Duration = Duration::from_millis(20);
-/// The errors that promise that a put has no effect. A lack of space is not among them, because stock etcd applies the
-/// put that exceeds its quota.
-const REFUSALS: [Code; 4] =
-    [Code::InvalidArgument, Code::FailedPrecondition, Code::PermissionDenied, Code::Unauthenticated];
+/// The errors that promise that a put has no effect. A lack of space is not among them, because
+/// stock etcd applies the put that exceeds its quota.
+const REFUSALS: [Code; 4] = [
+    Code::InvalidArgument,
+    Code::FailedPrecondition,
+    Code::PermissionDenied,
+    Code::Unauthenticated,
+];
 
 /// What the clients of a [`Recorder`] do.
 #[derive(Debug, Clone)]
@@ -44,16 +49,17 @@ pub struct Workload {
     pub timeout: Duration,
     /// The size of a value, at least 8. Values do not compress.
     pub value_bytes: usize,
-    /// The number of keys that all clients share. By default each put has a key of its own, so that no later put hides
-    /// its loss.
+    /// The number of keys that all clients share. By default each put has a key of its own, so that
+    /// no later put hides its loss.
     pub keys: Option<usize>,
     /// After each put, its client reads a key through one of these servers.
     pub readers: Vec<Server>,
-    /// One watcher begins at each of these servers, and resumes at any of them. Watchers begin at the first revision,
-    /// so the test may compact only what [`Recorder::check_so_far`] has covered. Each revision must change one key.
+    /// One watcher begins at each of these servers, and resumes at any of them. Watchers begin at
+    /// the first revision, so the test may compact only what [`Recorder::check_so_far`] has
+    /// covered. Each revision must change one key.
     pub watchers: Vec<Server>,
-    /// Whether the journal may be recovered meanwhile. A recovery writes a key again if no adapter has seen its last
-    /// put, so the number of a key's changes is not checked.
+    /// Whether the journal may be recovered meanwhile. A recovery writes a key again if no adapter
+    /// has seen its last put, so the number of a key's changes is not checked.
     pub is_recovered: bool,
 }
 
@@ -86,16 +92,27 @@ impl Recorder {
     pub fn start(servers: &[Server], workload: Workload) -> Recorder {
         let mut history = History::default();
         // An empty cluster has revision 1.
-        (history.watched, history.is_recovered) = (vec![1; workload.watchers.len()], workload.is_recovered);
+        (history.watched, history.is_recovered) =
+            (vec![1; workload.watchers.len()], workload.is_recovered);
         let shared = Arc::new(Shared {
             prefix: format!("recorder-{:08x}/", rand::random::<u32>()),
             readers: workload.readers.iter().map(Server::client).collect(),
             history: Mutex::new(history),
             workload,
         });
-        let watchers = (0..shared.workload.watchers.len()).map(|watcher| shared.clone().watch(watcher)).collect();
-        let written = Written { shared, _watchers: watchers };
-        let mut recorder = Recorder { written, servers: Vec::new(), clients: JoinSet::new(), stop: <_>::default() };
+        let watchers = (0..shared.workload.watchers.len())
+            .map(|watcher| shared.clone().watch(watcher))
+            .collect();
+        let written = Written {
+            shared,
+            _watchers: watchers,
+        };
+        let mut recorder = Recorder {
+            written,
+            servers: Vec::new(),
+            clients: JoinSet::new(),
+            stop: <_>::default(),
+        };
         servers.iter().for_each(|server| recorder.add(server));
         recorder
     }
@@ -104,7 +121,11 @@ impl Recorder {
     pub fn add(&mut self, server: &Server) {
         let shared = &self.written.shared;
         for _ in 0..shared.workload.clients {
-            self.clients.spawn(shared.clone().write(self.servers.len(), server.client(), self.stop.clone()));
+            self.clients.spawn(shared.clone().write(
+                self.servers.len(),
+                server.client(),
+                self.stop.clone(),
+            ));
             self.servers.push(server.name().into());
         }
     }
@@ -114,20 +135,33 @@ impl Recorder {
         self.written.acknowledged()
     }
 
-    /// Waits until each client of this server has an acknowledgement for a put that it sent after this call.
+    /// Waits until each client of this server has an acknowledgement for a put that it sent after
+    /// this call.
     pub async fn wait_for_write(&self, server: &Server) -> anyhow::Result<()> {
         let history = &self.written.shared.history;
         let since = history.lock().puts.len();
-        let clients: Vec<_> = (0..self.servers.len()).filter(|client| self.servers[*client] == server.name()).collect();
-        ensure!(!clients.is_empty(), "no client writes through {}", server.name());
+        let clients: Vec<_> = (0..self.servers.len())
+            .filter(|client| self.servers[*client] == server.name())
+            .collect();
+        ensure!(
+            !clients.is_empty(),
+            "no client writes through {}",
+            server.name()
+        );
         let has_written = |client: &usize| {
-            history.lock().puts[since..].iter().any(|put| put.client == *client && put.is_acknowledged())
+            history.lock().puts[since..]
+                .iter()
+                .any(|put| put.client == *client && put.is_acknowledged())
         };
-        server.wait_until("acknowledging writes", async || clients.iter().all(has_written)).await
+        server
+            .wait_until("acknowledging writes", async || {
+                clients.iter().all(has_written)
+            })
+            .await
     }
 
-    /// Does [`Written::check`] on each of these servers, while the clients go on. Returns a revision that all watchers
-    /// have received.
+    /// Does [`Written::check`] on each of these servers, while the clients go on. Returns a
+    /// revision that all watchers have received.
     pub async fn check_so_far(&self, servers: &[Server]) -> anyhow::Result<i64> {
         let revision = self.written.revision();
         for server in servers {
@@ -143,7 +177,8 @@ impl Recorder {
         self.written
     }
 
-    /// Waits for one more write through each of these servers, stops the clients, and checks the servers.
+    /// Waits for one more write through each of these servers, stops the clients, and checks the
+    /// servers.
     pub async fn check(self, servers: &[Server]) -> anyhow::Result<Written> {
         for server in servers {
             self.wait_for_write(server).await?;
@@ -163,18 +198,25 @@ pub struct Written {
 }
 
 impl Written {
-    /// Reads all keys from this server, and waits until the watchers have caught up. Fails if any answer so far breaks
-    /// a rule: for example, if the server lacks an acknowledged put, or has it at another revision.
+    /// Reads all keys from this server, and waits until the watchers have caught up. Fails if any
+    /// answer so far breaks a rule: for example, if the server lacks an acknowledged put, or has it
+    /// at another revision.
     pub async fn check(&self, server: &Server) -> anyhow::Result<()> {
         self.read_all(server).await?;
         let revision = self.revision();
         let history = &self.shared.history;
         let has_caught_up = async || {
             let history = history.lock();
-            !history.violations.is_empty() || history.watched.iter().all(|watched| *watched >= revision)
+            !history.violations.is_empty()
+                || history.watched.iter().all(|watched| *watched >= revision)
         };
-        server.wait_until("watched up to its last revision", has_caught_up).await?;
-        history.lock().check().with_context(|| format!("after a read of all keys from {}", server.name()))
+        server
+            .wait_until("watched up to its last revision", has_caught_up)
+            .await?;
+        history
+            .lock()
+            .check()
+            .with_context(|| format!("after a read of all keys from {}", server.name()))
     }
 
     /// The number of acknowledged puts that this server lacks.
@@ -185,7 +227,12 @@ impl Written {
 
     async fn read_all(&self, server: &Server) -> anyhow::Result<()> {
         let mut client = server.client();
-        let read = async || self.shared.read(&mut client, None, PATIENCE).await.map(drop);
+        let read = async || {
+            self.shared
+                .read(&mut client, None, PATIENCE)
+                .await
+                .map(drop)
+        };
         eventually(&format!("{} returns all keys", server.name()), read).await
     }
 
@@ -196,28 +243,57 @@ impl Written {
 
     /// The number of acknowledged puts.
     pub fn acknowledged(&self) -> usize {
-        self.shared.history.lock().puts.iter().filter(|put| put.is_acknowledged()).count()
+        self.shared
+            .history
+            .lock()
+            .puts
+            .iter()
+            .filter(|put| put.is_acknowledged())
+            .count()
     }
 
     /// The number of puts that were refused, or got no answer.
     pub fn failed(&self) -> usize {
-        self.shared.history.lock().puts.iter().filter(|put| !put.is_acknowledged()).count()
+        self.shared
+            .history
+            .lock()
+            .puts
+            .iter()
+            .filter(|put| !put.is_acknowledged())
+            .count()
     }
 
     /// The longest time between two acknowledgements, of whichever clients.
     pub fn longest_pause(&self) -> Duration {
         let history = self.shared.history.lock();
-        let mut times: Vec<_> = history.puts.iter().filter(|put| put.is_acknowledged()).map(|put| put.ended).collect();
+        let mut times: Vec<_> = history
+            .puts
+            .iter()
+            .filter(|put| put.is_acknowledged())
+            .map(|put| put.ended)
+            .collect();
         times.sort();
-        times.windows(2).map(|two| two[1] - two[0]).max().unwrap_or_default()
+        times
+            .windows(2)
+            .map(|two| two[1] - two[0])
+            .max()
+            .unwrap_or_default()
     }
 
     /// The longest time that one put took, whatever its outcome.
     pub fn longest_call(&self) -> Duration {
-        self.shared.history.lock().puts.iter().map(|put| put.ended - put.sent).max().unwrap_or_default()
+        self.shared
+            .history
+            .lock()
+            .puts
+            .iter()
+            .map(|put| put.ended - put.sent)
+            .max()
+            .unwrap_or_default()
     }
 
-    /// The longest time that a client needed for an acknowledgement, with the puts that failed before it.
+    /// The longest time that a client needed for an acknowledgement, with the puts that failed
+    /// before it.
     pub fn longest_wait(&self) -> Duration {
         let mut waiting = HashMap::new();
         let wait = |put: &Put| {
@@ -227,16 +303,35 @@ impl Written {
             }
             put.ended - since
         };
-        self.shared.history.lock().puts.iter().map(wait).max().unwrap_or_default()
+        self.shared
+            .history
+            .lock()
+            .puts
+            .iter()
+            .map(wait)
+            .max()
+            .unwrap_or_default()
     }
 }
 
 impl std::fmt::Display for Written {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let count = |outcome| self.shared.history.lock().puts.iter().filter(|put| put.outcome == outcome).count();
+        let count = |outcome| {
+            self.shared
+                .history
+                .lock()
+                .puts
+                .iter()
+                .filter(|put| put.outcome == outcome)
+                .count()
+        };
         let refused = count(Outcome::Refused);
         let unknown = count(Outcome::Unknown);
-        write!(f, "{} puts acknowledged, {refused} refused, {unknown} with an unknown outcome", self.acknowledged())
+        write!(
+            f,
+            "{} puts acknowledged, {refused} refused, {unknown} with an unknown outcome",
+            self.acknowledged()
+        )
     }
 }
 
@@ -250,8 +345,18 @@ struct Shared {
 }
 
 impl Shared {
-    async fn write(self: Arc<Self>, client_number: usize, mut client: Client, stop: CancellationToken) {
-        let Workload { pause, timeout: max_wait, keys, .. } = self.workload;
+    async fn write(
+        self: Arc<Self>,
+        client_number: usize,
+        mut client: Client,
+        stop: CancellationToken,
+    ) {
+        let Workload {
+            pause,
+            timeout: max_wait,
+            keys,
+            ..
+        } = self.workload;
         let any_key = || keys.map(|keys| rand::random_range(0..keys));
         while !stop.is_cancelled() {
             let (key, number) = {
@@ -259,11 +364,12 @@ impl Shared {
                 let key = any_key().unwrap_or(history.puts.len());
                 (key, history.send(client_number, key))
             };
-            let outcome = match timeout(max_wait, client.put(&self.key(key), self.value(number))).await {
-                Ok(Ok(revision)) => Outcome::Acknowledged { revision },
-                Ok(Err(status)) if REFUSALS.contains(&status.code()) => Outcome::Refused,
-                _ => Outcome::Unknown,
-            };
+            let outcome =
+                match timeout(max_wait, client.put(&self.key(key), self.value(number))).await {
+                    Ok(Ok(revision)) => Outcome::Acknowledged { revision },
+                    Ok(Err(status)) if REFUSALS.contains(&status.code()) => Outcome::Refused,
+                    _ => Outcome::Unknown,
+                };
             self.history.lock().answer(number, outcome);
             let reader = self.readers.choose(&mut rand::rng()).cloned();
             if let Some(mut reader) = reader {
@@ -271,7 +377,11 @@ impl Shared {
                 // A read that fails shows nothing, so it breaks no rule.
                 let _ = self.read(&mut reader, Some(key), max_wait).await;
             }
-            let pause = if matches!(outcome, Outcome::Acknowledged { .. }) { pause } else { pause.max(RETRY) };
+            let pause = if matches!(outcome, Outcome::Acknowledged { .. }) {
+                pause
+            } else {
+                pause.max(RETRY)
+            };
             if !pause.is_zero() {
                 stop.run_until_cancelled(sleep(pause)).await;
             }
@@ -279,16 +389,36 @@ impl Shared {
     }
 
     /// Reads one key, or all keys, and records the answer.
-    async fn read(&self, client: &mut Client, key: Option<usize>, max_wait: Duration) -> anyhow::Result<()> {
+    async fn read(
+        &self,
+        client: &mut Client,
+        key: Option<usize>,
+        max_wait: Duration,
+    ) -> anyhow::Result<()> {
         let (start, end) = match key {
             Some(key) => (self.key(key), String::new()),
             None => (self.prefix.clone(), self.prefix.replace('/', "0")),
         };
-        let request = RangeRequest { key: start.into(), range_end: end.into(), ..Default::default() };
+        let request = RangeRequest {
+            key: start.into(),
+            range_end: end.into(),
+            ..Default::default()
+        };
         let floor = self.history.lock().newest;
-        let response = timeout(max_wait, client.kv.range(request)).await??.into_inner();
-        let found: Vec<_> = response.kvs.iter().filter_map(|kv| self.decode(kv)).collect();
-        self.history.lock().read(key, floor, response.header.map_or(0, |header| header.revision), &found);
+        let response = timeout(max_wait, client.kv.range(request))
+            .await??
+            .into_inner();
+        let found: Vec<_> = response
+            .kvs
+            .iter()
+            .filter_map(|kv| self.decode(kv))
+            .collect();
+        self.history.lock().read(
+            key,
+            floor,
+            response.header.map_or(0, |header| header.revision),
+            &found,
+        );
         Ok(())
     }
 
@@ -298,17 +428,31 @@ impl Shared {
         let mut at = watcher;
         loop {
             let start_revision = self.history.lock().watched[watcher] + 1;
-            let create =
-                WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), start_revision, ..Default::default() };
-            let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-            let mut client = WatchClient::new(servers[at].channel()).max_decoding_message_size(usize::MAX);
-            if let Ok(mut responses) = client.watch(stream::iter([create]).chain(stream::pending())).await {
+            let create = WatchCreateRequest {
+                key: "\0".into(),
+                range_end: "\0".into(),
+                start_revision,
+                ..Default::default()
+            };
+            let create = WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            };
+            let mut client =
+                WatchClient::new(servers[at].channel()).max_decoding_message_size(usize::MAX);
+            if let Ok(mut responses) = client
+                .watch(stream::iter([create]).chain(stream::pending()))
+                .await
+            {
                 while let Ok(Some(response)) = responses.get_mut().message().await {
                     if response.canceled {
                         let violation = format!("watcher {watcher} was cancelled: {response:?}");
                         return self.history.lock().violations.push(violation);
                     }
-                    for kv in response.events.into_iter().map(|event| event.kv.unwrap_or_default()) {
+                    for kv in response
+                        .events
+                        .into_iter()
+                        .map(|event| event.kv.unwrap_or_default())
+                    {
                         let seen = self.decode(&kv);
                         self.history.lock().event(watcher, kv.mod_revision, seen);
                     }
@@ -331,14 +475,29 @@ impl Shared {
         value
     }
 
-    /// Returns `None` for a key of another client. Records a violation if a key or a value is damaged.
+    /// Returns `None` for a key of another client. Records a violation if a key or a value is
+    /// damaged.
     fn decode(&self, kv: &KeyValue) -> Option<Seen> {
-        let key = String::from_utf8_lossy(kv.key.strip_prefix(self.prefix.as_bytes())?).parse().ok();
-        let number = kv.value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes) as usize);
-        let Some((key, number)) = key.zip(number.filter(|number| kv.value == self.value(*number))) else {
-            self.history.lock().violations.push(format!("a key or its value is damaged: {kv:?}"));
+        let key = String::from_utf8_lossy(kv.key.strip_prefix(self.prefix.as_bytes())?)
+            .parse()
+            .ok();
+        let number = kv
+            .value
+            .first_chunk()
+            .map(|bytes| u64::from_be_bytes(*bytes) as usize);
+        let Some((key, number)) = key.zip(number.filter(|number| kv.value == self.value(*number)))
+        else {
+            self.history
+                .lock()
+                .violations
+                .push(format!("a key or its value is damaged: {kv:?}"));
             return None;
         };
-        Some(Seen { key, number, revision: kv.mod_revision, version: kv.version })
+        Some(Seen {
+            key,
+            number,
+            revision: kv.mod_revision,
+            version: kv.version,
+        })
     }
 }

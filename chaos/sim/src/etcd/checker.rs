@@ -1,16 +1,19 @@
-//! Checks the answers that clients got against the reference, which is a replay of the journal without any fault.
+//! Checks the answers that clients got against the reference, which is a replay of the journal
+//! without any fault.
 //!
-//! - An acknowledged write has exactly one effect, at the revision in its answer. A refused write has no effect. A
-//!   write with an unknown outcome has at most one.
-//! - A call sees everything that was answered before the call began, so revisions never go backward on any adapter. A
-//!   write takes effect after everything that was answered before the write began. Together these two rules give strict
-//!   serializability: revisions put all states in one order, and the rules make that order agree with real time.
+//! - An acknowledged write has exactly one effect, at the revision in its answer. A refused write
+//!   has no effect. A write with an unknown outcome has at most one.
+//! - A call sees everything that was answered before the call began, so revisions never go backward
+//!   on any adapter. A write takes effect after everything that was answered before the write
+//!   began. Together these two rules give strict serializability: revisions put all states in one
+//!   order, and the rules make that order agree with real time.
 //! - A read returns what existed at the revision that it names.
-//! - A watcher receives every change from its start revision on, exactly once, in order, and in whole revisions. A
-//!   progress notification never precedes the changes that it covers. A watch is cancelled with a compaction error only
-//!   if a compaction really removed revisions that the watcher had not received.
-//! - All adapters have the same state at the same position, and each registered checkpoint has the same content as a
-//!   replay of the journal up to its position.
+//! - A watcher receives every change from its start revision on, exactly once, in order, and in
+//!   whole revisions. A progress notification never precedes the changes that it covers. A watch is
+//!   cancelled with a compaction error only if a compaction really removed revisions that the
+//!   watcher had not received.
+//! - All adapters have the same state at the same position, and each registered checkpoint has the
+//!   same content as a replay of the journal up to its position.
 //! - A lease that is kept alive does not end.
 
 use std::collections::BTreeMap;
@@ -30,32 +33,53 @@ pub fn check(reference: &Reference, history: &CallHistory) -> String {
     let events: usize = watched.iter().map(|watched| checker.watched(watched)).sum();
     let hashes = history.hashes();
     for (applied, (name, hash)) in &hashes {
-        if reference.hash_at(*applied).is_some_and(|expected| expected != *hash) {
-            checker.violated(format!("the state of {name} at {applied} differs from the reference"));
+        if reference
+            .hash_at(*applied)
+            .is_some_and(|expected| expected != *hash)
+        {
+            checker.violated(format!(
+                "the state of {name} at {applied} differs from the reference"
+            ));
         }
     }
     for (applied, hash) in &reference.reports {
-        if reference.hash_at(*applied).is_some_and(|expected| expected != *hash) {
-            checker.violated(format!("the state in a status report at {applied} differs from the reference"));
+        if reference
+            .hash_at(*applied)
+            .is_some_and(|expected| expected != *hash)
+        {
+            checker.violated(format!(
+                "the state in a status report at {applied} differs from the reference"
+            ));
         }
     }
     let checkpoints = history.checkpoints();
     for (position, content) in &checkpoints {
         match reference.contents.get(position) {
             Some(expected) if expected == content => {}
-            Some(_) => checker.violated(format!("the checkpoint at {position} differs from the journal")),
-            None => {
-                checker.violated(format!("a checkpoint is registered at {position}, but no entry has that position"))
-            }
+            Some(_) => checker.violated(format!(
+                "the checkpoint at {position} differs from the journal"
+            )),
+            None => checker.violated(format!(
+                "a checkpoint is registered at {position}, but no entry has that position"
+            )),
         }
     }
     for lease in history.kept() {
         if let Some((position, _)) = reference.ended.get(&lease) {
-            checker.violated(format!("lease {lease} ended at {position} although it was kept alive"));
+            checker.violated(format!(
+                "lease {lease} ended at {position} although it was kept alive"
+            ));
         }
     }
-    let unknown = calls.iter().filter(|call| matches!(call.outcome, Outcome::Unknown { .. })).count();
-    let expired = reference.ended.values().filter(|(_, expired)| *expired).count();
+    let unknown = calls
+        .iter()
+        .filter(|call| matches!(call.outcome, Outcome::Unknown { .. }))
+        .count();
+    let expired = reference
+        .ended
+        .values()
+        .filter(|(_, expired)| *expired)
+        .count();
     format!(
         "{} calls, {unknown} of them unknown, {} entries applied and {} skipped, revision {}, {events} events watched, \
          {} states compared, {expired} leases expired, {} compactions, {} checkpoints",
@@ -69,9 +93,14 @@ pub fn check(reference: &Reference, history: &CallHistory) -> String {
     )
 }
 
-/// Reports writes that took effect more than once. This check works even if the history of calls is incomplete.
+/// Reports writes that took effect more than once. This check works even if the history of calls is
+/// incomplete.
 pub fn check_duplicates(reference: &Reference, history: &CallHistory) {
-    for (tag, effects) in reference.effects.iter().filter(|(_, effects)| effects.len() > 1) {
+    for (tag, effects) in reference
+        .effects
+        .iter()
+        .filter(|(_, effects)| effects.len() > 1)
+    {
         let places: Vec<_> = effects.iter().map(|effect| effect.position).collect();
         history.violated(format!("write {tag} took effect at {places:?}"));
     }
@@ -87,26 +116,42 @@ impl Checker<'_> {
         self.history.violated(why);
     }
 
-    /// Checks how often each write took effect, and that the effect matches the answer that the client got.
+    /// Checks how often each write took effect, and that the effect matches the answer that the
+    /// client got.
     fn effects(&self, calls: &[Call]) {
-        let mut unclaimed: std::collections::BTreeSet<_> = self.reference.effects.keys().copied().collect();
+        let mut unclaimed: std::collections::BTreeSet<_> =
+            self.reference.effects.keys().copied().collect();
         for call in calls {
-            let Operation::Write(tag) = call.operation else { continue };
+            let Operation::Write(tag) = call.operation else {
+                continue;
+            };
             unclaimed.remove(&tag);
-            let effects: &[Effect] = self.reference.effects.get(&tag).map_or(&[], |effects| effects);
+            let effects: &[Effect] = self
+                .reference
+                .effects
+                .get(&tag)
+                .map_or(&[], |effects| effects);
             if effects.len() > 1 {
                 let places: Vec<_> = effects.iter().map(|effect| effect.position).collect();
-                self.violated(format!("write {tag} took effect at {places:?}; the client got {:?}", call.outcome));
+                self.violated(format!(
+                    "write {tag} took effect at {places:?}; the client got {:?}",
+                    call.outcome
+                ));
                 continue;
             }
             match (&call.outcome, effects) {
                 (Outcome::Done { revision } | Outcome::Decided { revision, .. }, [effect]) => {
                     if effect.reply.revision != *revision || effect.reply.result.is_err() {
                         let reply = &effect.reply;
-                        self.violated(format!("write {tag} got {:?}, but the reference has {reply:?}", call.outcome));
+                        self.violated(format!(
+                            "write {tag} got {:?}, but the reference has {reply:?}",
+                            call.outcome
+                        ));
                     }
-                    if let (Outcome::Decided { succeeded, .. }, Ok(etcd_state::mvcc::Answer::Txn(answer))) =
-                        (&call.outcome, &effect.reply.result)
+                    if let (
+                        Outcome::Decided { succeeded, .. },
+                        Ok(etcd_state::mvcc::Answer::Txn(answer)),
+                    ) = (&call.outcome, &effect.reply.result)
                         && *succeeded != answer.succeeded
                     {
                         self.violated(format!(
@@ -116,10 +161,16 @@ impl Checker<'_> {
                     }
                 }
                 (Outcome::Done { .. } | Outcome::Decided { .. }, _) => {
-                    self.violated(format!("write {tag} got {:?}, but had no effect", call.outcome));
+                    self.violated(format!(
+                        "write {tag} got {:?}, but had no effect",
+                        call.outcome
+                    ));
                 }
                 (Outcome::Refused { text }, [effect]) if effect.reply.result.is_ok() => {
-                    self.violated(format!("write {tag} was refused ({text}), but took effect at {}", effect.position));
+                    self.violated(format!(
+                        "write {tag} was refused ({text}), but took effect at {}",
+                        effect.position
+                    ));
                 }
                 _ => {}
             }
@@ -129,7 +180,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks real-time order: each answer must reflect everything that any client was told before the call began.
+    /// Checks real-time order: each answer must reflect everything that any client was told before
+    /// the call began.
     fn order(&self, calls: &[Call]) {
         // Starts and ends of calls, in the order in which they happened.
         let mut moments: Vec<(u64, bool, usize)> = Vec::new();
@@ -145,27 +197,36 @@ impl Checker<'_> {
         for (_, ended, at) in moments {
             let call = &calls[at];
             if !ended {
-                let own = call.process.and_then(|process| by_process.get(&process)).copied().unwrap_or(0);
+                let own = call
+                    .process
+                    .and_then(|process| by_process.get(&process))
+                    .copied()
+                    .unwrap_or(0);
                 floors[at] = (newest, compacted, own);
                 continue;
             }
             let (floor, compact_floor, own_floor) = floors[at];
             self.check_floor(call, floor, compact_floor, own_floor);
-            let Some(revision) = call.outcome.revision() else { continue };
+            let Some(revision) = call.outcome.revision() else {
+                continue;
+            };
             if let Some(process) = call.process {
                 let own = by_process.entry(process).or_default();
                 *own = (*own).max(revision);
             }
             newest = newest.max(revision);
-            if let (Operation::Compact { revision }, Outcome::Done { .. }) = (&call.operation, &call.outcome) {
+            if let (Operation::Compact { revision }, Outcome::Done { .. }) =
+                (&call.operation, &call.outcome)
+            {
                 compacted = compacted.max(*revision);
             }
         }
     }
 
-    /// Checks one call against the answers that clients had received before the call began. `floor` is the highest
-    /// revision in those answers, `compacted` the highest acknowledged compaction, and `own_floor` the highest revision
-    /// in the answers from the adapter process that served this call.
+    /// Checks one call against the answers that clients had received before the call began. `floor`
+    /// is the highest revision in those answers, `compacted` the highest acknowledged compaction,
+    /// and `own_floor` the highest revision in the answers from the adapter process that served
+    /// this call.
     fn check_floor(&self, call: &Call, floor: i64, compacted: i64, own_floor: i64) {
         if let Operation::Write(tag) = call.operation
             && let Some([effect]) = self.reference.effects.get(&tag).map(|effects| &effects[..])
@@ -177,7 +238,13 @@ impl Checker<'_> {
                 "write {tag} took effect at revision {revision}; a client saw {floor} before the call"
             ));
         }
-        let serializable = matches!(call.operation, Operation::Read { serializable: true, .. });
+        let serializable = matches!(
+            call.operation,
+            Operation::Read {
+                serializable: true,
+                ..
+            }
+        );
         if let Some(revision) = call.outcome.revision() {
             let least = if serializable { own_floor } else { floor };
             if revision < least {
@@ -188,13 +255,24 @@ impl Checker<'_> {
             }
         }
         match (&call.operation, &call.outcome) {
-            (Operation::Read { revision, serializable: false, .. }, Outcome::Found { .. })
-                if *revision > 0 && *revision < compacted =>
-            {
-                self.violated(format!("revision {revision} was read after a compaction to {compacted}"));
+            (
+                Operation::Read {
+                    revision,
+                    serializable: false,
+                    ..
+                },
+                Outcome::Found { .. },
+            ) if *revision > 0 && *revision < compacted => {
+                self.violated(format!(
+                    "revision {revision} was read after a compaction to {compacted}"
+                ));
             }
             (Operation::Read { revision, .. }, Outcome::Refused { text }) => {
-                let is_compacted = self.reference.compactions.iter().any(|compacted| compacted > revision);
+                let is_compacted = self
+                    .reference
+                    .compactions
+                    .iter()
+                    .any(|compacted| compacted > revision);
                 let correct = match text {
                     text if text.contains("compacted") => *revision > 0 && is_compacted,
                     text if text.contains("future") => *revision > floor,
@@ -210,12 +288,20 @@ impl Checker<'_> {
             (Operation::Compact { revision }, Outcome::Done { .. })
                 if !self.reference.compactions.contains(revision) =>
             {
-                self.violated(format!("a compaction to {revision} was acknowledged, but is not in the journal"));
+                self.violated(format!(
+                    "a compaction to {revision} was acknowledged, but is not in the journal"
+                ));
             }
-            (Operation::Grant { lease }, Outcome::Done { .. }) if !self.reference.granted.contains_key(lease) => {
-                self.violated(format!("lease {lease} was granted, but is not in the journal"));
+            (Operation::Grant { lease }, Outcome::Done { .. })
+                if !self.reference.granted.contains_key(lease) =>
+            {
+                self.violated(format!(
+                    "lease {lease} was granted, but is not in the journal"
+                ));
             }
-            (Operation::Revoke { lease }, Outcome::Done { .. }) if !self.reference.ended.contains_key(lease) => {
+            (Operation::Revoke { lease }, Outcome::Done { .. })
+                if !self.reference.ended.contains_key(lease) =>
+            {
                 self.violated(format!("lease {lease} was revoked, but still exists"));
             }
             _ => {}
@@ -226,10 +312,24 @@ impl Checker<'_> {
     fn content(&self, call: &Call) {
         match (&call.operation, &call.outcome) {
             (
-                Operation::Read { key, range_end, revision: requested, limit, .. },
-                Outcome::Found { revision, kvs, count },
+                Operation::Read {
+                    key,
+                    range_end,
+                    revision: requested,
+                    limit,
+                    ..
+                },
+                Outcome::Found {
+                    revision,
+                    kvs,
+                    count,
+                },
             ) => {
-                let at = if *requested > 0 { *requested } else { *revision };
+                let at = if *requested > 0 {
+                    *requested
+                } else {
+                    *revision
+                };
                 let mut expected = self.reference.read(key, range_end, at);
                 let all = expected.len() as i64;
                 if *limit > 0 {
@@ -241,11 +341,20 @@ impl Checker<'_> {
                     ));
                 }
             }
-            (Operation::Write(tag), Outcome::Decided { revision, succeeded: false, found }) => {
+            (
+                Operation::Write(tag),
+                Outcome::Decided {
+                    revision,
+                    succeeded: false,
+                    found,
+                },
+            ) => {
                 for kv in found {
                     let expected = self.reference.read(&kv.key, &[], *revision);
                     if expected.first() != Some(kv) {
-                        self.violated(format!("Txn {tag} found {kv:?} at revision {revision} instead of {expected:?}"));
+                        self.violated(format!(
+                            "Txn {tag} found {kv:?} at revision {revision} instead of {expected:?}"
+                        ));
                     }
                 }
             }
@@ -276,7 +385,9 @@ impl Checker<'_> {
                         let expected = rows.get(at);
                         let same = expected.is_some_and(|row| {
                             if *deleted {
-                                row.is_tombstone() && row.key[..] == kv.key[..] && row.at.main == kv.mod_revision
+                                row.is_tombstone()
+                                    && row.key[..] == kv.key[..]
+                                    && row.at.main == kv.mod_revision
                             } else {
                                 !row.is_tombstone() && key_value(row) == *kv
                             }
@@ -289,21 +400,36 @@ impl Checker<'_> {
                         }
                         at += 1;
                     }
-                    let Some((_, last)) = events.last() else { continue };
-                    if rows.get(at).is_some_and(|row| row.at.main == last.mod_revision) {
-                        self.violated(format!("{name} got only a part of revision {}", last.mod_revision));
+                    let Some((_, last)) = events.last() else {
+                        continue;
+                    };
+                    if rows
+                        .get(at)
+                        .is_some_and(|row| row.at.main == last.mod_revision)
+                    {
+                        self.violated(format!(
+                            "{name} got only a part of revision {}",
+                            last.mod_revision
+                        ));
                     }
                     next = Some(last.mod_revision + 1);
                 }
                 Note::Progress(revision) => {
                     let Some(from) = next else { continue };
-                    if let Some(row) = rows.get(first_at(from)).filter(|row| row.at.main <= *revision) {
-                        self.violated(format!("{name} got a progress notification for {revision}, but not {row:?}"));
+                    if let Some(row) = rows
+                        .get(first_at(from))
+                        .filter(|row| row.at.main <= *revision)
+                    {
+                        self.violated(format!(
+                            "{name} got a progress notification for {revision}, but not {row:?}"
+                        ));
                     }
                     next = Some(from.max(revision + 1));
                 }
                 Note::Compacted(revision) => {
-                    if !self.reference.compactions.contains(revision) || next.is_none_or(|next| next >= *revision) {
+                    if !self.reference.compactions.contains(revision)
+                        || next.is_none_or(|next| next >= *revision)
+                    {
                         self.violated(format!(
                             "{name} at {next:?} was cancelled because of a compaction to {revision}"
                         ));

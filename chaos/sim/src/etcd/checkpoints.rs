@@ -1,9 +1,10 @@
-//! Scenarios that test checkpoints. In some, the adapter that uploads a checkpoint is killed, is replaced or has
-//! diverged. In others, disks or nodes fail.
+//! Scenarios that test checkpoints. In some, the adapter that uploads a checkpoint is killed, is
+//! replaced or has diverged. In others, disks or nodes fail.
 //!
-//! Each scenario runs until the journal has been trimmed up to a checkpoint that was written after the fault. Then an
-//! adapter starts without a store, so it must load a checkpoint. At the end, the checks of every simulation compare
-//! each registered checkpoint with the journal, and compare the adapters with each other.
+//! Each scenario runs until the journal has been trimmed up to a checkpoint that was written after
+//! the fault. Then an adapter starts without a store, so it must load a checkpoint. At the end, the
+//! checks of every simulation compare each registered checkpoint with the journal, and compare the
+//! adapters with each other.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -41,14 +42,16 @@ use crate::world::World;
 
 /// The size of each value that the scenarios write.
 const VALUE_BYTES: usize = 90_000;
-/// The number of keys that get such a value. Together, the values make a checkpoint of several pieces.
+/// The number of keys that get such a value. Together, the values make a checkpoint of several
+/// pieces.
 const VALUES: u64 = 4;
 /// Pause between two writes.
 const WRITE_EVERY: Duration = ms(400);
 /// The number of old revisions that remain readable when a scenario compacts.
 const VERSIONS_KEPT: i64 = 2;
-/// Timeout for the journal to be trimmed up to a new checkpoint. It is long, because if an adapter is killed during an
-/// upload, another adapter takes over only after the upload has been idle for a while.
+/// Timeout for the journal to be trimmed up to a new checkpoint. It is long, because if an adapter
+/// is killed during an upload, another adapter takes over only after the upload has been idle for a
+/// while.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(300);
 
 const fn ms(ms: u64) -> Duration {
@@ -61,10 +64,14 @@ pub async fn dead_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
     if rng.random_bool(0.5) {
         write_until_trimmed(adapters, &mut writer).await?;
     }
-    let held = adapters.uploads.hold(*Step::ENDS.choose(rng).expect("not empty"));
+    let held = adapters
+        .uploads
+        .hold(*Step::ENDS.choose(rng).expect("not empty"));
     let held = write_until(&mut writer, held).await?;
     let machine = writer_of(adapters, &held);
-    let end = *[End::Kill, End::KillEmpty, End::Power].choose(rng).expect("not empty");
+    let end = *[End::Kill, End::KillEmpty, End::Power]
+        .choose(rng)
+        .expect("not empty");
     machine.set_enabled(false);
     machine.end(end);
     let downtime = ms(*[100, 3_000, 12_000].choose(rng).expect("not empty"));
@@ -81,8 +88,8 @@ pub async fn dead_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     if rng.random_bool(0.3) {
-        // Pause two adapters just after each has decided that a checkpoint is due, then release both at almost the same
-        // time.
+        // Pause two adapters just after each has decided that a checkpoint is due, then release
+        // both at almost the same time.
         let one = adapters.uploads.hold(Step::Begin);
         let other = adapters.uploads.hold(Step::Begin);
         let one = write_until(&mut writer, one).await?;
@@ -91,67 +98,102 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
         sleep(ms(rng.random_range(0..10))).await;
         drop(other);
     } else {
-        // Pause the first adapter's upload until a second adapter has replaced it with its own upload. Then let the
-        // first adapter continue: it must leave the second upload alone.
+        // Pause the first adapter's upload until a second adapter has replaced it with its own
+        // upload. Then let the first adapter continue: it must leave the second upload alone.
         let steps = [Step::Begun, Step::Piece(1), Step::Written, Step::Register];
-        let first = adapters.uploads.hold(*steps.choose(rng).expect("not empty"));
+        let first = adapters
+            .uploads
+            .hold(*steps.choose(rng).expect("not empty"));
         let first = write_until(&mut writer, first).await?;
-        let second = adapters.uploads.hold(*steps.choose(rng).expect("not empty"));
+        let second = adapters
+            .uploads
+            .hold(*steps.choose(rng).expect("not empty"));
         let second = write_until(&mut writer, second).await?;
-        ensure!(first.adapter != second.adapter, "{} writes two checkpoints at once", first.adapter);
+        ensure!(
+            first.adapter != second.adapter,
+            "{} writes two checkpoints at once",
+            first.adapter
+        );
         let unfinished = unfinished(adapters);
         drop(first);
         sleep(ms(rng.random_range(0..4000))).await;
-        ensure!(self::unfinished(adapters) == unfinished, "the replaced adapter aborted its successor's upload");
+        ensure!(
+            self::unfinished(adapters) == unfinished,
+            "the replaced adapter aborted its successor's upload"
+        );
     }
     write_until_trimmed(adapters, &mut writer).await?;
     cold_start(adapters).await
 }
 
-/// An adapter loses an old version of a key, and then writes a checkpoint. The state hash does not cover old versions,
-/// so only the checkpoint's content hash can reveal the loss.
+/// An adapter loses an old version of a key, and then writes a checkpoint. The state hash does not
+/// cover old versions, so only the checkpoint's content hash can reveal the loss.
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
-    adapters.history.allow_exit("differs from that of other adapters");
+    adapters
+        .history
+        .allow_exit("differs from that of other adapters");
     if rng.random_bool(0.7) {
-        // Add a third adapter, so that a majority has the correct state. In the runs with only two adapters, neither
-        // state has a majority, and each adapter drops its store in turn.
+        // Add a third adapter, so that a majority has the correct state. In the runs with only two
+        // adapters, neither state has a majority, and each adapter drops its store in turn.
         start(adapters, "a3").await?;
     }
     let mut writer = adapters.client(100);
-    let Outcome::Done { revision } = writer.put(key(1), 0).await else { bail!("a write was refused") };
+    let Outcome::Done { revision } = writer.put(key(1), 0).await else {
+        bail!("a write was refused")
+    };
     for _ in 0..3 {
         writer.put(key(1), 0).await;
     }
     let diverged = adapters.machines[0].clone();
     let tail = adapters.journal.check_tail().await?.tail;
     eventually("the first adapter has applied the writes", || {
-        diverged.apply_status().is_some_and(|apply_status| apply_status.lock().applied >= tail)
+        diverged
+            .apply_status()
+            .is_some_and(|apply_status| apply_status.lock().applied >= tail)
     })
     .await?;
     diverged.flush();
     diverged.set_enabled(false);
     diverged.end(End::Kill);
-    eventually("the first adapter has stopped", || diverged.apply_status().is_none()).await?;
+    eventually("the first adapter has stopped", || {
+        diverged.apply_status().is_none()
+    })
+    .await?;
     diverged.lose(At::start_of(revision));
-    // In most seeds, pause the uploads of the other adapters, so that the diverged adapter writes the next checkpoint.
-    let names: Vec<String> = adapters.machines[1..].iter().map(|machine| machine.name.clone()).collect();
+    // In most seeds, pause the uploads of the other adapters, so that the diverged adapter writes
+    // the next checkpoint.
+    let names: Vec<String> = adapters.machines[1..]
+        .iter()
+        .map(|machine| machine.name.clone())
+        .collect();
     let mut others = Vec::new();
     if rng.random_bool(0.7) {
-        others.extend(names.iter().map(|name| adapters.uploads.hold_of(name, Step::Begin)));
+        others.extend(
+            names
+                .iter()
+                .map(|name| adapters.uploads.hold_of(name, Step::Begin)),
+        );
     }
     let newest = adapters.history.checkpoints().into_keys().last();
     diverged.set_enabled(true);
-    let is_found = || adapters.machines.iter().any(|machine| !machine.exits().is_empty());
+    let is_found = || {
+        adapters
+            .machines
+            .iter()
+            .any(|machine| !machine.exits().is_empty())
+    };
     let deadline = Instant::now() + TRIM_TIMEOUT;
     while !is_found() && adapters.history.checkpoints().into_keys().last() == newest {
         ensure!(Instant::now() < deadline, "no adapter writes a checkpoint");
-        // Do not compact, because a compaction would delete the lost version on the other adapters too, and so hide the
-        // difference.
+        // Do not compact, because a compaction would delete the lost version on the other adapters
+        // too, and so hide the difference.
         put(&mut writer).await;
         sleep(WRITE_EVERY).await;
     }
     if !is_found() {
-        adapters.history.violated("a checkpoint is registered although the adapters had different contents".into());
+        adapters.history.violated(
+            "a checkpoint is registered although the adapters had different contents".into(),
+        );
     }
     drop(others);
     write_until_trimmed(adapters, &mut writer).await?;
@@ -159,24 +201,39 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
 }
 
 /// The disks of all nodes fill up while a checkpoint is written.
-pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+pub async fn full_disks(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     write_until_trimmed(adapters, &mut writer).await?;
     let nodes = &cluster.world.nodes[..cluster.world.profile.nodes];
     let steps = [Step::Begun, Step::Piece(1), Step::Written, Step::Register];
-    let held = adapters.uploads.hold(*steps.choose(rng).expect("not empty"));
+    let held = adapters
+        .uploads
+        .hold(*steps.choose(rng).expect("not empty"));
     let held = write_until(&mut writer, held).await?;
     let deadline = Instant::now() + TRIM_TIMEOUT;
     while !matches!(put(&mut writer).await, Outcome::Refused { .. }) {
         ensure!(Instant::now() < deadline, "the disks do not fill up");
     }
     let used: u64 = nodes.iter().map(|node| node.disk().used_bytes()).sum();
-    writer.delete(bulk(0)).await.context("a delete is refused")?;
-    let compacted = writer.compact_at(writer.history.newest() - VERSIONS_KEPT).await;
-    ensure!(matches!(compacted, Outcome::Done { .. }), "a compaction is refused: {compacted:?}");
+    writer
+        .delete(bulk(0))
+        .await
+        .context("a delete is refused")?;
+    let compacted = writer
+        .compact_at(writer.history.newest() - VERSIONS_KEPT)
+        .await;
+    ensure!(
+        matches!(compacted, Outcome::Done { .. }),
+        "a compaction is refused: {compacted:?}"
+    );
     let machine = writer_of(adapters, &held);
     match rng.random_range(0..3) {
-        // The upload continues, because the nodes still admit checkpoint pieces when they refuse ordinary entries.
+        // The upload continues, because the nodes still admit checkpoint pieces when they refuse
+        // ordinary entries.
         0 => drop(held),
         1 => {
             machine.set_enabled(false);
@@ -185,10 +242,13 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
             drop(held);
             machine.set_enabled(true);
         }
-        // Simulate another program that fills the remaining space for a while, so that the nodes refuse checkpoint
-        // pieces too.
+        // Simulate another program that fills the remaining space for a while, so that the nodes
+        // refuse checkpoint pieces too.
         _ => {
-            nodes.iter().for_each(|node| node.disk().set_capacity(node.disk().used_bytes() + (1 << 20)));
+            nodes.iter().for_each(|node| {
+                node.disk()
+                    .set_capacity(node.disk().used_bytes() + (1 << 20))
+            });
             sleep(ms(1000)).await;
             drop(held);
             sleep(ms(rng.random_range(1000..20_000))).await;
@@ -202,30 +262,45 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
     }
     write_until_trimmed(adapters, &mut writer).await?;
     let left: u64 = nodes.iter().map(|node| node.disk().used_bytes()).sum();
-    ensure!(left < used, "no space was freed: {left} bytes are used now, {used} before");
+    ensure!(
+        left < used,
+        "no space was freed: {left} bytes are used now, {used} before"
+    );
     cold_start(adapters).await
 }
 
-/// A majority of the nodes is lost right after the journal was trimmed. The surviving node must hold everything that is
-/// needed to continue without the others.
-pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+/// A majority of the nodes is lost right after the journal was trimmed. The surviving node must
+/// hold everything that is needed to continue without the others.
+pub async fn lost_majority(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
     let writer = adapters.client(100);
     let journal = adapters.journal.id().0;
     let nodes = &cluster.world.nodes[..cluster.world.profile.nodes];
     let survivor = nodes.choose(rng).expect("a cluster has nodes").clone();
-    // In some runs, slow down the survivor's disk, so that the survivor may store a checkpoint later than the other
-    // nodes do.
+    // In some runs, slow down the survivor's disk, so that the survivor may store a checkpoint
+    // later than the other nodes do.
     let least = ms(*[0, 0, 100, 400].choose(rng).expect("not empty"));
-    survivor.set_speed(DiskSpeed { least, ..cluster.world.profile.disk });
+    survivor.set_speed(DiskSpeed {
+        least,
+        ..cluster.world.profile.disk
+    });
     let before = start_of(adapters);
     let writing = Writing::begin(writer, WRITE_EVERY);
     let deadline = Instant::now() + TRIM_TIMEOUT;
     while start_of(adapters) == before {
-        ensure!(Instant::now() < deadline, "the journal is not trimmed further");
+        ensure!(
+            Instant::now() < deadline,
+            "the journal is not trimmed further"
+        );
         sleep(ms(1)).await;
     }
     sleep(ms(*[0, 100, 10_000].choose(rng).expect("not empty")).mul_f64(rng.random())).await;
-    let end = *[node::End::Kill, node::End::Power, node::End::PowerAll].choose(rng).expect("not empty");
+    let end = *[node::End::Kill, node::End::Power, node::End::PowerAll]
+        .choose(rng)
+        .expect("not empty");
     for node in nodes.iter().filter(|node| node.host != survivor.host) {
         node.set_enabled(false);
         node.end(end, "a fault");
@@ -233,16 +308,28 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     let starts = survivor.starts();
     if rng.random_bool(0.5) {
         survivor.end(node::End::PowerAll, "a fault");
-        eventually("the remaining node starts again", || survivor.starts() > starts).await?;
+        eventually("the remaining node starts again", || {
+            survivor.starts() > starts
+        })
+        .await?;
     }
     eventually("the remaining node has opened the journal", || {
-        survivor.server().and_then(|it| it.groups()?.get(journal).ok()).is_some()
+        survivor
+            .server()
+            .and_then(|it| it.groups()?.get(journal).ok())
+            .is_some()
     })
     .await?;
     sleep(ms(rng.random_range(0..3000))).await;
-    let groups = survivor.server().and_then(|server| server.groups()).context("the remaining node has ended")?;
-    let state = restored(&groups, journal).with_context(|| format!("{} cannot replace the others", survivor.name))?;
-    adapters.history.record_state(&survivor.name, state.applied(), state.hash());
+    let groups = survivor
+        .server()
+        .and_then(|server| server.groups())
+        .context("the remaining node has ended")?;
+    let state = restored(&groups, journal)
+        .with_context(|| format!("{} cannot replace the others", survivor.name))?;
+    adapters
+        .history
+        .record_state(&survivor.name, state.applied(), state.hash());
 
     // Delete every adapter's store, so that all adapters must start from a checkpoint.
     for machine in &adapters.machines {
@@ -258,21 +345,31 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
 }
 
 /// Adapters start without a store, over slow links, while the journal is trimmed again and again.
-pub async fn cold_starts(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+pub async fn cold_starts(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     write_until_trimmed(adapters, &mut writer).await?;
     let writing = Writing::begin(writer, WRITE_EVERY / 2);
     let before = start_of(adapters);
     let new = start(adapters, "a3").await?;
     for _ in 0..4 {
-        cluster.world.wire.slow(new.host, ms(*[0, 50, 200].choose(rng).expect("not empty")));
+        cluster
+            .world
+            .wire
+            .slow(new.host, ms(*[0, 50, 200].choose(rng).expect("not empty")));
         new.end(End::KillEmpty);
         sleep(ms(rng.random_range(0..500))).await;
         adapters.all_answer().await?;
     }
     cluster.world.wire.slow(new.host, ms(0));
     writing.end().await?;
-    ensure!(start_of(adapters) > before, "the journal was not trimmed meanwhile");
+    ensure!(
+        start_of(adapters) > before,
+        "the journal was not trimmed meanwhile"
+    );
     Ok(())
 }
 
@@ -288,7 +385,9 @@ async fn put(writer: &mut Client) -> Outcome {
 /// Puts a value, and compacts from time to time, so that checkpoints do not grow.
 async fn write(writer: &mut Client) -> Outcome {
     if writer.rng.random_range(0..4) == 0 {
-        writer.compact_at((writer.history.newest() - VERSIONS_KEPT).max(1)).await;
+        writer
+            .compact_at((writer.history.newest() - VERSIONS_KEPT).max(1))
+            .await;
     }
     put(writer).await
 }
@@ -315,12 +414,17 @@ impl Writing {
 
     async fn end(self) -> anyhow::Result<Client> {
         self.stop.cancel();
-        Ok(timeout(RECOVERY, self.task).await.context("a write is not answered")??)
+        Ok(timeout(RECOVERY, self.task)
+            .await
+            .context("a write is not answered")??)
     }
 }
 
 /// Writes until an upload is paused at the chosen step.
-async fn write_until(writer: &mut Client, mut held: oneshot::Receiver<Held>) -> anyhow::Result<Held> {
+async fn write_until(
+    writer: &mut Client,
+    mut held: oneshot::Receiver<Held>,
+) -> anyhow::Result<Held> {
     let deadline = Instant::now() + TRIM_TIMEOUT;
     loop {
         write(writer).await;
@@ -333,45 +437,82 @@ async fn write_until(writer: &mut Client, mut held: oneshot::Receiver<Held>) -> 
 
 fn writer_of(adapters: &Adapters, held: &Held) -> Arc<Machine> {
     let named = |machine: &&Arc<Machine>| machine.name == held.adapter;
-    adapters.machines.iter().rfind(named).expect("adapters run on machines").clone()
+    adapters
+        .machines
+        .iter()
+        .rfind(named)
+        .expect("adapters run on machines")
+        .clone()
 }
 
-/// Writes until the journal is trimmed up to the tail that it has now. Then waits until the nodes have deleted the
-/// files of replaced checkpoints.
+/// Writes until the journal is trimmed up to the tail that it has now. Then waits until the nodes
+/// have deleted the files of replaced checkpoints.
 async fn write_until_trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow::Result<()> {
     let deadline = Instant::now() + TRIM_TIMEOUT;
-    let tail = timeout(RECOVERY, adapters.journal.check_tail()).await??.tail;
+    let tail = timeout(RECOVERY, adapters.journal.check_tail())
+        .await??
+        .tail;
     while start_of(adapters) < tail {
-        ensure!(Instant::now() < deadline, "the journal is not trimmed up to {tail}");
+        ensure!(
+            Instant::now() < deadline,
+            "the journal is not trimmed up to {tail}"
+        );
         write(writer).await;
         sleep(WRITE_EVERY).await;
     }
-    eventually("the nodes have deleted the files of old checkpoints", || !has_leftover_files(&adapters.world)).await
+    eventually(
+        "the nodes have deleted the files of old checkpoints",
+        || !has_leftover_files(&adapters.world),
+    )
+    .await
 }
 
 /// Where the adapters' journal begins.
 fn start_of(adapters: &Adapters) -> Position {
     let group = |groups: Arc<Groups>| groups.get(adapters.journal.id().0).ok();
-    let groups = adapters.world.nodes.iter().filter_map(|node| group(node.server()?.groups()?));
-    Position(groups.map(|group| group.progress().start).max().unwrap_or(0))
+    let groups = adapters
+        .world
+        .nodes
+        .iter()
+        .filter_map(|node| group(node.server()?.groups()?));
+    Position(
+        groups
+            .map(|group| group.progress().start)
+            .max()
+            .unwrap_or(0),
+    )
 }
 
-/// The id of the checkpoint that is being written, according to the node with the most up-to-date catalogue.
+/// The id of the checkpoint that is being written, according to the node with the most up-to-date
+/// catalogue.
 fn unfinished(adapters: &Adapters) -> Option<u64> {
-    let nodes = adapters.world.nodes.iter().filter_map(|node| node.server()?.groups());
-    nodes.max_by_key(|groups| groups.system().progress().applied)?.with_catalogue(|catalogue| {
-        let mut checkpoints = catalogue.checkpoints(adapters.journal.id().0);
-        checkpoints.find(|(_, checkpoint)| checkpoint.registered.is_none()).map(|(id, _)| id)
-    })
+    let nodes = adapters
+        .world
+        .nodes
+        .iter()
+        .filter_map(|node| node.server()?.groups());
+    nodes
+        .max_by_key(|groups| groups.system().progress().applied)?
+        .with_catalogue(|catalogue| {
+            let mut checkpoints = catalogue.checkpoints(adapters.journal.id().0);
+            checkpoints
+                .find(|(_, checkpoint)| checkpoint.registered.is_none())
+                .map(|(id, _)| id)
+        })
 }
 
 /// Whether any node still has files of a journal that the node's catalogue does not list.
 fn has_leftover_files(world: &World) -> bool {
     world.nodes.iter().any(|node| {
-        let Some(groups) = node.server().and_then(|server| server.groups()) else { return false };
-        let known: BTreeSet<u64> = groups.with_catalogue(|catalogue| catalogue.journals.keys().copied().collect());
+        let Some(groups) = node.server().and_then(|server| server.groups()) else {
+            return false;
+        };
+        let known: BTreeSet<u64> =
+            groups.with_catalogue(|catalogue| catalogue.journals.keys().copied().collect());
         let directories = node.disk().files(Path::new(node::GROUPS_DIR));
-        let ids = directories.iter().filter_map(|path| path.file_name()?.to_str()?.parse::<u64>().ok());
+        let ids = directories
+            .iter()
+            .filter_map(|path| path.file_name()?.to_str()?.parse::<u64>().ok());
         ids.into_iter().any(|id| id > 0 && !known.contains(&id))
     })
 }
@@ -391,26 +532,39 @@ async fn cold_start(adapters: &mut Adapters) -> anyhow::Result<()> {
     start(adapters, "new").await.map(drop)
 }
 
-/// The state that can be restored from one node alone: its newest checkpoint, plus the entries after that checkpoint.
+/// The state that can be restored from one node alone: its newest checkpoint, plus the entries
+/// after that checkpoint.
 fn restored(groups: &Groups, journal: u64) -> anyhow::Result<State> {
-    let group = groups.get(journal).map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
+    let group = groups
+        .get(journal)
+        .map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
     let held = groups.checkpoints_held();
     let start = group.progress().start;
     let newest = groups.with_catalogue(|catalogue| {
-        let held = catalogue.checkpoints(journal).filter(|(id, _)| held.contains(id));
-        held.filter_map(|(id, checkpoint)| Some((id, checkpoint.registered?))).last()
+        let held = catalogue
+            .checkpoints(journal)
+            .filter(|(id, _)| held.contains(id));
+        held.filter_map(|(id, checkpoint)| Some((id, checkpoint.registered?)))
+            .last()
     });
-    let (id, registered) =
-        newest.with_context(|| format!("its journal begins at {start}, and it has no checkpoint"))?;
-    ensure!(registered.position >= start, "its journal begins at {start}, after its checkpoint");
-    let pieces = groups.get(id).map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
+    let (id, registered) = newest
+        .with_context(|| format!("its journal begins at {start}, and it has no checkpoint"))?;
+    ensure!(
+        registered.position >= start,
+        "its journal begins at {start}, after its checkpoint"
+    );
+    let pieces = groups
+        .get(id)
+        .map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
     let mut decoder = Decoder::new()?;
     let mut restore = Restore::new();
     let mut rows = Vec::new();
     for (_, piece) in entries(&pieces, 1, registered.end)? {
         decoder.piece(&piece, &mut |item| {
             match item {
-                Item::Record(key, record) => restore.record(key, record).expect("checkpoints hold known records"),
+                Item::Record(key, record) => restore
+                    .record(key, record)
+                    .expect("checkpoints hold known records"),
                 Item::Row(row) => {
                     restore.row(&row).expect("checkpoints hold rows in order");
                     rows.push(row);
@@ -435,8 +589,15 @@ fn entries(group: &Group, from: u64, to: u64) -> anyhow::Result<Vec<(Position, B
     let mut found = Vec::new();
     while at < to {
         let entries = log.read_blocking(at, to, 1 << 20)?;
-        at = entries.last().with_context(|| format!("there is no entry at {at}"))?.id.position + 1;
-        let entries = entries.into_iter().filter(|entry| matches!(entry.kind, Kind::Entry | Kind::Urgent));
+        at = entries
+            .last()
+            .with_context(|| format!("there is no entry at {at}"))?
+            .id
+            .position
+            + 1;
+        let entries = entries
+            .into_iter()
+            .filter(|entry| matches!(entry.kind, Kind::Entry | Kind::Urgent));
         found.extend(entries.map(|entry| (Position(entry.id.position), entry.body)));
     }
     Ok(found)

@@ -1,5 +1,6 @@
-//! Simulated etcd clients. Each calls a random adapter with puts, compare-and-swaps, Txns over several keys, current
-//! and historical reads, lease operations and compactions. Every call is recorded with its outcome.
+//! Simulated etcd clients. Each calls a random adapter with puts, compare-and-swaps, Txns over
+//! several keys, current and historical reads, lease operations and compactions. Every call is
+//! recorded with its outcome.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +34,17 @@ pub struct Endpoint {
 impl Endpoint {
     pub fn new(net: &HostNet, machine: &Arc<Machine>) -> Endpoint {
         let net = Arc::new(net.clone());
-        // Ping only every 5 s, because an adapter, like etcd, closes connections that ping too often.
-        let options = ChannelOptions { keep_alive_interval: Duration::from_secs(5), ..ChannelOptions::default() };
+        // Ping only every 5 s, because an adapter, like etcd, closes connections that ping too
+        // often.
+        let options = ChannelOptions {
+            keep_alive_interval: Duration::from_secs(5),
+            ..ChannelOptions::default()
+        };
         let channel = channel(&machine.host.address(), net, &options);
-        Endpoint { machine: machine.clone(), channel: channel.expect("simulated addresses are valid") }
+        Endpoint {
+            machine: machine.clone(),
+            channel: channel.expect("simulated addresses are valid"),
+        }
     }
 }
 
@@ -68,7 +76,16 @@ pub fn all() -> (Bytes, Bytes) {
 impl Client {
     pub fn new(number: u32, endpoints: Vec<Endpoint>, rng: StdRng, history: CallHistory) -> Client {
         let at = number as usize % endpoints.len();
-        Client { number, endpoints, rng, history, next: 0, at, known: Default::default(), leases: Vec::new() }
+        Client {
+            number,
+            endpoints,
+            rng,
+            history,
+            next: 0,
+            at,
+            known: Default::default(),
+            leases: Vec::new(),
+        }
     }
 
     /// Makes random calls until it is stopped.
@@ -117,7 +134,10 @@ impl Client {
 
     pub fn tag(&mut self) -> Tag {
         self.next += 1;
-        Tag { client: self.number, number: self.next }
+        Tag {
+            client: self.number,
+            number: self.next,
+        }
     }
 
     fn kv(&self) -> KvClient<Channel> {
@@ -141,16 +161,25 @@ impl Client {
         let outcome = match timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => outcome(response.into_inner()),
             Ok(Err(status)) => refused_or_unknown(&status),
-            Err(_) => Outcome::Unknown { text: "no answer".into() },
+            Err(_) => Outcome::Unknown {
+                text: "no answer".into(),
+            },
         };
-        // If the outcome is unknown, this adapter may be down, so choose a random adapter for the next call.
+        // If the outcome is unknown, this adapter may be down, so choose a random adapter for the
+        // next call.
         if matches!(outcome, Outcome::Unknown { .. }) {
             self.at = self.rng.random_range(0..self.endpoints.len());
         }
         // Record which process served the call only if the adapter did not restart meanwhile.
         let process = (start == machine.starts()).then_some((usize::from(machine.host.0), start));
         let answered = self.history.moment();
-        self.history.call(Call { called, answered, process, operation, outcome: outcome.clone() });
+        self.history.call(Call {
+            called,
+            answered,
+            process,
+            operation,
+            outcome: outcome.clone(),
+        });
         outcome
     }
 
@@ -164,12 +193,21 @@ impl Client {
         let mut noise = vec![0; bytes];
         self.rng.fill(&mut noise[..]);
         let value = [&tag.value()[..], &noise].concat().into();
-        let request = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+        let request = PutRequest {
+            key: key.clone(),
+            value,
+            lease,
+            ..Default::default()
+        };
         let mut kv = self.kv();
         let outcome = self
-            .call(Operation::Write(tag), async move { kv.put(request).await }, |put| Outcome::Done {
-                revision: revision(put.header),
-            })
+            .call(
+                Operation::Write(tag),
+                async move { kv.put(request).await },
+                |put| Outcome::Done {
+                    revision: revision(put.header),
+                },
+            )
             .await;
         if let Outcome::Done { revision } = outcome {
             self.known.insert(key, revision);
@@ -182,11 +220,20 @@ impl Client {
         let tag = self.tag();
         let compare = vec![compare_mod(&key, known)];
         let success = vec![put_op(&key, tag)];
-        self.txn(tag, TxnRequest { compare, success, failure: vec![range_op(&key)] }, &[key]).await;
+        self.txn(
+            tag,
+            TxnRequest {
+                compare,
+                success,
+                failure: vec![range_op(&key)],
+            },
+            &[key],
+        )
+        .await;
     }
 
-    /// If both keys are unchanged since the client last saw them, changes the first, and changes or deletes
-    /// the second.
+    /// If both keys are unchanged since the client last saw them, changes the first, and changes or
+    /// deletes the second.
     async fn change_two(&mut self, keys: u64) {
         let one = self.rng.random_range(0..keys);
         let other = (one + 1 + self.rng.random_range(0..keys - 1)) % keys;
@@ -194,31 +241,76 @@ impl Client {
         let other = key(other);
         let tag = self.tag();
         let known = |key: &Bytes| self.known.get(key).copied().unwrap_or(0);
-        let compare = vec![compare_mod(&one, known(&one)), compare_mod(&other, known(&other))];
+        let compare = vec![
+            compare_mod(&one, known(&one)),
+            compare_mod(&other, known(&other)),
+        ];
         let second = match self.rng.random_range(0..3) {
-            0 => Op::RequestDeleteRange(DeleteRangeRequest { key: other.clone(), ..Default::default() }),
-            _ => Op::RequestPut(PutRequest { key: other.clone(), value: tag.value(), ..Default::default() }),
+            0 => Op::RequestDeleteRange(DeleteRangeRequest {
+                key: other.clone(),
+                ..Default::default()
+            }),
+            _ => Op::RequestPut(PutRequest {
+                key: other.clone(),
+                value: tag.value(),
+                ..Default::default()
+            }),
         };
-        let success = vec![put_op(&one, tag), RequestOp { request: Some(second) }];
+        let success = vec![
+            put_op(&one, tag),
+            RequestOp {
+                request: Some(second),
+            },
+        ];
         let failure = vec![range_op(&one), range_op(&other)];
-        self.txn(tag, TxnRequest { compare, success, failure }, &[one, other]).await;
+        self.txn(
+            tag,
+            TxnRequest {
+                compare,
+                success,
+                failure,
+            },
+            &[one, other],
+        )
+        .await;
     }
 
     async fn txn(&mut self, tag: Tag, request: TxnRequest, keys: &[Bytes]) {
         let mut kv = self.kv();
         let outcome = self
-            .call(Operation::Write(tag), async move { kv.txn(request).await }, |txn| {
-                let found = txn.responses.into_iter().filter_map(|op| match op.response {
-                    Some(Answer::ResponseRange(range)) => Some(range.kvs),
-                    _ => None,
-                });
-                let found = found.flatten().collect();
-                Outcome::Decided { revision: revision(txn.header), succeeded: txn.succeeded, found }
-            })
+            .call(
+                Operation::Write(tag),
+                async move { kv.txn(request).await },
+                |txn| {
+                    let found = txn
+                        .responses
+                        .into_iter()
+                        .filter_map(|op| match op.response {
+                            Some(Answer::ResponseRange(range)) => Some(range.kvs),
+                            _ => None,
+                        });
+                    let found = found.flatten().collect();
+                    Outcome::Decided {
+                        revision: revision(txn.header),
+                        succeeded: txn.succeeded,
+                        found,
+                    }
+                },
+            )
             .await;
-        let Outcome::Decided { revision, succeeded, found } = outcome else { return };
+        let Outcome::Decided {
+            revision,
+            succeeded,
+            found,
+        } = outcome
+        else {
+            return;
+        };
         for key in keys {
-            let seen = found.iter().find(|kv| kv.key == *key).map(|kv| kv.mod_revision);
+            let seen = found
+                .iter()
+                .find(|kv| kv.key == *key)
+                .map(|kv| kv.mod_revision);
             match (succeeded, seen) {
                 (true, _) => self.known.insert(key.clone(), revision),
                 (false, Some(seen)) => self.known.insert(key.clone(), seen),
@@ -237,12 +329,38 @@ impl Client {
     }
 
     /// Reads the first keys of a range at a revision.
-    pub async fn page(&mut self, key: Bytes, range_end: Bytes, revision: i64, limit: i64) -> Outcome {
-        self.range(RangeRequest { key, range_end, revision, limit, ..Default::default() }).await
+    pub async fn page(
+        &mut self,
+        key: Bytes,
+        range_end: Bytes,
+        revision: i64,
+        limit: i64,
+    ) -> Outcome {
+        self.range(RangeRequest {
+            key,
+            range_end,
+            revision,
+            limit,
+            ..Default::default()
+        })
+        .await
     }
 
-    pub async fn read(&mut self, key: Bytes, range_end: Bytes, revision: i64, serializable: bool) -> Outcome {
-        self.range(RangeRequest { key, range_end, revision, serializable, ..Default::default() }).await
+    pub async fn read(
+        &mut self,
+        key: Bytes,
+        range_end: Bytes,
+        revision: i64,
+        serializable: bool,
+    ) -> Outcome {
+        self.range(RangeRequest {
+            key,
+            range_end,
+            revision,
+            serializable,
+            ..Default::default()
+        })
+        .await
     }
 
     async fn range(&mut self, request: RangeRequest) -> Outcome {
@@ -256,10 +374,12 @@ impl Client {
         };
         let mut kv = self.kv();
         let outcome = self
-            .call(operation, async move { kv.range(request).await }, |range| Outcome::Found {
-                revision: revision(range.header),
-                kvs: range.kvs,
-                count: range.count,
+            .call(operation, async move { kv.range(request).await }, |range| {
+                Outcome::Found {
+                    revision: revision(range.header),
+                    kvs: range.kvs,
+                    count: range.count,
+                }
             })
             .await;
         if let (Outcome::Found { kvs, .. }, 0) = (&outcome, requested) {
@@ -277,21 +397,35 @@ impl Client {
 
     pub async fn compact_at(&mut self, to: i64) -> Outcome {
         let mut kv = self.kv();
-        let request = CompactionRequest { revision: to, physical: false };
+        let request = CompactionRequest {
+            revision: to,
+            physical: false,
+        };
         let operation = Operation::Compact { revision: to };
-        let outcome = |done: CompactionResponse| Outcome::Done { revision: revision(done.header) };
-        self.call(operation, async move { kv.compact(request).await }, outcome).await
+        let outcome = |done: CompactionResponse| Outcome::Done {
+            revision: revision(done.header),
+        };
+        self.call(operation, async move { kv.compact(request).await }, outcome)
+            .await
     }
 
-    /// Grants a lease. The client chooses the id, so that the checker can find the lease in the journal.
+    /// Grants a lease. The client chooses the id, so that the checker can find the lease in the
+    /// journal.
     pub async fn grant(&mut self, ttl: i64) -> Option<i64> {
         self.next += 1;
         let lease = (i64::from(self.number) << 32) + self.next as i64;
         let mut client = self.lease();
         let request = LeaseGrantRequest { id: lease, ttl };
-        let outcome = |grant: LeaseGrantResponse| Outcome::Done { revision: revision(grant.header) };
-        let outcome =
-            self.call(Operation::Grant { lease }, async move { client.lease_grant(request).await }, outcome).await;
+        let outcome = |grant: LeaseGrantResponse| Outcome::Done {
+            revision: revision(grant.header),
+        };
+        let outcome = self
+            .call(
+                Operation::Grant { lease },
+                async move { client.lease_grant(request).await },
+                outcome,
+            )
+            .await;
         matches!(outcome, Outcome::Done { .. }).then(|| {
             self.leases.push(lease);
             lease
@@ -312,15 +446,23 @@ impl Client {
             let requests = futures::StreamExt::chain(requests, futures::stream::pending());
             let mut answers = client.lease_keep_alive(requests).await?.into_inner();
             let answer = answers.message().await?;
-            answer.map(tonic::Response::new).ok_or_else(|| Status::unavailable("the stream ended"))
+            answer
+                .map(tonic::Response::new)
+                .ok_or_else(|| Status::unavailable("the stream ended"))
         };
-        let outcome =
-            |kept: LeaseKeepAliveResponse| Outcome::KeptAlive { revision: revision(kept.header), ttl: kept.ttl };
-        self.call(Operation::KeepAlive { lease }, kept, outcome).await
+        let outcome = |kept: LeaseKeepAliveResponse| Outcome::KeptAlive {
+            revision: revision(kept.header),
+            ttl: kept.ttl,
+        };
+        self.call(Operation::KeepAlive { lease }, kept, outcome)
+            .await
     }
 
     pub async fn delete(&mut self, key: Bytes) -> Result<i64, Status> {
-        let request = DeleteRangeRequest { key, ..Default::default() };
+        let request = DeleteRangeRequest {
+            key,
+            ..Default::default()
+        };
         let deleted = timeout(CALL_TIMEOUT, self.kv().delete_range(request)).await;
         let deleted = deleted.map_err(|_| Status::deadline_exceeded("no answer"))?;
         deleted.map(|deleted| revision(deleted.into_inner().header))
@@ -330,17 +472,25 @@ impl Client {
     pub async fn hash_kv(&self, revision: i64) -> Result<u32, Status> {
         let mut client = MaintenanceClient::new(self.endpoints[self.at].channel.clone());
         let hashed = timeout(CALL_TIMEOUT, client.hash_kv(HashKvRequest { revision })).await;
-        Ok(hashed.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner().hash)
+        Ok(hashed
+            .map_err(|_| Status::deadline_exceeded("no answer"))??
+            .into_inner()
+            .hash)
     }
 
     async fn revoke(&mut self) {
         if self.leases.is_empty() {
             return;
         }
-        let lease = self.leases.remove(self.rng.random_range(0..self.leases.len()));
+        let lease = self
+            .leases
+            .remove(self.rng.random_range(0..self.leases.len()));
         let mut client = self.lease();
         let revoke = async move { client.lease_revoke(LeaseRevokeRequest { id: lease }).await };
-        self.call(Operation::Revoke { lease }, revoke, |done| Outcome::Done { revision: revision(done.header) }).await;
+        self.call(Operation::Revoke { lease }, revoke, |done| Outcome::Done {
+            revision: revision(done.header),
+        })
+        .await;
     }
 }
 
@@ -359,22 +509,39 @@ fn compare_mod(key: &Bytes, revision: i64) -> Compare {
 }
 
 fn put_op(key: &Bytes, tag: Tag) -> RequestOp {
-    let put = PutRequest { key: key.clone(), value: tag.value(), ..Default::default() };
-    RequestOp { request: Some(Op::RequestPut(put)) }
+    let put = PutRequest {
+        key: key.clone(),
+        value: tag.value(),
+        ..Default::default()
+    };
+    RequestOp {
+        request: Some(Op::RequestPut(put)),
+    }
 }
 
 fn range_op(key: &Bytes) -> RequestOp {
-    RequestOp { request: Some(Op::RequestRange(RangeRequest { key: key.clone(), ..Default::default() })) }
+    RequestOp {
+        request: Some(Op::RequestRange(RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        })),
+    }
 }
 
 /// Classifies a failed call: `Refused` if it certainly had no effect, otherwise `Unknown`.
 fn refused_or_unknown(status: &Status) -> Outcome {
     let text = format!("{:?}: {}", status.code(), status.message());
     let certain = match status.code() {
-        Code::OutOfRange | Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => true,
+        Code::OutOfRange | Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => {
+            true
+        }
         Code::ResourceExhausted => status.message().contains("database space exceeded"),
         Code::Unknown => status.message() == "etcdserver: too many requests",
         _ => false,
     };
-    if certain { Outcome::Refused { text } } else { Outcome::Unknown { text } }
+    if certain {
+        Outcome::Refused { text }
+    } else {
+        Outcome::Unknown { text }
+    }
 }

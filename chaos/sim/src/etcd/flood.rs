@@ -1,8 +1,9 @@
-//! A client that sets a partition table and floods one small partition. The keys of all other clients are in an
-//! essential partition.
+//! A client that sets a partition table and floods one small partition. The keys of all other
+//! clients are in an essential partition.
 //!
-//! Its puts are recorded like all others, so the checker finds a refused put that took effect. Once the faults have
-//! ended, the partition must fill and reopen on every adapter, so no such world passes without a full partition.
+//! Its puts are recorded like all others, so the checker finds a refused put that took effect. Once
+//! the faults have ended, the partition must fill and reopen on every adapter, so no such world
+//! passes without a full partition.
 
 use std::time::Duration;
 
@@ -18,11 +19,13 @@ use super::client::{Client, key};
 use super::history::{CallHistory, Operation, Outcome};
 use crate::cluster::RECOVERY;
 
-/// The newest versions of all flooded keys take half of their quota, so a compaction alone reopens the partition.
+/// The newest versions of all flooded keys take half of their quota, so a compaction alone reopens
+/// the partition.
 const TABLE: &str = "flood 4KiB f/\nclients default essential k/\n";
 const KEYS: u32 = 7;
 const VALUE_BYTES: usize = 200;
-/// The partition takes about 19 puts. This many leave room for a compaction that frees it in between.
+/// The partition takes about 19 puts. This many leave room for a compaction that frees it in
+/// between.
 const ACCEPTED_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(150);
 /// The number of the essential key that this client writes.
@@ -56,7 +59,10 @@ impl Flood {
         }
         let deadline = Instant::now() + RECOVERY;
         while !has_table {
-            ensure!(Instant::now() < deadline, "the partition table cannot be set");
+            ensure!(
+                Instant::now() < deadline,
+                "the partition table cannot be set"
+            );
             has_table = self.set_table().await;
             sleep(PAUSE).await;
         }
@@ -66,8 +72,15 @@ impl Flood {
 
     async fn set_table(&self) -> bool {
         let mut kv = KvClient::new(self.client.endpoints[self.client.at].channel.clone());
-        let put = PutRequest { key: TABLE_KEY.into(), value: TABLE.into(), ..Default::default() };
-        matches!(timeout(Duration::from_secs(2), kv.put(put)).await, Ok(Ok(_)))
+        let put = PutRequest {
+            key: TABLE_KEY.into(),
+            value: TABLE.into(),
+            ..Default::default()
+        };
+        matches!(
+            timeout(Duration::from_secs(2), kv.put(put)).await,
+            Ok(Ok(_))
+        )
     }
 
     async fn put(&mut self) -> Outcome {
@@ -86,7 +99,10 @@ impl Flood {
                     break;
                 }
                 accepted += u32::from(matches!(outcome, Outcome::Done { .. }));
-                ensure!(accepted <= ACCEPTED_MAX && Instant::now() < deadline, "the flooded partition does not fill");
+                ensure!(
+                    accepted <= ACCEPTED_MAX && Instant::now() < deadline,
+                    "the flooded partition does not fill"
+                );
                 sleep(PAUSE / 10).await;
             }
         }
@@ -102,7 +118,10 @@ impl Flood {
             {
                 break;
             }
-            ensure!(Instant::now() < deadline, "a full partition blocks an essential key or a compaction");
+            ensure!(
+                Instant::now() < deadline,
+                "a full partition blocks an essential key or a compaction"
+            );
             sleep(PAUSE).await;
         }
         let deadline = Instant::now() + RECOVERY;
@@ -112,7 +131,10 @@ impl Flood {
                 if let Outcome::Done { .. } = self.put().await {
                     break;
                 }
-                ensure!(Instant::now() < deadline, "the flooded partition does not reopen after a compaction");
+                ensure!(
+                    Instant::now() < deadline,
+                    "the flooded partition does not reopen after a compaction"
+                );
                 sleep(PAUSE * 4).await;
             }
         }
@@ -120,15 +142,22 @@ impl Flood {
     }
 }
 
-/// Checks that no other client than `flooder` was refused for lack of space. A full disk of a node gives the same
-/// error, so a world with that fault is exempt. Returns the number of the flooder's refused puts.
+/// Checks that no other client than `flooder` was refused for lack of space. A full disk of a node
+/// gives the same error, so a world with that fault is exempt. Returns the number of the flooder's
+/// refused puts.
 pub fn check(history: &CallHistory, flooder: u32, has_full_disks: bool) -> usize {
     let mut refused = 0;
-    for call in history.calls().into_iter().filter(|call| is_no_space(&call.outcome)) {
+    for call in history
+        .calls()
+        .into_iter()
+        .filter(|call| is_no_space(&call.outcome))
+    {
         match call.operation {
             Operation::Write(tag) if tag.client == flooder => refused += 1,
             _ if has_full_disks => {}
-            other => history.violated(format!("{other:?} was refused for the sake of another partition")),
+            other => history.violated(format!(
+                "{other:?} was refused for the sake of another partition"
+            )),
         }
     }
     refused

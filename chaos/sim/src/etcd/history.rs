@@ -11,8 +11,8 @@ use proto::mvccpb::KeyValue;
 
 use crate::invariants::Invariants;
 
-/// Identifies a write by its client and a number. The tag is part of the written value, so that the write can be found
-/// in the journal.
+/// Identifies a write by its client and a number. The tag is part of the written value, so that the
+/// write can be found in the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tag {
     pub client: u32,
@@ -26,9 +26,15 @@ impl Tag {
 
     /// The tag at the beginning of a value. Anything may follow it.
     pub fn of(value: &[u8]) -> Option<Tag> {
-        let tag = value.strip_prefix(b"#")?.split(|byte| *byte == b'#').next()?;
+        let tag = value
+            .strip_prefix(b"#")?
+            .split(|byte| *byte == b'#')
+            .next()?;
         let (client, number) = std::str::from_utf8(tag).ok()?.split_once('.')?;
-        Some(Tag { client: client.parse().ok()?, number: number.parse().ok()? })
+        Some(Tag {
+            client: client.parse().ok()?,
+            number: number.parse().ok()?,
+        })
     }
 }
 
@@ -116,8 +122,8 @@ pub struct Call {
     pub called: u64,
     /// When the call ended, in the same order.
     pub answered: u64,
-    /// The adapter process that was called, as (host number, number of starts). `None` if the adapter restarted during
-    /// the call.
+    /// The adapter process that was called, as (host number, number of starts). `None` if the
+    /// adapter restarted during the call.
     pub process: Option<(usize, u32)>,
     pub operation: Operation,
     pub outcome: Outcome,
@@ -129,11 +135,12 @@ pub enum Note {
     /// The watcher requested events from this revision on. 0 means from the current revision.
     Began(i64),
     Created(i64),
-    /// The events of one response, each as (is a deletion, key-value). For a deletion, only the key and the revision
-    /// are set.
+    /// The events of one response, each as (is a deletion, key-value). For a deletion, only the key
+    /// and the revision are set.
     Events(Vec<(bool, KeyValue)>),
     Progress(i64),
-    /// The watch was cancelled, because a compaction to this revision removed revisions that the watcher needed.
+    /// The watch was cancelled, because a compaction to this revision removed revisions that the
+    /// watcher needed.
     Compacted(i64),
 }
 
@@ -145,7 +152,8 @@ pub struct Watched {
     pub notes: Vec<Note>,
 }
 
-/// The record of everything that clients and adapters did in a simulation. Clones share the same record.
+/// The record of everything that clients and adapters did in a simulation. Clones share the same
+/// record.
 #[derive(Clone)]
 pub struct CallHistory {
     pub invariants: Invariants,
@@ -172,7 +180,10 @@ struct Inner {
 
 impl CallHistory {
     pub fn new(invariants: Invariants) -> CallHistory {
-        CallHistory { invariants, inner: Arc::default() }
+        CallHistory {
+            invariants,
+            inner: Arc::default(),
+        }
     }
 
     pub fn violated(&self, why: String) {
@@ -205,9 +216,15 @@ impl CallHistory {
         self.inner.lock().expected.push(reason);
     }
 
-    /// Records that an adapter process exited by itself. That is a violation, unless `allow_exit` allowed the reason.
+    /// Records that an adapter process exited by itself. That is a violation, unless `allow_exit`
+    /// allowed the reason.
     pub fn exited(&self, name: &str, reason: &str) {
-        let expected = self.inner.lock().expected.iter().any(|expected| reason.contains(expected));
+        let expected = self
+            .inner
+            .lock()
+            .expected
+            .iter()
+            .any(|expected| reason.contains(expected));
         if !expected {
             self.violated(format!("{name} exited: {reason}"));
         }
@@ -219,18 +236,32 @@ impl CallHistory {
 
     /// Records the state hash of an adapter that has applied everything below `applied`.
     pub fn record_state(&self, name: &str, applied: Position, hash: u128) {
-        let (other, before) =
-            self.inner.lock().hashes.entry(applied).or_insert_with(|| (name.to_owned(), hash)).clone();
+        let (other, before) = self
+            .inner
+            .lock()
+            .hashes
+            .entry(applied)
+            .or_insert_with(|| (name.to_owned(), hash))
+            .clone();
         if before != hash {
-            self.violated(format!("state hashes differ at {applied}: {name} has {hash:032x}, {other} {before:032x}"));
+            self.violated(format!(
+                "state hashes differ at {applied}: {name} has {hash:032x}, {other} {before:032x}"
+            ));
         }
     }
 
     /// Records a registered checkpoint.
     pub fn record_checkpoint(&self, position: Position, content: u128) {
-        let before = *self.inner.lock().checkpoints.entry(position).or_insert(content);
+        let before = *self
+            .inner
+            .lock()
+            .checkpoints
+            .entry(position)
+            .or_insert(content);
         if before != content {
-            self.violated(format!("content hash at {position} changed from {before:032x} to {content:032x}"));
+            self.violated(format!(
+                "content hash at {position} changed from {before:032x} to {content:032x}"
+            ));
         }
     }
 
@@ -238,14 +269,22 @@ impl CallHistory {
     pub fn record_journal(&self, adapter: &str, journal: &Description) {
         let mut inner = self.inner.lock();
         let opened = inner.opened.entry(adapter.to_owned()).or_default();
-        if opened.last().is_none_or(|last| last.identity() != journal.identity()) {
+        if opened
+            .last()
+            .is_none_or(|last| last.identity() != journal.identity())
+        {
             opened.push(journal.clone());
         }
     }
 
     /// The journals that an adapter has opened, in order.
     pub fn opened(&self, adapter: &str) -> Vec<Description> {
-        self.inner.lock().opened.get(adapter).cloned().unwrap_or_default()
+        self.inner
+            .lock()
+            .opened
+            .get(adapter)
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub fn checkpoints(&self) -> BTreeMap<Position, u128> {

@@ -1,5 +1,5 @@
-//! A keeper is a client that holds one lease and renews it at any adapter that answers. The lease must survive all
-//! faults of the journal. (This is not the keeper thread of `journal-log`.)
+//! A keeper is a client that holds one lease and renews it at any adapter that answers. The lease
+//! must survive all faults of the journal. (This is not the keeper thread of `journal-log`.)
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 use super::client::{Client, key};
 use super::history::Outcome;
 
-/// The TTL of a keeper's lease in seconds. It is long enough for a keeper to try every adapter once or twice before the
-/// lease expires.
+/// The TTL of a keeper's lease in seconds. It is long enough for a keeper to try every adapter once
+/// or twice before the lease expires.
 const TTL: i64 = 15;
 /// Timeout after which a keeper tries another adapter.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -28,7 +28,13 @@ pub async fn keep_eagerly(client: Client, number: u64, ttl: i64, stop: Cancellat
     keep_at(client, number, ttl, INTERVAL / 8, stop).await;
 }
 
-async fn keep_at(mut client: Client, number: u64, ttl: i64, interval: Duration, stop: CancellationToken) {
+async fn keep_at(
+    mut client: Client,
+    number: u64,
+    ttl: i64,
+    interval: Duration,
+    stop: CancellationToken,
+) {
     let lease = loop {
         if stop.is_cancelled() {
             return;
@@ -47,7 +53,9 @@ async fn keep_at(mut client: Client, number: u64, ttl: i64, interval: Duration, 
         for attempt in 0..client.endpoints.len() {
             match timeout(CALL_TIMEOUT, client.keep_alive(lease)).await {
                 Ok(Outcome::KeptAlive { ttl: 0, .. }) => {
-                    client.history.violated(format!("lease {lease} ended although it was kept alive"));
+                    client
+                        .history
+                        .violated(format!("lease {lease} ended although it was kept alive"));
                     return;
                 }
                 Ok(Outcome::KeptAlive { .. }) => break,

@@ -1,9 +1,9 @@
-//! One adapter of the simulation: a machine that keeps the store in memory, and the adapter processes that run on the
-//! machine one after the other.
+//! One adapter of the simulation: a machine that keeps the store in memory, and the adapter
+//! processes that run on the machine one after the other.
 //!
-//! The adapter is the production code. A process stops cleanly, exits by itself, or is killed. A killed process loses
-//! its network at once. Its remaining tasks may still write, but only to a copy of the store that no later process
-//! opens.
+//! The adapter is the production code. A process stops cleanly, exits by itself, or is killed. A
+//! killed process loses its network at once. Its remaining tasks may still write, but only to a
+//! copy of the store that no later process opens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,8 @@ use crate::planted_bugs::PlantedBug;
 use crate::trace::Trace;
 use crate::wire::{EndOf, Host, HostNet, Wire};
 
-/// The wall clock of a machine when an adapter starts, in milliseconds since 1970. Each restart resets the clock to
-/// this value.
+/// The wall clock of a machine when an adapter starts, in milliseconds since 1970. Each restart
+/// resets the clock to this value.
 pub const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
 
 /// How a process is ended from outside.
@@ -105,7 +105,12 @@ pub struct MachineOptions {
 const RESTART: Duration = Duration::from_millis(200);
 
 impl Machine {
-    pub fn new(options: MachineOptions, wire: &Wire, trace: &Trace, history: &CallHistory) -> Arc<Machine> {
+    pub fn new(
+        options: MachineOptions,
+        wire: &Wire,
+        trace: &Trace,
+        history: &CallHistory,
+    ) -> Arc<Machine> {
         let state = State {
             config: config(&options.name, options.host, &options.endpoints),
             rng: StdRng::seed_from_u64(options.seed),
@@ -140,9 +145,13 @@ impl Machine {
         self.changed.notify_one();
     }
 
-    /// Changes the flags for the next start: the nodes' addresses, and `--initial-cluster-state=existing`.
+    /// Changes the flags for the next start: the nodes' addresses, and
+    /// `--initial-cluster-state=existing`.
     pub fn configure(&self, endpoints: &[String], joins_existing: bool) {
-        self.state.lock().config = Config { joins_existing, ..config(&self.name, self.host, endpoints) };
+        self.state.lock().config = Config {
+            joins_existing,
+            ..config(&self.name, self.host, endpoints)
+        };
     }
 
     /// The data directory, and how often the machine has lost it.
@@ -167,10 +176,13 @@ impl Machine {
         self.state.lock().store.memory().lose(at);
     }
 
-    /// Simulates a flush of the storage engine: everything that was written so far will survive a kill of the process.
+    /// Simulates a flush of the storage engine: everything that was written so far will survive a
+    /// kill of the process.
     pub fn flush(&self) {
         let store = self.state.lock().store.memory();
-        Store::memory(store).flush().expect("the ordered map cannot fail");
+        Store::memory(store)
+            .flush()
+            .expect("the ordered map cannot fail");
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -194,7 +206,8 @@ impl Machine {
         loop {
             let enabled = {
                 let mut state = self.state.lock();
-                // No process is running, so there is nothing to end. But `KillEmpty` and `Power` still lose the store.
+                // No process is running, so there is nothing to end. But `KillEmpty` and `Power`
+                // still lose the store.
                 if let Some(end) = state.end_request.take()
                     && matches!(end, End::KillEmpty | End::Power)
                 {
@@ -230,7 +243,8 @@ impl Machine {
             }
             (state.rng.next_u64(), state.starts)
         };
-        self.trace.event(format_args!("{} starts (start {starts})", self.name));
+        self.trace
+            .event(format_args!("{} starts (start {starts})", self.name));
         let started = tokio::select! {
             biased;
             end = self.end_requested() => return self.end_process(end, None).await,
@@ -238,16 +252,18 @@ impl Machine {
         };
         let mut adapter = match started {
             Ok(adapter) => adapter,
-            // While the adapter was starting, the journal was trimmed past the checkpoint that the adapter loaded. The
-            // next start loads a newer checkpoint.
+            // While the adapter was starting, the journal was trimmed past the checkpoint that the
+            // adapter loaded. The next start loads a newer checkpoint.
             Err(error @ AdapterEnd::Gap { .. }) => {
-                self.trace.event(format_args!("{} starts again: {error:#}", self.name));
+                self.trace
+                    .event(format_args!("{} starts again: {error:#}", self.name));
                 self.end_process(End::Kill, None).await;
                 return sleep(RESTART).await;
             }
             Err(error) => return self.exited(format!("{error:#}"), None).await,
         };
-        self.trace.event(format_args!("{} serves (start {starts})", self.name));
+        self.trace
+            .event(format_args!("{} serves (start {starts})", self.name));
         self.record_serving(&adapter, starts);
         let failed = tokio::select! {
             biased;
@@ -265,15 +281,24 @@ impl Machine {
         let wipes = state.wipes;
         let journal = adapter.shared.replica.journal_key;
         state.apply_status = Some(adapter.apply_status());
-        state.served.push(Serving { start, wipes, journal, apply_status: adapter.apply_status() });
+        state.served.push(Serving {
+            start,
+            wipes,
+            journal,
+            apply_status: adapter.apply_status(),
+        });
         if self.bug == Some(PlantedBug::KeptDeleted) {
-            state.store.kept().iter().for_each(|place| drop(state.store.delete_kept(place)));
+            state
+                .store
+                .kept()
+                .iter()
+                .for_each(|place| drop(state.store.delete_kept(place)));
         }
     }
 
-    /// Handles a failure of the adapter as the real program does. If the adapter's journal was replaced or has forked,
-    /// or its store has diverged or is so old that the next entries were trimmed (a gap), the program restarts with a
-    /// new store. After any other failure, it exits.
+    /// Handles a failure of the adapter as the real program does. If the adapter's journal was
+    /// replaced or has forked, or its store has diverged or is so old that the next entries were
+    /// trimmed (a gap), the program restarts with a new store. After any other failure, it exits.
     async fn failed(&self, end: AdapterEnd, adapter: Adapter) {
         let reason = format!("{end:#}");
         match end {
@@ -281,16 +306,20 @@ impl Machine {
                 if matches!(end, AdapterEnd::Forked(_)) {
                     self.trace.counted("fork", &self.name);
                 }
-                self.trace.event(format_args!("{} restarts: {reason}", self.name));
+                self.trace
+                    .event(format_args!("{} restarts: {reason}", self.name));
                 let config = self.state.lock().config.clone();
                 return match adapter.replace_store(&config, end).await {
                     Ok(()) => self.end_process(End::Kill, None).await,
                     Err(end) => self.exited(format!("{end:#}"), None).await,
                 };
             }
-            AdapterEnd::Gap { .. } => self.trace.event(format_args!("{} restarts after a gap: {reason}", self.name)),
+            AdapterEnd::Gap { .. } => self
+                .trace
+                .event(format_args!("{} restarts after a gap: {reason}", self.name)),
             AdapterEnd::Diverged { .. } => {
-                self.trace.event(format_args!("{} drops its store: {reason}", self.name));
+                self.trace
+                    .event(format_args!("{} drops its store: {reason}", self.name));
                 self.history.exited(&self.name, &reason);
                 let mut state = self.state.lock();
                 state.exits.push(reason);
@@ -309,7 +338,8 @@ impl Machine {
 
     /// Handles a process that exited by itself.
     async fn exited(&self, reason: String, adapter: Option<Adapter>) {
-        self.trace.event(format_args!("{} exits: {reason}", self.name));
+        self.trace
+            .event(format_args!("{} exits: {reason}", self.name));
         self.history.exited(&self.name, &reason);
         self.state.lock().exits.push(reason);
         self.end_process(End::Kill, adapter).await;
@@ -317,7 +347,8 @@ impl Machine {
     }
 
     async fn end_process(&self, end: End, adapter: Option<Adapter>) {
-        self.trace.event(format_args!("{} ends: {end:?}", self.name));
+        self.trace
+            .event(format_args!("{} ends: {end:?}", self.name));
         if end == End::Stop
             && let Some(adapter) = adapter
         {
@@ -331,9 +362,17 @@ impl Machine {
         }
     }
 
-    /// Disconnects the old process from the network and from the store, so that its remaining tasks have no effect.
+    /// Disconnects the old process from the network and from the store, so that its remaining tasks
+    /// have no effect.
     fn cut_off(&self, end: End) {
-        self.wire.end(self.host, if end == End::Power { EndOf::Power } else { EndOf::Process });
+        self.wire.end(
+            self.host,
+            if end == End::Power {
+                EndOf::Power
+            } else {
+                EndOf::Process
+            },
+        );
         let mut state = self.state.lock();
         state.apply_status = None;
         state.wipes += u32::from(matches!(end, End::KillEmpty | End::Power));
@@ -371,15 +410,22 @@ impl Machine {
         let began = Instant::now();
         let env = Env {
             connector: Some(Arc::new(net)),
-            wrap_journal: Some(Arc::new(move |journal: Arc<dyn Journal>| -> Arc<dyn Journal> {
-                Arc::new(JournalProbe::new(journal, name.clone(), history.clone(), bug, uploads.clone()))
-            })),
+            wrap_journal: Some(Arc::new(
+                move |journal: Arc<dyn Journal>| -> Arc<dyn Journal> {
+                    Arc::new(JournalProbe::new(
+                        journal,
+                        name.clone(),
+                        history.clone(),
+                        bug,
+                        uploads.clone(),
+                    ))
+                },
+            )),
             data_directory: Some(self.state.lock().store.clone()),
             random: Random::new(move || rng.lock().next_u64()),
-            wall_clock: self
-                .clock
-                .clone()
-                .unwrap_or_else(|| WallClock::new(move || WALL_CLOCK_MS + began.elapsed().as_millis() as u64)),
+            wall_clock: self.clock.clone().unwrap_or_else(|| {
+                WallClock::new(move || WALL_CLOCK_MS + began.elapsed().as_millis() as u64)
+            }),
             drive: Drive::Tasks,
             ..Env::default()
         };
@@ -400,21 +446,24 @@ fn config(name: &str, host: Host, endpoints: &[String]) -> Config {
         "--max-request-bytes=131072".to_owned(),
         "--serving-threads=0".to_owned(),
         "--watch-progress-notify-interval=700ms".to_owned(),
-        // A small threshold gives several checkpoints per simulation, so that adapters start from them and the journal
-        // is trimmed.
+        // A small threshold gives several checkpoints per simulation, so that adapters start from
+        // them and the journal is trimmed.
         "--checkpoint-tail-bytes=20000".to_owned(),
     ];
     let config = Config::load(flags, Default::default())
         .unwrap_or_else(|error| panic!("the simulation's flags are invalid: {error}"));
-    // Another adapter takes over an upload that has been idle for `checkpoint_idle`. Keep that time short, so that the
-    // takeover happens while faults are still being injected.
+    // Another adapter takes over an upload that has been idle for `checkpoint_idle`. Keep that time
+    // short, so that the takeover happens while faults are still being injected.
     Config {
         forget_after: Duration::from_secs(1),
         checkpoint_every: Duration::from_secs(1),
         checkpoint_idle: Duration::from_secs(10),
-        // The third adapter is a member of the program `etcd` after the growth into a separate journal. Its `Hello`
-        // names a node, which has left.
-        node: (name == "a3").then_some(OwnNode { id: proto::NodeId(host.0.into()), is_retiring: true }),
+        // The third adapter is a member of the program `etcd` after the growth into a separate
+        // journal. Its `Hello` names a node, which has left.
+        node: (name == "a3").then_some(OwnNode {
+            id: proto::NodeId(host.0.into()),
+            is_retiring: true,
+        }),
         ..config
     }
 }

@@ -1,9 +1,9 @@
-//! A probe between an adapter and its journal. It checks what the adapter proposes against what the adapter has
-//! received, and can inject bugs.
+//! A probe between an adapter and its journal. It checks what the adapter proposes against what the
+//! adapter has received, and can inject bugs.
 //!
-//! Lease expiry is checked here, because only the probe knows both of the times involved: when the adapter process
-//! received a renewal, and when it proposed the expiry. The probe also reports each step of a checkpoint upload to
-//! [`Uploads`], which may pause the upload there.
+//! Lease expiry is checked here, because only the probe knows both of the times involved: when the
+//! adapter process received a renewal, and when it proposed the expiry. The probe also reports each
+//! step of a checkpoint upload to [`Uploads`], which may pause the upload there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{self, Command};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, ReadJournal, Registered, Run, Tail, TailEntry,
-    TailStream, Ticket,
+    AppendError, Appender, Description, Entry, Error, Journal, ReadJournal, Registered, Run, Tail,
+    TailEntry, TailStream, Ticket,
 };
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
@@ -70,30 +70,35 @@ struct State {
     ttls: BTreeMap<i64, Duration>,
     /// The newest term from which this process received an entry.
     term: u64,
-    /// When this process received the first entry from the journal's newest leader. `None` until the leader changes
-    /// after the process has received an entry of its own. Earlier changes do not matter, because the adapter's lease
-    /// clock starts only with that entry.
+    /// When this process received the first entry from the journal's newest leader. `None` until
+    /// the leader changes after the process has received an entry of its own. Earlier changes do
+    /// not matter, because the adapter's lease clock starts only with that entry.
     leader_changed_at: Option<Instant>,
-    /// The producer and sequence number of each proposed entry, to recognise entries that are sent again.
+    /// The producer and sequence number of each proposed entry, to recognise entries that are sent
+    /// again.
     proposed: BTreeSet<(Position, u64)>,
     /// For `PlantedBug::Renumbered`: the last sequence number given to an entry, by producer.
     renumbered: BTreeMap<Position, u64>,
-    /// For `PlantedBug::UnaskedTail`: the tail up to which this process has received the journal. `None` until it has
-    /// received an entry of its own.
+    /// For `PlantedBug::UnaskedTail`: the tail up to which this process has received the journal.
+    /// `None` until it has received an entry of its own.
     received_to: Option<Tail>,
-    /// For `PlantedBug::LostEntry`: counts down the received entries. The entry that brings it to 0 is dropped.
+    /// For `PlantedBug::LostEntry`: counts down the received entries. The entry that brings it to 0
+    /// is dropped.
     until_lost: u32,
     /// The content hashes that this process has reported, by the position of the marker.
     contents: BTreeMap<Position, u128>,
 }
 
-/// The longest time between an adapter's decision to expire a lease and the sending of that proposal.
+/// The longest time between an adapter's decision to expire a lease and the sending of that
+/// proposal.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(2);
-/// If a process receives none of its own entries for longer than this, that gap must not count towards a lease's TTL.
+/// If a process receives none of its own entries for longer than this, that gap must not count
+/// towards a lease's TTL.
 ///
-/// The adapter's lease clock stops when the last applied entry of its own is 2 s old. The adapter checks that age every
-/// 0.1 s. This value is the sum of the two, plus a margin of 0.5 s. A lease whose TTL ran out before the gap still
-/// expires, but the adapter may delay proposing that expiry for as long as its lease clock is stopped.
+/// The adapter's lease clock stops when the last applied entry of its own is 2 s old. The adapter
+/// checks that age every 0.1 s. This value is the sum of the two, plus a margin of 0.5 s. A lease
+/// whose TTL ran out before the gap still expires, but the adapter may delay proposing that expiry
+/// for as long as its lease clock is stopped.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(2600);
 
 impl JournalProbe {
@@ -118,8 +123,18 @@ impl JournalProbe {
             until_lost: 60,
             contents: BTreeMap::new(),
         };
-        let checks = Arc::new(EntryChecks { name, history, bug, state: Mutex::new(state) });
-        JournalProbe { journal, checks, bug, uploads }
+        let checks = Arc::new(EntryChecks {
+            name,
+            history,
+            bug,
+            state: Mutex::new(state),
+        });
+        JournalProbe {
+            journal,
+            checks,
+            bug,
+            uploads,
+        }
     }
 
     /// The name of the adapter, without the number of the process.
@@ -133,12 +148,15 @@ impl ReadJournal for JournalProbe {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let checks = self.checks.clone();
         let tail = self.journal.tail(from).await?;
-        Ok(tail.map(move |run| run.map(|run| checks.record_run(run))).boxed())
+        Ok(tail
+            .map(move |run| run.map(|run| checks.record_run(run)))
+            .boxed())
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
         if self.bug == Some(PlantedBug::UnaskedTail) {
-            // The planted bug: treat the entries that this process has received as the whole journal.
+            // The planted bug: treat the entries that this process has received as the whole
+            // journal.
             let to = self.checks.state.lock().received_to;
             if let Some(tail) = to {
                 // Without a delay the adapter would check again in a busy loop.
@@ -151,7 +169,9 @@ impl ReadJournal for JournalProbe {
 
     async fn describe(&self) -> Result<Description, Error> {
         let description = self.journal.describe().await?;
-        self.checks.history.record_journal(self.adapter(), &description);
+        self.checks
+            .history
+            .record_journal(self.adapter(), &description);
         Ok(description)
     }
 
@@ -168,7 +188,10 @@ impl Journal for JournalProbe {
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
         let appender = self.journal.appender().await?;
-        Ok(Box::new(AppendProbe { appender, checks: self.checks.clone() }))
+        Ok(Box::new(AppendProbe {
+            appender,
+            checks: self.checks.clone(),
+        }))
     }
 
     async fn appender_at(&self, _: Position) -> Result<Box<dyn Appender>, Error> {
@@ -179,7 +202,11 @@ impl Journal for JournalProbe {
         self.journal.trim(before).await
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
+    async fn begin_checkpoint(
+        &self,
+        replaces: Option<JournalId>,
+        bytes_max: u64,
+    ) -> Result<JournalId, Error> {
         self.uploads.pass(self.adapter(), Step::Begin).await;
         let begun = self.journal.begin_checkpoint(replaces, bytes_max).await;
         if begun.is_ok() {
@@ -235,7 +262,12 @@ impl Journal for PiecesProbe {
         let appender = self.journal.appender().await?;
         let adapter = self.adapter.clone();
         let uploads = self.uploads.clone();
-        Ok(Box::new(UploadProbe { appender, adapter, uploads, sent: AtomicU32::new(0) }))
+        Ok(Box::new(UploadProbe {
+            appender,
+            adapter,
+            uploads,
+            sent: AtomicU32::new(0),
+        }))
     }
 
     async fn appender_at(&self, _: Position) -> Result<Box<dyn Appender>, Error> {
@@ -246,7 +278,11 @@ impl Journal for PiecesProbe {
         self.journal.trim(before).await
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
+    async fn begin_checkpoint(
+        &self,
+        replaces: Option<JournalId>,
+        bytes_max: u64,
+    ) -> Result<JournalId, Error> {
         self.journal.begin_checkpoint(replaces, bytes_max).await
     }
 
@@ -265,7 +301,12 @@ impl Appender for UploadProbe {
         let mut tickets = Vec::new();
         for piece in pieces {
             let is_last = Manifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
-            self.uploads.pass(&self.adapter, Step::Piece(self.sent.fetch_add(1, Ordering::Relaxed))).await;
+            self.uploads
+                .pass(
+                    &self.adapter,
+                    Step::Piece(self.sent.fetch_add(1, Ordering::Relaxed)),
+                )
+                .await;
             tickets.extend(self.appender.append(vec![piece]).await);
             if let Some(last) = tickets.pop_if(|_| is_last) {
                 let appended = last.await;
@@ -293,7 +334,10 @@ struct AppendProbe {
 #[async_trait]
 impl Appender for AppendProbe {
     async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
-        let entries = entries.into_iter().map(|entry| self.checks.check_sent(entry)).collect();
+        let entries = entries
+            .into_iter()
+            .map(|entry| self.checks.check_sent(entry))
+            .collect();
         self.appender.append(entries).await
     }
 
@@ -306,7 +350,10 @@ impl EntryChecks {
     /// Checks an entry that the adapter sends.
     fn check_sent(&self, entry: Entry) -> Entry {
         let Ok(mut body) = command::decode(entry.payload.clone()) else {
-            self.history.violated(format!("{} sends an entry that cannot be decoded", self.name));
+            self.history.violated(format!(
+                "{} sends an entry that cannot be decoded",
+                self.name
+            ));
             return entry;
         };
         let mut state = self.state.lock();
@@ -316,14 +363,25 @@ impl EntryChecks {
         }
         let first = state.proposed.insert((body.producer, body.seq));
         for command in body.commands.iter().filter(|_| first) {
-            let Command::Expire { lease, renewed_at } = command else { continue };
-            let Some(ttl) = state.ttls.get(lease).copied() else { continue };
-            let since = state.received_at.get(renewed_at).copied().unwrap_or(state.began);
+            let Command::Expire { lease, renewed_at } = command else {
+                continue;
+            };
+            let Some(ttl) = state.ttls.get(lease).copied() else {
+                continue;
+            };
+            let since = state
+                .received_at
+                .get(renewed_at)
+                .copied()
+                .unwrap_or(state.began);
             let now = Instant::now();
-            // Compute how much of the time since the renewal counts towards the TTL. Leave out each long gap in which
-            // this process received none of its own entries, because renewals may have been lost during such a gap.
+            // Compute how much of the time since the renewal counts towards the TTL. Leave out each
+            // long gap in which this process received none of its own entries, because renewals may
+            // have been lost during such a gap.
             let times = || state.own_received_at.iter().copied().chain([now]);
-            let gaps = times().zip(times().skip(1)).filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
+            let gaps = times()
+                .zip(times().skip(1))
+                .filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
             let mut counted = now - since;
             let mut resumed = None;
             for (from, to) in gaps {
@@ -337,15 +395,21 @@ impl EntryChecks {
                     now - since
                 ));
             }
-            // No lease may expire for a period of `GRACE` after such a gap has ended or the journal's leader has
-            // changed. The check skips the first `PROPOSAL_DELAY` of that period, because the adapter may still send an
-            // expiry that it decided on before the period began.
+            // No lease may expire for a period of `GRACE` after such a gap has ended or the
+            // journal's leader has changed. The check skips the first `PROPOSAL_DELAY` of that
+            // period, because the adapter may still send an expiry that it decided on before the
+            // period began.
             for (ended, what) in [
                 (resumed, "its entries were committed again"),
                 (state.leader_changed_at, "another leader's first entry"),
             ] {
-                if let Some(since) = ended.map(|at| now - at).filter(|since| (PROPOSAL_DELAY..GRACE).contains(since)) {
-                    violations.push(format!("proposed the expiry of lease {lease} {since:?} after {what}"));
+                if let Some(since) = ended
+                    .map(|at| now - at)
+                    .filter(|since| (PROPOSAL_DELAY..GRACE).contains(since))
+                {
+                    violations.push(format!(
+                        "proposed the expiry of lease {lease} {since:?} after {what}"
+                    ));
                 }
             }
         }
@@ -359,10 +423,15 @@ impl EntryChecks {
             let number = state.renumbered.entry(body.producer).or_default();
             *number += 1;
             body.seq = *number;
-            sent = Entry { urgent: sent.urgent, ..Entry::new(command::encode(&body)) };
+            sent = Entry {
+                urgent: sent.urgent,
+                ..Entry::new(command::encode(&body))
+            };
         }
         drop(state);
-        violations.into_iter().for_each(|why| self.history.violated(format!("{}: {why}", self.name)));
+        violations
+            .into_iter()
+            .for_each(|why| self.history.violated(format!("{}: {why}", self.name)));
         sent
     }
 
@@ -371,28 +440,39 @@ impl EntryChecks {
         let now = Instant::now();
         let mut state = self.state.lock();
         if run.term > state.term {
-            // A new term means a new leader. Ignore the change if the process has not received an entry of its own yet,
-            // because its lease clock starts only with that entry, and then gives every lease its full TTL.
+            // A new term means a new leader. Ignore the change if the process has not received an
+            // entry of its own yet, because its lease clock starts only with that entry, and then
+            // gives every lease its full TTL.
             state.leader_changed_at = (!state.own_received_at.is_empty()).then_some(now);
             state.term = run.term;
         }
         for entry in &run.entries {
-            let Ok(body) = command::decode(entry.payload.clone()) else { continue };
+            let Ok(body) = command::decode(entry.payload.clone()) else {
+                continue;
+            };
             state.received_at.entry(entry.position).or_insert(now);
             if state.own_producers.contains(&body.producer) {
                 state.own_received_at.push(now);
             }
             for command in &body.commands {
                 if let Command::LeaseGrant { id, ttl } = command {
-                    state.ttls.insert(*id, Duration::from_secs(u64::try_from(*ttl).unwrap_or(0)));
+                    state
+                        .ttls
+                        .insert(*id, Duration::from_secs(u64::try_from(*ttl).unwrap_or(0)));
                 }
             }
         }
         if !state.own_received_at.is_empty() {
-            state.received_to = Some(Tail { start: Position(1), tail: run.to, term: run.term });
+            state.received_to = Some(Tail {
+                start: Position(1),
+                tail: run.to,
+                term: run.term,
+            });
         }
         if self.bug == Some(PlantedBug::ContentUnchecked) {
-            run.entries.iter_mut().for_each(|entry| state.replace_content_hashes(entry));
+            run.entries
+                .iter_mut()
+                .for_each(|entry| state.replace_content_hashes(entry));
         }
         if self.bug == Some(PlantedBug::LostEntry) && self.name.starts_with("a1/") {
             run.entries.retain(|_| {
@@ -405,13 +485,18 @@ impl EntryChecks {
 }
 
 impl State {
-    /// For `PlantedBug::ContentUnchecked`: if the entry reports another adapter's content hash, replaces that hash with
-    /// this process's hash for the same marker. The adapter then never sees a disagreement.
+    /// For `PlantedBug::ContentUnchecked`: if the entry reports another adapter's content hash,
+    /// replaces that hash with this process's hash for the same marker. The adapter then never sees
+    /// a disagreement.
     fn replace_content_hashes(&self, entry: &mut TailEntry) {
-        let Ok(mut body) = command::decode(entry.payload.clone()) else { return };
+        let Ok(mut body) = command::decode(entry.payload.clone()) else {
+            return;
+        };
         let mut changed = false;
         for command in &mut body.commands {
-            let Some(Note::Content { marker, hash }) = Note::read(command) else { continue };
+            let Some(Note::Content { marker, hash }) = Note::read(command) else {
+                continue;
+            };
             if let Some(own) = self.contents.get(&marker).filter(|own| **own != hash) {
                 *command = Note::Content { marker, hash: *own }.command();
                 changed = true;

@@ -1,11 +1,13 @@
-//! The reference state machine: it replays the journal without any fault, and records the state after every entry,
-//! every version of every key, and the effect of every write.
+//! The reference state machine: it replays the journal without any fault, and records the state
+//! after every entry, every version of every key, and the effect of every write.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use etcd_state::command::{self, Command, EntryBody, Op};
-use etcd_state::mvcc::{self, Answer, At, ContentHash, HashKv, Outcome, Reply, Row, State, ValueLost, Values};
+use etcd_state::mvcc::{
+    self, Answer, At, ContentHash, HashKv, Outcome, Reply, Row, State, ValueLost, Values,
+};
 use proto::Position;
 use proto::mvccpb::KeyValue;
 
@@ -30,14 +32,16 @@ pub struct Reference {
     /// The revisions of all compactions.
     pub compactions: Vec<i64>,
     pub granted: BTreeMap<i64, i64>,
-    /// For each lease that ended: the position of the entry that ended it, and whether it expired (`true`) or was
-    /// revoked.
+    /// For each lease that ended: the position of the entry that ended it, and whether it expired
+    /// (`true`) or was revoked.
     pub ended: BTreeMap<i64, (Position, bool)>,
     /// The number of adapters' entries that took effect.
     pub taken: usize,
-    /// The number of adapters' entries that had no effect, for example because they were duplicates.
+    /// The number of adapters' entries that had no effect, for example because they were
+    /// duplicates.
     pub skipped: usize,
-    /// The state hashes that adapters reported, each with the position up to which the adapter had applied the journal.
+    /// The state hashes that adapters reported, each with the position up to which the adapter had
+    /// applied the journal.
     pub reports: Vec<(Position, u128)>,
     /// The content hash at each checkpoint's marker entry, by position.
     pub contents: BTreeMap<Position, u128>,
@@ -49,7 +53,10 @@ impl Values for Past<'_> {
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
         let value = |at: &At| match self.0.get(at) {
             Some(row) => Ok(row.value.clone()),
-            None => Err(ValueLost { at: *at, why: "the reference has no such row".into() }),
+            None => Err(ValueLost {
+                at: *at,
+                why: "the reference has no such row".into(),
+            }),
         };
         places.iter().map(value).collect()
     }
@@ -74,17 +81,25 @@ impl Reference {
         }
     }
 
-    /// Builds the reference by applying `entries`. `checkpoints` lists the positions at which to record the content
-    /// hash.
-    pub fn of(cluster: u64, entries: &[(Position, Bytes)], checkpoints: &[Position]) -> anyhow::Result<Reference> {
+    /// Builds the reference by applying `entries`. `checkpoints` lists the positions at which to
+    /// record the content hash.
+    pub fn of(
+        cluster: u64,
+        entries: &[(Position, Bytes)],
+        checkpoints: &[Position],
+    ) -> anyhow::Result<Reference> {
         let mut reference = Reference::beginning_with(State::new(cluster), Vec::new());
         reference.hashes.insert(Position(0), reference.state.hash());
         for (position, payload) in entries {
             // Like an adapter, skip entries that cannot be decoded.
-            let Ok(body) = command::decode(payload.clone()) else { continue };
+            let Ok(body) = command::decode(payload.clone()) else {
+                continue;
+            };
             reference.take(*position, &body)?;
             if checkpoints.contains(position) {
-                reference.contents.insert(*position, ContentHash::of(&reference.state));
+                reference
+                    .contents
+                    .insert(*position, ContentHash::of(&reference.state));
             }
         }
         Ok(reference)
@@ -99,9 +114,16 @@ impl Reference {
             return Ok(());
         }
         self.taken += 1;
-        self.reports.extend(body.status_report.iter().map(|status_report| (status_report.applied, status_report.hash)));
+        self.reports.extend(
+            body.status_report
+                .iter()
+                .map(|status_report| (status_report.applied, status_report.hash)),
+        );
         for row in applied.changes {
-            self.by_key.entry(Bytes::copy_from_slice(&row.key)).or_default().push(row.at);
+            self.by_key
+                .entry(Bytes::copy_from_slice(&row.key))
+                .or_default()
+                .push(row.at);
             self.rows.insert(row.at, row);
         }
         for (command, reply) in body.commands.iter().zip(applied.replies) {
@@ -110,22 +132,28 @@ impl Reference {
             match (command, &reply.result) {
                 (Command::Compact { revision }, Ok(_)) => self.compactions.push(*revision),
                 (Command::LeaseGrant { id, ttl }, Ok(_)) => drop(self.granted.insert(*id, *ttl)),
-                (Command::LeaseRevoke { id }, Ok(_)) => drop(self.ended.insert(*id, (position, false))),
+                (Command::LeaseRevoke { id }, Ok(_)) => {
+                    drop(self.ended.insert(*id, (position, false)))
+                }
                 (Command::Expire { lease, .. }, Ok(Answer::Expire { expired: true })) => {
                     self.ended.insert(*lease, (position, true));
                 }
                 _ => {}
             }
             if let Some(tag) = tag_of(command) {
-                self.effects.entry(tag).or_default().push(Effect { position, reply, changed });
+                self.effects.entry(tag).or_default().push(Effect {
+                    position,
+                    reply,
+                    changed,
+                });
             }
         }
         Ok(())
     }
 
-    /// The state hash after all entries below the position `applied`. Returns `None` if `applied` is beyond the last
-    /// replayed entry. That can happen because adapters keep writing after the simulation has read the journal for this
-    /// replay.
+    /// The state hash after all entries below the position `applied`. Returns `None` if `applied`
+    /// is beyond the last replayed entry. That can happen because adapters keep writing after the
+    /// simulation has read the journal for this replay.
     pub fn hash_at(&self, applied: Position) -> Option<u128> {
         let (end, _) = self.hashes.last_key_value()?;
         let (_, hash) = self.hashes.range(..=applied).next_back()?;
@@ -146,7 +174,9 @@ impl Reference {
                 break;
             }
             let newest = places.partition_point(|at| at.main <= revision);
-            let Some(at) = newest.checked_sub(1).and_then(|last| places.get(last)) else { continue };
+            let Some(at) = newest.checked_sub(1).and_then(|last| places.get(last)) else {
+                continue;
+            };
             let row = &self.rows[at];
             if !row.is_tombstone() {
                 found.push(key_value(row));
@@ -157,7 +187,10 @@ impl Reference {
 
     /// All versions of these keys.
     pub fn history(&self, key: &[u8], range_end: &[u8]) -> Vec<&Row> {
-        self.rows.values().filter(|row| within(&row.key, key, range_end)).collect()
+        self.rows
+            .values()
+            .filter(|row| within(&row.key, key, range_end))
+            .collect()
     }
 }
 
@@ -183,10 +216,14 @@ pub fn key_value(row: &Row) -> KeyValue {
 fn tag_of(command: &Command) -> Option<Tag> {
     match command {
         Command::Put(put) => Tag::of(&put.value),
-        Command::Txn(txn) => txn.success.iter().chain(&txn.failure).find_map(|op| match op {
-            Op::Put(put) => Tag::of(&put.value),
-            _ => None,
-        }),
+        Command::Txn(txn) => txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .find_map(|op| match op {
+                Op::Put(put) => Tag::of(&put.value),
+                _ => None,
+            }),
         _ => None,
     }
 }

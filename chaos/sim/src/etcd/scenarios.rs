@@ -1,5 +1,5 @@
-//! Scripted scenarios with adapters. The seed decides the rest: how long operations take, and how concurrent operations
-//! interleave. The checks are the same as in every simulation.
+//! Scripted scenarios with adapters. The seed decides the rest: how long operations take, and how
+//! concurrent operations interleave. The checks are the same as in every simulation.
 
 use std::time::Duration;
 
@@ -19,17 +19,18 @@ use crate::wire::Host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// An adapter's append stream breaks while an entry is in flight. While the adapter resends the entry, a second
-    /// adapter accepts a write. A read at the first adapter must then return that write.
+    /// An adapter's append stream breaks while an entry is in flight. While the adapter resends the
+    /// entry, a second adapter accepts a write. A read at the first adapter must then return that
+    /// write.
     RideOnResent,
-    /// An adapter loses power with entries in flight, and an adapter on another machine takes its name. Then the old
-    /// entries reach the journal.
+    /// An adapter loses power with entries in flight, and an adapter on another machine takes its
+    /// name. Then the old entries reach the journal.
     LateStream,
-    /// One client compacts. Meanwhile, other clients read paginated lists at a fixed revision, and watchers follow old
-    /// revisions.
+    /// One client compacts. Meanwhile, other clients read paginated lists at a fixed revision, and
+    /// watchers follow old revisions.
     CompactionUnderPage,
-    /// The journal is unavailable for longer than a lease's TTL while the lease's owner keeps trying to renew
-    /// it.
+    /// The journal is unavailable for longer than a lease's TTL while the lease's owner keeps
+    /// trying to renew it.
     RenewalInOutage,
     /// A second adapter starts under the same name as a running adapter.
     SameName,
@@ -54,7 +55,12 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub async fn run(self, cluster: &mut TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+    pub async fn run(
+        self,
+        cluster: &mut TestCluster,
+        adapters: &mut Adapters,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<()> {
         match self {
             Scenario::RideOnResent => ride_on_resent(cluster, adapters, rng).await,
             Scenario::LateStream => late_stream(cluster, adapters, rng).await,
@@ -74,7 +80,10 @@ impl Scenario {
 
 /// The leader of the adapters' journal.
 fn leader(cluster: &TestCluster, adapters: &Adapters) -> anyhow::Result<Host> {
-    cluster.world.leader(adapters.journal.id().0).context("the adapters' journal has no leader")
+    cluster
+        .world
+        .leader(adapters.journal.id().0)
+        .context("the adapters' journal has no leader")
 }
 
 async fn full_partition(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
@@ -86,7 +95,11 @@ async fn full_partition(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Re
     Ok(())
 }
 
-async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+async fn ride_on_resent(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
     let wire = &cluster.world.wire;
     let first = adapters.machines[0].host;
     for round in 0..15 {
@@ -101,10 +114,14 @@ async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
                 client.put(key(1), 0).await;
             });
         }
-        // Cut one direction of the link between the first adapter and the leader. The adapter's entries may or may not
-        // reach the leader, and the adapter does not learn their outcome.
+        // Cut one direction of the link between the first adapter and the leader. The adapter's
+        // entries may or may not reach the leader, and the adapter does not learn their outcome.
         sleep(ms(rng.random_range(0..5))).await;
-        let link = if rng.random_bool(0.7) { (leader, first) } else { (first, leader) };
+        let link = if rng.random_bool(0.7) {
+            (leader, first)
+        } else {
+            (first, leader)
+        };
         wire.cut(link.0, link.1);
         sleep(ms(rng.random_range(0..10))).await;
         let mut other = adapters.client(100 + 10 * round + 5);
@@ -131,12 +148,16 @@ async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
     Ok(())
 }
 
-async fn late_stream(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+async fn late_stream(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
     let wire = cluster.world.wire.clone();
     let old = adapters.machines[0].clone();
     let leader = leader(cluster, adapters)?;
-    // A cut link holds data back instead of dropping it. So what the old adapter sends from now on reaches the leader
-    // only when the link is restored below.
+    // A cut link holds data back instead of dropping it. So what the old adapter sends from now on
+    // reaches the leader only when the link is restored below.
     wire.cut(old.host, leader);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..3 {
@@ -189,9 +210,15 @@ async fn compaction_under_page(adapters: &mut Adapters, rng: &mut StdRng) -> any
                 let revision = client.history.newest() - i64::from(reader % 2) * 10;
                 let (mut from, end) = all();
                 loop {
-                    let outcome = client.page(from.clone(), end.clone(), revision.max(1), 4).await;
-                    let Outcome::Found { kvs, .. } = outcome else { break };
-                    let Some(last) = kvs.last().filter(|_| kvs.len() == 4) else { break };
+                    let outcome = client
+                        .page(from.clone(), end.clone(), revision.max(1), 4)
+                        .await;
+                    let Outcome::Found { kvs, .. } = outcome else {
+                        break;
+                    };
+                    let Some(last) = kvs.last().filter(|_| kvs.len() == 4) else {
+                        break;
+                    };
                     from = [&last.key[..], &[0]].concat().into();
                 }
             }
@@ -201,13 +228,17 @@ async fn compaction_under_page(adapters: &mut Adapters, rng: &mut StdRng) -> any
     for _ in 0..rng.random_range(3..10) {
         sleep(ms(rng.random_range(5..400))).await;
         compactor.use_endpoint(rng.random_range(0..2));
-        let kept = *[0, 0, 1, 5].get(rng.random_range(0..4)).expect("index below four");
+        let kept = *[0, 0, 1, 5]
+            .get(rng.random_range(0..4))
+            .expect("index below four");
         let to = compactor.history.newest() - kept;
         compactor.compact_at(to).await;
     }
-    timeout(RECOVERY, async { while readers.join_next().await.is_some() {} })
-        .await
-        .context("a reader does not finish")?;
+    timeout(RECOVERY, async {
+        while readers.join_next().await.is_some() {}
+    })
+    .await
+    .context("a reader does not finish")?;
     // Wait until the compacted revisions have been removed from the store.
     sleep(Duration::from_secs(15)).await;
     writer.put(key(0), 0).await;
@@ -215,40 +246,78 @@ async fn compaction_under_page(adapters: &mut Adapters, rng: &mut StdRng) -> any
     Ok(())
 }
 
-async fn renewal_in_outage(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+async fn renewal_in_outage(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
     let ttl = rng.random_range(3..6);
     for number in 0..3 {
         let client = adapters.client(700 + number);
-        adapters.keep(keeper::keep_eagerly(client, u64::from(number), ttl, adapters.keepers_stop()));
+        adapters.keep(keeper::keep_eagerly(
+            client,
+            u64::from(number),
+            ttl,
+            adapters.keepers_stop(),
+        ));
     }
-    let nodes: Vec<Host> = cluster.world.nodes[..3].iter().map(|node| node.host).collect();
-    let hosts: Vec<Host> = adapters.machines.iter().map(|machine| machine.host).collect();
+    let nodes: Vec<Host> = cluster.world.nodes[..3]
+        .iter()
+        .map(|node| node.host)
+        .collect();
+    let hosts: Vec<Host> = adapters
+        .machines
+        .iter()
+        .map(|machine| machine.host)
+        .collect();
     for _ in 0..3 {
         sleep(ms(rng.random_range(1000..6000))).await;
         let outage = Duration::from_secs(ttl as u64).mul_f64(rng.random_range(0.3..3.0));
         match rng.random_range(0..3) {
             0 => {
-                cluster.world.trace.event(format_args!("all nodes without power for {outage:?}"));
+                cluster
+                    .world
+                    .trace
+                    .event(format_args!("all nodes without power for {outage:?}"));
                 for node in &cluster.world.nodes[..3] {
                     node.set_enabled(false);
                     node.end(crate::node::End::Power, "an outage");
                 }
                 sleep(outage).await;
-                cluster.world.nodes[..3].iter().for_each(|node| node.set_enabled(true));
+                cluster.world.nodes[..3]
+                    .iter()
+                    .for_each(|node| node.set_enabled(true));
             }
             1 => {
-                cluster.world.trace.event(format_args!("adapters cut off from all nodes for {outage:?}"));
-                let links = || nodes.iter().flat_map(|node| hosts.iter().map(move |adapter| (*adapter, *node)));
+                cluster.world.trace.event(format_args!(
+                    "adapters cut off from all nodes for {outage:?}"
+                ));
+                let links = || {
+                    nodes
+                        .iter()
+                        .flat_map(|node| hosts.iter().map(move |adapter| (*adapter, *node)))
+                };
                 links().for_each(|(adapter, node)| cluster.world.wire.cut(adapter, node));
                 sleep(outage).await;
                 links().for_each(|(adapter, node)| cluster.world.wire.restore_link(adapter, node));
             }
             _ => {
-                cluster.world.trace.event(format_args!("all links between nodes cut for {outage:?}"));
-                let pairs = || nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
-                pairs().filter(|(a, b)| a != b).for_each(|(a, b)| cluster.world.wire.cut(a, b));
+                cluster
+                    .world
+                    .trace
+                    .event(format_args!("all links between nodes cut for {outage:?}"));
+                let pairs = || {
+                    nodes
+                        .iter()
+                        .flat_map(|a| nodes.iter().map(move |b| (*a, *b)))
+                };
+                pairs()
+                    .filter(|(a, b)| a != b)
+                    .for_each(|(a, b)| cluster.world.wire.cut(a, b));
                 sleep(outage).await;
-                pairs().filter(|(a, b)| a != b).for_each(|(a, b)| cluster.world.wire.restore_link(a, b));
+                pairs()
+                    .filter(|(a, b)| a != b)
+                    .for_each(|(a, b)| cluster.world.wire.restore_link(a, b));
             }
         }
     }
@@ -262,16 +331,25 @@ async fn same_name(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<
     sleep(ms(rng.random_range(100..1500))).await;
     let old = adapters.machines[0].clone();
     let starts = old.starts();
-    adapters.history.allow_exit("another adapter runs under the name");
+    adapters
+        .history
+        .allow_exit("another adapter runs under the name");
     let new = adapters.add("a1");
     new.set_enabled(true);
     let deadline = Instant::now() + RECOVERY;
     while new.exits().is_empty() {
-        ensure!(Instant::now() < deadline, "two adapters with the same name keep running");
+        ensure!(
+            Instant::now() < deadline,
+            "two adapters with the same name keep running"
+        );
         sleep(ms(5)).await;
     }
     new.set_enabled(false);
     adapters.all_answer().await?;
-    ensure!(old.starts() == starts, "the older process started again: {:?}", old.exits());
+    ensure!(
+        old.starts() == starts,
+        "the older process started again: {:?}",
+        old.exits()
+    );
     Ok(())
 }

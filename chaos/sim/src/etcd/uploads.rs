@@ -1,7 +1,9 @@
-//! Pauses the upload of a checkpoint at a chosen step, so that a scenario can inject a fault exactly there.
+//! Pauses the upload of a checkpoint at a chosen step, so that a scenario can inject a fault
+//! exactly there.
 //!
-//! The probe between each adapter and its journal ([`super::probe`]) reports every step. A pause blocks only the calls
-//! that write the checkpoint. The rest of the adapter keeps running, unless the scenario kills it.
+//! The probe between each adapter and its journal ([`super::probe`]) reports every step. A pause
+//! blocks only the calls that write the checkpoint. The rest of the adapter keeps running, unless
+//! the scenario kills it.
 
 use std::sync::Arc;
 
@@ -11,7 +13,8 @@ use tokio::sync::oneshot;
 /// A step of an upload, in the order in which an adapter takes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The adapter has decided that a checkpoint is due, but has not sent the request to begin it yet.
+    /// The adapter has decided that a checkpoint is due, but has not sent the request to begin it
+    /// yet.
     Begin,
     /// The journal has created the checkpoint, but the adapter has not received the answer yet.
     Begun,
@@ -19,7 +22,8 @@ pub enum Step {
     Piece(u32),
     /// All pieces are written, and the adapter has no answer to the last one yet.
     Written,
-    /// The adapters agree on the checkpoint's content hash, but the checkpoint is not registered yet.
+    /// The adapters agree on the checkpoint's content hash, but the checkpoint is not registered
+    /// yet.
     Register,
     /// The checkpoint is registered, and the adapter has no answer yet.
     Registered,
@@ -27,8 +31,14 @@ pub enum Step {
 
 impl Step {
     /// The steps at which a scenario may kill the adapter.
-    pub const ENDS: [Step; 6] =
-        [Step::Begun, Step::Piece(0), Step::Piece(1), Step::Written, Step::Register, Step::Registered];
+    pub const ENDS: [Step; 6] = [
+        Step::Begun,
+        Step::Piece(0),
+        Step::Piece(1),
+        Step::Written,
+        Step::Register,
+        Step::Registered,
+    ];
 }
 
 /// A paused upload. It continues when this value is dropped.
@@ -51,8 +61,8 @@ struct Trap {
 pub struct Uploads(Arc<Mutex<Vec<Trap>>>);
 
 impl Uploads {
-    /// Pauses the next upload that reaches this step, and sends that upload to the returned receiver. If the receiver
-    /// is dropped before then, no upload is paused.
+    /// Pauses the next upload that reaches this step, and sends that upload to the returned
+    /// receiver. If the receiver is dropped before then, no upload is paused.
     pub fn hold(&self, step: Step) -> oneshot::Receiver<Held> {
         self.set(step, None)
     }
@@ -64,7 +74,11 @@ impl Uploads {
 
     fn set(&self, step: Step, adapter: Option<String>) -> oneshot::Receiver<Held> {
         let (caught, held) = oneshot::channel();
-        self.0.lock().push(Trap { step, adapter, caught });
+        self.0.lock().push(Trap {
+            step,
+            adapter,
+            caught,
+        });
         held
     }
 
@@ -73,13 +87,18 @@ impl Uploads {
         let trap = {
             let mut traps = self.0.lock();
             traps.retain(|trap| !trap.caught.is_closed());
-            let catches = |trap: &Trap| trap.step == step && trap.adapter.as_ref().is_none_or(|name| name == adapter);
+            let catches = |trap: &Trap| {
+                trap.step == step && trap.adapter.as_ref().is_none_or(|name| name == adapter)
+            };
             let at = traps.iter().position(catches);
             at.map(|at| traps.remove(at))
         };
         let Some(trap) = trap else { return };
         let (until, released) = oneshot::channel();
-        drop(trap.caught.send(Held { adapter: adapter.to_owned(), _until: until }));
+        drop(trap.caught.send(Held {
+            adapter: adapter.to_owned(),
+            _until: until,
+        }));
         let _ = released.await;
     }
 }

@@ -1,5 +1,5 @@
-//! Watchers. Each watches a range of keys from a start revision, and records every response. When a stream ends, the
-//! watcher continues, usually at another adapter.
+//! Watchers. Each watches a range of keys from a start revision, and records every response. When a
+//! stream ends, the watcher continues, usually at another adapter.
 
 use std::time::Duration;
 
@@ -28,13 +28,14 @@ pub struct Watcher {
     pub from: i64,
 }
 
-/// The watcher closes a stream that has been silent for this long. Adapters send progress notifications at a shorter
-/// interval, so a healthy watch that asked for them is never silent for so long.
+/// The watcher closes a stream that has been silent for this long. Adapters send progress
+/// notifications at a shorter interval, so a healthy watch that asked for them is never silent for
+/// so long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl Watcher {
-    /// Watches until it has received all events up to the revision in `goal`, which is set at the end of the
-    /// simulation. Returns the first revision that the watcher has not received.
+    /// Watches until it has received all events up to the revision in `goal`, which is set at the
+    /// end of the simulation. Returns the first revision that the watcher has not received.
     pub async fn follow(mut self, goal: watch::Receiver<Option<i64>>) -> i64 {
         let mut watched = Watched {
             name: self.name.clone(),
@@ -46,7 +47,8 @@ impl Watcher {
         let done = |next: i64| goal.borrow().is_some_and(|goal| next > goal);
         while !done(next) {
             let endpoint = self.endpoints[self.rng.random_range(0..self.endpoints.len())].clone();
-            self.one_stream(endpoint, &mut next, &mut watched, &done).await;
+            self.one_stream(endpoint, &mut next, &mut watched, &done)
+                .await;
             sleep(Duration::from_millis(self.rng.random_range(1..200))).await;
         }
         self.history.watched(watched);
@@ -69,11 +71,15 @@ impl Watcher {
             fragment: self.rng.random_bool(0.3),
             ..Default::default()
         };
-        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         let _ = sender.try_send(create);
         let mut client = WatchClient::new(endpoint.channel.clone());
         let opened = client.watch(ReceiverStream::new(requests));
-        let Ok(Ok(stream)) = timeout(SILENCE_MAX, opened).await else { return };
+        let Ok(Ok(stream)) = timeout(SILENCE_MAX, opened).await else {
+            return;
+        };
         let mut stream = stream.into_inner();
         watched.notes.push(Note::Began(*next));
         // Close the stream after a random number of responses, to test that a watch can be resumed.
@@ -83,9 +89,13 @@ impl Watcher {
             left -= 1;
             if self.rng.random_range(0..8) == 0 {
                 let ask = RequestUnion::ProgressRequest(WatchProgressRequest {});
-                let _ = sender.try_send(WatchRequest { request_union: Some(ask) });
+                let _ = sender.try_send(WatchRequest {
+                    request_union: Some(ask),
+                });
             }
-            let Ok(Ok(Some(response))) = timeout(SILENCE_MAX, stream.message()).await else { return };
+            let Ok(Ok(Some(response))) = timeout(SILENCE_MAX, stream.message()).await else {
+                return;
+            };
             if !self.note(response, next, &mut part, watched) {
                 return;
             }
@@ -110,10 +120,15 @@ impl Watcher {
         }
         if response.canceled {
             if response.compact_revision > 0 {
-                watched.notes.push(Note::Compacted(response.compact_revision));
+                watched
+                    .notes
+                    .push(Note::Compacted(response.compact_revision));
                 *next = response.compact_revision;
             } else {
-                self.history.violated(format!("{}: a watch was cancelled: {}", self.name, response.cancel_reason));
+                self.history.violated(format!(
+                    "{}: a watch was cancelled: {}",
+                    self.name, response.cancel_reason
+                ));
             }
             return false;
         }
@@ -126,8 +141,9 @@ impl Watcher {
             let deleted = event.r#type() == EventType::Delete;
             part.push((deleted, event.kv.unwrap_or_default()));
         }
-        // Advance `next` only at the last fragment of a response. If the stream breaks earlier, the watcher discards
-        // the fragments that it has, and the next stream must send the whole response again.
+        // Advance `next` only at the last fragment of a response. If the stream breaks earlier, the
+        // watcher discards the fragments that it has, and the next stream must send the whole
+        // response again.
         if !response.fragment {
             if let Some((_, last)) = part.last() {
                 *next = last.mod_revision + 1;

@@ -1,8 +1,8 @@
 //! `chaos tier-check`: tests whether this machine and the journal's nodes hold a tier.
 //!
-//! The check runs an adapter in its own process, on a scratch journal. So the cluster's journal gets no entry and no
-//! checkpoint from it, and no process outlives it. It deletes the scratch journal and its store at the end. If it is
-//! killed, the next check deletes them.
+//! The check runs an adapter in its own process, on a scratch journal. So the cluster's journal
+//! gets no entry and no checkpoint from it, and no process outlives it. It deletes the scratch
+//! journal and its store at the end. If it is killed, the next check deletes them.
 
 mod trial;
 
@@ -30,9 +30,11 @@ use trial::Trial;
 
 /// The scratch journal. It is the only journal that the check writes to or deletes.
 const JOURNAL: &str = "etcd-adapter-tier-check";
-/// A journal is in use if it grows within this time. Even an idle adapter writes an entry every second.
+/// A journal is in use if it grows within this time. Even an idle adapter writes an entry every
+/// second.
 const WATCHED: Duration = Duration::from_secs(3);
-/// Seconds to wait for free disk space, because the nodes delete the files of an earlier check in the background.
+/// Seconds to wait for free disk space, because the nodes delete the files of an earlier check in
+/// the background.
 const FREE_WAIT_S: u32 = 5;
 /// How long a call waits for a leader of the journal, so that the check survives a failover.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,7 +53,8 @@ Examples:
 pub struct Args {
     #[arg(value_parser = tier_named)]
     tier: &'static Tier,
-    /// A directory on the file system that the adapter's store will use; the check works in a new directory below it
+    /// A directory on the file system that the adapter's store will use; the check works in a new
+    /// directory below it
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// The shortest duration of the load; it goes on until a compaction and a checkpoint have ended
@@ -66,7 +69,12 @@ pub struct Args {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let level = std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into());
-    Log { level, json: false, outputs: Vec::new() }.begin("chaos")?;
+    Log {
+        level,
+        json: false,
+        outputs: Vec::new(),
+    }
+    .begin("chaos")?;
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     let done = runtime.block_on(check(args));
     runtime.shutdown_background();
@@ -74,22 +82,45 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     done
 }
 
-async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> anyhow::Result<()> {
-    let part = if divide_by > 1 { format!("1/{divide_by} of ") } else { String::new() };
+async fn check(
+    Args {
+        tier,
+        data_dir,
+        duration,
+        divide_by,
+        journal,
+    }: Args,
+) -> anyhow::Result<()> {
+    let part = if divide_by > 1 {
+        format!("1/{divide_by} of ")
+    } else {
+        String::new()
+    };
     let title = format!("{part}the tier {}", tier.name);
     let tier = divided(tier, divide_by);
-    let journal = JournalConfig { name: JOURNAL.parse()?, ..journal.journal()? };
+    let journal = JournalConfig {
+        name: JOURNAL.parse()?,
+        ..journal.journal()?
+    };
     let cluster = connect(&journal)?;
     let name = journal.name.clone();
     // The watchers' connections have both their ends in this process.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
 
     refuse_use(&cluster, &name).await?;
-    let work = WorkDir::below(&data_dir).with_context(|| format!("cannot write to {}", data_dir.display()))?;
+    let work = WorkDir::below(&data_dir)
+        .with_context(|| format!("cannot write to {}", data_dir.display()))?;
     let lacks = check_hardware(&tier, &cluster, work.path()).await?;
-    ensure!(lacks.is_empty(), "this hardware does not hold {title}:\n{}", lacks.join("\n"));
+    ensure!(
+        lacks.is_empty(),
+        "this hardware does not hold {title}:\n{}",
+        lacks.join("\n")
+    );
     let config = adapter_config(journal, work.path())?;
-    let (_, is_new) = cluster.admin().create(&name, TrimPolicy::Checkpointed, 0).await?;
+    let (_, is_new) = cluster
+        .admin()
+        .create(&name, TrimPolicy::Checkpointed, 0)
+        .await?;
     ensure!(is_new, "another check has just begun on this cluster");
 
     let mut running = None;
@@ -97,7 +128,13 @@ async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> a
         let adapter = running.insert(Adapter::start(config).await.map_err(End::into_error)?);
         let shared = adapter.shared.clone();
         let address = adapter.addresses.concat();
-        let trial = Trial { tier: &tier, shared: &shared, address: &address, dir: work.path(), duration };
+        let trial = Trial {
+            tier: &tier,
+            shared: &shared,
+            address: &address,
+            dir: work.path(),
+            duration,
+        };
         tokio::select! {
             faults = trial.run() => faults,
             end = adapter.failed() => Err(end.into_error().context("the adapter has failed")),
@@ -116,15 +153,29 @@ async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> a
         Err(error) => println!("The scratch journal could not be deleted: {error:#}"),
     }
     let faults = faults.with_context(|| format!("the check of {title} did not finish"))?;
-    ensure!(faults.is_empty(), "this hardware does not hold {title}:\n{}", faults.join("\n"));
+    ensure!(
+        faults.is_empty(),
+        "this hardware does not hold {title}:\n{}",
+        faults.join("\n")
+    );
     println!("This hardware holds {title}.");
     deleted.with_context(|| format!("run `journal delete {JOURNAL}`"))
 }
 
 fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
-    let connector = Arc::new(TcpConnector::new(journal.tls.clone(), journal.allow_plaintext)?);
-    let settings = Settings { leader_timeout: LEADER_TIMEOUT, ..Settings::default() };
-    Ok(Cluster::new(journal.endpoints.clone(), connector, settings)?)
+    let connector = Arc::new(TcpConnector::new(
+        journal.tls.clone(),
+        journal.allow_plaintext,
+    )?);
+    let settings = Settings {
+        leader_timeout: LEADER_TIMEOUT,
+        ..Settings::default()
+    };
+    Ok(Cluster::new(
+        journal.endpoints.clone(),
+        connector,
+        settings,
+    )?)
 }
 
 /// The needs of memory stay, because an adapter has a fixed cost.
@@ -139,10 +190,14 @@ fn divided(tier: &Tier, by: u64) -> Tier {
     }
 }
 
-/// Fails if any journal is being written, because the check takes all that the disks can give. Otherwise deletes the
-/// journal of a check that was killed.
+/// Fails if any journal is being written, because the check takes all that the disks can give.
+/// Otherwise deletes the journal of a check that was killed.
 async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<()> {
-    let mut journals = cluster.admin().list().await.context("cannot list the journals")?;
+    let mut journals = cluster
+        .admin()
+        .list()
+        .await
+        .context("cannot list the journals")?;
     journals.retain(|journal| journal.parent.is_none());
     let grows = journals.iter().map(|info| async move {
         let journal = cluster.journal_with_id(info.id);
@@ -153,9 +208,13 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
         sleep(WATCHED).await;
         anyhow::Ok(journal.check_tail().await?.tail != before)
     });
-    let grows = try_join_all(grows).await.context("cannot tell whether the cluster is in use")?;
+    let grows = try_join_all(grows)
+        .await
+        .context("cannot tell whether the cluster is in use")?;
     match journals.iter().zip(grows).find(|(_, grows)| *grows) {
-        Some((journal, _)) if journal.name == JOURNAL => bail!("another check is running on this cluster"),
+        Some((journal, _)) if journal.name == JOURNAL => {
+            bail!("another check is running on this cluster")
+        }
         Some((journal, _)) => bail!(
             "the cluster is in use: the journal `{}` is being written. Run the check before go-live, with all \
              adapters stopped",
@@ -164,7 +223,11 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
         None => {}
     }
     if journals.iter().any(|journal| journal.name == JOURNAL) {
-        cluster.admin().delete(scratch).await.context("cannot delete the journal of an earlier check")?;
+        cluster
+            .admin()
+            .delete(scratch)
+            .await
+            .context("cannot delete the journal of an earlier check")?;
         println!("The journal of an earlier check is deleted.");
     }
     Ok(())
@@ -174,7 +237,11 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
 async fn check_hardware(tier: &Tier, cluster: &Cluster, dir: &Path) -> anyhow::Result<Vec<String>> {
     let memory = config::machine_memory().map(|bytes| bytes as u64);
     let store = store_space::measure(dir)?.total;
-    println!("Memory: {}. File system of the store: {}.", memory.map_or("unknown".into(), size), size(store));
+    println!(
+        "Memory: {}. File system of the store: {}.",
+        memory.map_or("unknown".into(), size),
+        size(store)
+    );
     let mut disks = free_disks(cluster).await?;
     for _ in 0..FREE_WAIT_S {
         if disks.iter().any(|(_, free)| *free < tier.disk_bytes) {
@@ -185,7 +252,11 @@ async fn check_hardware(tier: &Tier, cluster: &Cluster, dir: &Path) -> anyhow::R
     let mut lacks = needs::of_adapter(tier, memory, Some(store));
     for (node, free) in disks {
         println!("Free disk space of the node {node}: {}.", size(free));
-        lacks.extend(needs::lack(&format!("the free disk space of the node {node}"), free, tier.disk_bytes));
+        lacks.extend(needs::lack(
+            &format!("the free disk space of the node {node}"),
+            free,
+            tier.disk_bytes,
+        ));
     }
     Ok(lacks)
 }
@@ -194,7 +265,9 @@ async fn free_disks(cluster: &Cluster) -> anyhow::Result<Vec<(String, u64)>> {
     let mut disks = Vec::new();
     for (address, status) in cluster.admin().status_of_all().await {
         let status = status.with_context(|| format!("the node at {address} does not answer"))?;
-        let disk = status.disk.with_context(|| format!("the node at {address} does not show its disk"))?;
+        let disk = status
+            .disk
+            .with_context(|| format!("the node at {address} does not show its disk"))?;
         disks.push((status.name, disk.free_bytes));
     }
     Ok(disks)

@@ -30,7 +30,8 @@ enum AdapterFault {
     KillAndLoseStore,
     KillAllAndLoseStores,
     Stop,
-    /// These two hit only the supervisor's child, so the supervisor forwards the clients to another adapter.
+    /// These two hit only the supervisor's child, so the supervisor forwards the clients to another
+    /// adapter.
     KillChild,
     FreezeChild,
 }
@@ -48,7 +49,8 @@ struct Plan<F> {
 impl<F: Copy> Plan<F> {
     /// Returns `None` in a fifth of the cases, so that faults of the other kind also occur alone.
     fn draw(random: &mut StdRng, faults: &[F], targets: usize) -> Option<Plan<F>> {
-        // A fault is shorter than an election, longer than an election, or longer than the timeout of a request.
+        // A fault is shorter than an election, longer than an election, or longer than the timeout
+        // of a request.
         let longest = *[500, 4_000, 4_000, 12_000].choose(random).unwrap();
         let plan = Plan {
             fault: *faults.choose(random).unwrap(),
@@ -68,15 +70,34 @@ pub struct Faults<'a> {
 }
 
 impl Faults<'_> {
-    /// Injects up to one fault of the nodes and one of the adapters, which may overlap. Returns the number of faults.
+    /// Injects up to one fault of the nodes and one of the adapters, which may overlap. Returns the
+    /// number of faults.
     pub async fn inject_and_repair(&self, random: &mut StdRng) -> usize {
         let of_nodes = {
             use NodeFault::*;
-            [Kill, KillMajority, KillAll, Stop, Freeze, Isolate, HoldAnswers, SlowDisk, FailedSync, TransferLeadership]
+            [
+                Kill,
+                KillMajority,
+                KillAll,
+                Stop,
+                Freeze,
+                Isolate,
+                HoldAnswers,
+                SlowDisk,
+                FailedSync,
+                TransferLeadership,
+            ]
         };
         let of_adapters = {
             use AdapterFault::*;
-            [Kill, KillAndLoseStore, KillAllAndLoseStores, Stop, KillChild, FreezeChild]
+            [
+                Kill,
+                KillAndLoseStore,
+                KillAllAndLoseStores,
+                Stop,
+                KillChild,
+                FreezeChild,
+            ]
         };
         let mut node_plan = Plan::draw(random, &of_nodes, self.cluster.nodes().len());
         let adapter_plan = Plan::draw(random, &of_adapters, self.adapters.len());
@@ -91,7 +112,15 @@ impl Faults<'_> {
     }
 
     async fn hit_nodes(&self, plan: Option<Plan<NodeFault>>) {
-        let Some(Plan { fault, target, delay, duration }) = plan else { return };
+        let Some(Plan {
+            fault,
+            target,
+            delay,
+            duration,
+        }) = plan
+        else {
+            return;
+        };
         sleep(delay).await;
         let cluster = self.cluster;
         let next = (target + 1) % cluster.nodes().len();
@@ -103,7 +132,10 @@ impl Faults<'_> {
             NodeFault::KillAll => kill_nodes(cluster.nodes(), duration).await,
             NodeFault::Stop => {
                 node.terminate();
-                let end = node.wait_end().await.expect("a node stops when it is asked to");
+                let end = node
+                    .wait_end()
+                    .await
+                    .expect("a node stops when it is asked to");
                 assert!(end.success(), "{}: {end}", node.name());
                 sleep(duration).await;
                 node.start().unwrap();
@@ -119,7 +151,9 @@ impl Faults<'_> {
                 cluster.heal();
             }
             NodeFault::HoldAnswers => {
-                cluster.link(next, target).set(|link| link.inbound.held = true);
+                cluster
+                    .link(next, target)
+                    .set(|link| link.inbound.held = true);
                 sleep(duration).await;
                 cluster.heal();
             }
@@ -130,20 +164,36 @@ impl Faults<'_> {
             }
             NodeFault::FailedSync => {
                 self.disks.fail(node).unwrap();
-                node.wait_end().await.expect("a node exits after a failed sync");
+                node.wait_end()
+                    .await
+                    .expect("a node exits after a failed sync");
                 self.disks.speed_up(node).unwrap();
                 sleep(duration).await;
                 node.start().unwrap();
             }
             NodeFault::TransferLeadership => {
-                // The call may fail, for example while the successor is still catching up after the last round.
-                let _ = cluster.client().unwrap().admin().transfer_leader(self.journal, None).await;
+                // The call may fail, for example while the successor is still catching up after the
+                // last round.
+                let _ = cluster
+                    .client()
+                    .unwrap()
+                    .admin()
+                    .transfer_leader(self.journal, None)
+                    .await;
             }
         }
     }
 
     async fn hit_adapters(&self, plan: Option<Plan<AdapterFault>>) {
-        let Some(Plan { fault, target, delay, duration }) = plan else { return };
+        let Some(Plan {
+            fault,
+            target,
+            delay,
+            duration,
+        }) = plan
+        else {
+            return;
+        };
         sleep(delay).await;
         let adapter = &self.adapters[target];
         println!("      {}: {fault:?} for {duration:?}", adapter.name());
@@ -165,7 +215,10 @@ impl Faults<'_> {
         down.iter().for_each(Adapter::kill9);
         sleep(duration).await;
         for adapter in down {
-            if matches!(fault, AdapterFault::KillAndLoseStore | AdapterFault::KillAllAndLoseStores) {
+            if matches!(
+                fault,
+                AdapterFault::KillAndLoseStore | AdapterFault::KillAllAndLoseStores
+            ) {
                 std::fs::remove_dir_all(adapter.data_dir()).unwrap();
             }
             adapter.start().unwrap();
@@ -179,7 +232,8 @@ async fn kill_nodes<'a>(nodes: impl IntoIterator<Item = &'a Node> + Copy, durati
     nodes.into_iter().for_each(|node| node.start().unwrap());
 }
 
-/// Signals a supervisor's child. The child may be gone, because a supervisor replaces a child that stays frozen.
+/// Signals a supervisor's child. The child may be gone, because a supervisor replaces a child that
+/// stays frozen.
 fn signal(child: Option<u32>, signal: Signal) {
     if let Some(child) = child {
         signal.send_to(child);

@@ -1,7 +1,9 @@
-//! Real processes lose disks, machines and zones, and get no command. They run with the waits of production, so a round
-//! takes minutes. After each fault the cluster must heal by itself, with every acknowledged write.
+//! Real processes lose disks, machines and zones, and get no command. They run with the waits of
+//! production, so a round takes minutes. After each fault the cluster must heal by itself, with
+//! every acknowledged write.
 //!
-//! Adapters fail only with their zone, which the cluster survives. So no recovery has an excuse for a loss.
+//! Adapters fail only with their zone, which the cluster survives. So no recovery has an excuse for
+//! a loss.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +12,8 @@ use std::time::Duration;
 use journal_client::Change;
 use local_cluster::check::health;
 use local_cluster::{
-    Adapter, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload, eventually,
+    Adapter, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
+    eventually,
 };
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -25,7 +28,8 @@ const VOTERS: usize = 3;
 const ADAPTERS: usize = 2;
 /// The pause between two writes of a client. There is one client for each adapter.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
-/// The hang guard for healing. It covers two recoveries, and the backoff of a name that is admitted for the fifth time.
+/// The hang guard for healing. It covers two recoveries, and the backoff of a name that is admitted
+/// for the fifth time.
 const HEALS_WITHIN: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +38,8 @@ enum Fault {
     LoseDisk,
     LoseZone,
     Isolate,
-    /// Two voters lose their disks, while the third is down. The archiver is killed during the wait.
+    /// Two voters lose their disks, while the third is down. The archiver is killed during the
+    /// wait.
     LoseMajority,
     LoseAllDisks,
     /// The volumes of two voters are missing, and return before or after the recovery.
@@ -49,13 +54,29 @@ async fn a_cluster_heals_without_a_command() {
     println!("    SOAK_SEED={seed}");
     let extra_nodes = ZONES.len() - VOTERS;
     let flags = NODE_FLAGS.map(String::from).into();
-    let options = Options { extra_nodes, links: true, flags, timers: Timers::Production, ..Options::default() };
-    let deployment = Deployment::separate(ADAPTERS).nodes(options).flags([ADAPTER_FLAG]).start().await.unwrap();
+    let options = Options {
+        extra_nodes,
+        links: true,
+        flags,
+        timers: Timers::Production,
+        ..Options::default()
+    };
+    let deployment = Deployment::separate(ADAPTERS)
+        .nodes(options)
+        .flags([ADAPTER_FLAG])
+        .start()
+        .await
+        .unwrap();
     let cluster = deployment.cluster();
     install(cluster).await;
     let mut archiver = start_archiver(&deployment);
-    let workload =
-        Workload { pause: WRITE_EVERY, timeout: PATIENCE, value_bytes: 200, is_recovered: true, ..Workload::default() };
+    let workload = Workload {
+        pause: WRITE_EVERY,
+        timeout: PATIENCE,
+        value_bytes: 200,
+        is_recovered: true,
+        ..Workload::default()
+    };
     let recorder = Recorder::start(&deployment, workload);
     let mut random = StdRng::seed_from_u64(seed);
 
@@ -66,29 +87,52 @@ async fn a_cluster_heals_without_a_command() {
     while began.elapsed() < duration {
         if faults.is_empty() {
             use Fault::*;
-            faults = vec![KillVoter, LoseDisk, LoseZone, Isolate, LoseMajority, LoseAllDisks, MissVolumes];
+            faults = vec![
+                KillVoter,
+                LoseDisk,
+                LoseZone,
+                Isolate,
+                LoseMajority,
+                LoseAllDisks,
+                MissVolumes,
+            ];
             faults.shuffle(&mut random);
         }
         let fault = faults.pop().unwrap();
         // A spare is fit after a minute. Some faults come earlier.
         pause(&mut random, 30, 90).await;
         rounds += 1;
-        println!("    round {rounds}, after {:.0?}: {fault:?}", began.elapsed());
+        println!(
+            "    round {rounds}, after {:.0?}: {fault:?}",
+            began.elapsed()
+        );
         inject(&deployment, &mut archiver, &mut random, fault).await;
         let repaired = Instant::now();
         wait_healed(&deployment, &archiver).await;
         recorder.check_so_far(&deployment).await.unwrap();
         let keys = recorder.acknowledged();
-        println!("      healthy {:.0?} after the machines returned, with all {keys} writes", repaired.elapsed());
+        println!(
+            "      healthy {:.0?} after the machines returned, with all {keys} writes",
+            repaired.elapsed()
+        );
     }
 
     let written = recorder.check(&deployment).await.unwrap();
-    let logs: String = cluster.nodes().iter().map(|node| std::fs::read_to_string(node.log()).unwrap()).collect();
-    let steps = logs.lines().filter(|line| line.contains("exchange step taken"));
+    let logs: String = cluster
+        .nodes()
+        .iter()
+        .map(|node| std::fs::read_to_string(node.log()).unwrap())
+        .collect();
+    let steps = logs
+        .lines()
+        .filter(|line| line.contains("exchange step taken"));
     let count = |kind| steps.clone().filter(|line| line.contains(kind)).count();
     let exchanges = count("exchange: ");
     let admissions = count("admit: ");
-    println!("    {:.0?}: {rounds} rounds, {exchanges} exchanges, {admissions} admissions", began.elapsed());
+    println!(
+        "    {:.0?}: {rounds} rounds, {exchanges} exchanges, {admissions} admissions",
+        began.elapsed()
+    );
     println!("    {written}; none is lost");
     assert_no_panic(&deployment);
     drop(archiver);
@@ -104,46 +148,90 @@ async fn install(cluster: &Cluster) {
     }
     let admin = cluster.client().unwrap().admin();
     for spare in &cluster.nodes()[VOTERS..] {
-        let add = Change::AddLearner { address: spare.endpoint().to_string() };
-        eventually("a spare is added", async || admin.change_members(add.clone()).await.is_ok()).await.unwrap();
+        let add = Change::AddLearner {
+            address: spare.endpoint().to_string(),
+        };
+        eventually("a spare is added", async || {
+            admin.change_members(add.clone()).await.is_ok()
+        })
+        .await
+        .unwrap();
     }
 }
 
 fn addresses(cluster: &Cluster) -> Vec<String> {
-    cluster.nodes().iter().map(|node| node.endpoint().to_string()).collect()
+    cluster
+        .nodes()
+        .iter()
+        .map(|node| node.endpoint().to_string())
+        .collect()
 }
 
 fn start_archiver(deployment: &Deployment) -> Running {
-    let nodes = format!("--journal-endpoints={}", addresses(deployment.cluster()).join(","));
+    let nodes = format!(
+        "--journal-endpoints={}",
+        addresses(deployment.cluster()).join(",")
+    );
     // The fence is true, because the machines have fixed addresses.
     deployment.archiver(&["--fence=true", &nodes]).unwrap()
 }
 
 async fn pause(random: &mut StdRng, least_seconds: u64, most_seconds: u64) {
-    sleep(Duration::from_secs(random.random_range(least_seconds..most_seconds))).await;
+    sleep(Duration::from_secs(
+        random.random_range(least_seconds..most_seconds),
+    ))
+    .await;
 }
 
 /// The numbers of the nodes that vote, in random order.
 async fn voters(cluster: &Cluster, random: &mut StdRng) -> Vec<usize> {
     let mut members = Vec::new();
     eventually("a node reports the members", async || {
-        cluster.status(0).await.map(|status| members = status.members).is_ok()
+        cluster
+            .status(0)
+            .await
+            .map(|status| members = status.members)
+            .is_ok()
     })
     .await
     .unwrap();
-    let votes = |node: &Node| members.iter().any(|member| member.name == node.name() && member.role == "voter");
-    let mut voters: Vec<usize> = (0..ZONES.len()).filter(|number| votes(cluster.node(*number))).collect();
-    assert_eq!(voters.iter().map(|voter| ZONES[*voter]).collect::<BTreeSet<_>>().len(), VOTERS, "{members:?}");
+    let votes = |node: &Node| {
+        members
+            .iter()
+            .any(|member| member.name == node.name() && member.role == "voter")
+    };
+    let mut voters: Vec<usize> = (0..ZONES.len())
+        .filter(|number| votes(cluster.node(*number)))
+        .collect();
+    assert_eq!(
+        voters
+            .iter()
+            .map(|voter| ZONES[*voter])
+            .collect::<BTreeSet<_>>()
+            .len(),
+        VOTERS,
+        "{members:?}"
+    );
     voters.shuffle(random);
     voters
 }
 
 /// Injects a fault, and returns when all machines are back.
-async fn inject(deployment: &Deployment, archiver: &mut Running, random: &mut StdRng, fault: Fault) {
+async fn inject(
+    deployment: &Deployment,
+    archiver: &mut Running,
+    random: &mut StdRng,
+    fault: Fault,
+) {
     let cluster = deployment.cluster();
     let voters = voters(cluster, random).await;
     let [first, second, third] = [0, 1, 2].map(|number| cluster.node(voters[number]));
-    println!("      the voters are {}, {} and {}", first.name(), second.name(), third.name());
+    println!(
+        "      the voters are {}, {} and {}",
+        first.name(),
+        second.name(),
+        third.name()
+    );
     match fault {
         Fault::KillVoter => {
             first.kill9();
@@ -152,7 +240,12 @@ async fn inject(deployment: &Deployment, archiver: &mut Running, random: &mut St
         Fault::LoseDisk => wipe([first]),
         Fault::LoseZone => {
             let zone = ZONES[voters[0]];
-            let nodes = cluster.nodes().iter().zip(ZONES).filter(|(_, own)| *own == zone).map(|(node, _)| node);
+            let nodes = cluster
+                .nodes()
+                .iter()
+                .zip(ZONES)
+                .filter(|(_, own)| *own == zone)
+                .map(|(node, _)| node);
             nodes.for_each(Node::kill9);
             let adapter = deployment.get(zone);
             adapter.into_iter().for_each(Adapter::kill9);
@@ -184,18 +277,27 @@ async fn inject(deployment: &Deployment, archiver: &mut Running, random: &mut St
                 node.start().unwrap();
             };
             [first, second].into_iter().for_each(Node::kill9);
-            [first, second].into_iter().for_each(|node| mount(node, &node.dir(), &unmounted(node)));
+            [first, second]
+                .into_iter()
+                .for_each(|node| mount(node, &node.dir(), &unmounted(node)));
             sleep(Duration::from_secs(*[60, 150].choose(random).unwrap())).await;
             wipe([first, second]);
-            [first, second].into_iter().for_each(|node| mount(node, &unmounted(node), &node.dir()));
+            [first, second]
+                .into_iter()
+                .for_each(|node| mount(node, &unmounted(node), &node.dir()));
         }
     }
     restart_nodes(cluster);
 }
 
-/// Starts the nodes that the test has killed. A node that has exited by itself stays down, and fails the test.
+/// Starts the nodes that the test has killed. A node that has exited by itself stays down, and
+/// fails the test.
 fn restart_nodes(cluster: &Cluster) {
-    cluster.nodes().iter().filter(|node| node.pid().is_none()).for_each(|node| node.start().unwrap());
+    cluster
+        .nodes()
+        .iter()
+        .filter(|node| node.pid().is_none())
+        .for_each(|node| node.start().unwrap());
 }
 
 /// Waits until the cluster is healthy, and every adapter is ready and answers a linearizable read.
@@ -211,8 +313,15 @@ async fn wait_healed(deployment: &Deployment, archiver: &Running) {
         anyhow::Ok(())
     };
     while let Err(error) = check().await {
-        assert!(Instant::now() < deadline, "the cluster does not heal: {error:#}");
-        assert!(archiver.runs(), "the archiver has exited: {}", archiver.printed());
+        assert!(
+            Instant::now() < deadline,
+            "the cluster does not heal: {error:#}"
+        );
+        assert!(
+            archiver.runs(),
+            "the archiver has exited: {}",
+            archiver.printed()
+        );
         for node in cluster.nodes() {
             assert!(node.runs(), "{} exited: {:?}", node.name(), node.end());
         }

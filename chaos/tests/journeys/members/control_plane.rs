@@ -1,4 +1,5 @@
-//! What the operator has before the first page: three machines on which kubeadm's static pods run stock etcd.
+//! What the operator has before the first page: three machines on which kubeadm's static pods run
+//! stock etcd.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -6,10 +7,13 @@ use std::time::Duration;
 
 use local_cluster::installed::{DocPage, Machine, RELEASE, Shell, Site};
 use local_cluster::members::stock;
-use local_cluster::{CertificateFiles, Recorder, Running, Server, Workload, peer, repository, skipped};
+use local_cluster::{
+    CertificateFiles, Recorder, Running, Server, Workload, peer, repository, skipped,
+};
 
 /// The only settings that no page gives. Stock etcd ignores them.
-const SHORTER_WAITS: &str = r#"[{name: ETCD_SWITCH_AFTER, value: 2s}, {name: ETCD_ARCHIVE_EVERY, value: 1s}]"#;
+const SHORTER_WAITS: &str =
+    r#"[{name: ETCD_SWITCH_AFTER, value: 2s}, {name: ETCD_ARCHIVE_EVERY, value: 1s}]"#;
 
 /// Other people's programs, each with its name on the machines.
 pub struct Programs(Vec<(&'static str, PathBuf)>);
@@ -27,7 +31,10 @@ impl Programs {
             ("etcdctl", etcdctl),
             ("kubeadm", apiserver.with_file_name("kubeadm")),
             ("kubectl", apiserver.with_file_name("kubectl")),
-            ("kubelet", repository().join("chaos/cluster/shim/machine/kubelet")),
+            (
+                "kubelet",
+                repository().join("chaos/cluster/shim/machine/kubelet"),
+            ),
             ("prometheus", prometheus.join("prometheus")),
         ]))
     }
@@ -35,7 +42,11 @@ impl Programs {
 
 /// The path that an installing script prints.
 fn installed(script: &str, args: &[&str]) -> Option<PathBuf> {
-    let output = Command::new(repository().join(script)).args(args).stderr(Stdio::inherit()).output().unwrap();
+    let output = Command::new(repository().join(script))
+        .args(args)
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
     let path = String::from_utf8(output.stdout).unwrap().trim().to_owned();
     if path.is_empty() {
         skipped(&format!("{script} cannot install its program"));
@@ -65,13 +76,21 @@ impl ControlPlane {
         let machines = Default::default();
         let kubelets = Default::default();
         let stock_image = Default::default();
-        let mut cluster = ControlPlane { hosts, servers, stock_image, machines, kubelets };
+        let mut cluster = ControlPlane {
+            hosts,
+            servers,
+            stock_image,
+            machines,
+            kubelets,
+        };
         for index in 0..3 {
             let machine = boot(site, index).await;
             if index == 0 {
                 std::fs::create_dir(machine.path("/mnt/programs")).unwrap();
                 for (name, file) in &programs.0 {
-                    machine.copy_in(file, &format!("/mnt/programs/{name}")).unwrap();
+                    machine
+                        .copy_in(file, &format!("/mnt/programs/{name}"))
+                        .unwrap();
                 }
             }
             let (host, server) = cluster.install(&machine).await;
@@ -81,7 +100,9 @@ impl ControlPlane {
             cluster.machines.push(machine);
         }
         for host in &cluster.hosts {
-            host.until("curl -fsS http://127.0.0.1:2381/readyz").await.unwrap();
+            host.until("curl -fsS http://127.0.0.1:2381/readyz")
+                .await
+                .unwrap();
         }
         cluster
     }
@@ -89,13 +110,31 @@ impl ControlPlane {
     /// Gives a machine its certificates, its manifest and the images.
     async fn install(&mut self, machine: &Machine) -> (Shell, Server) {
         machine.shell().run(&kubeadm(machine)).await.unwrap();
-        let manifest = std::fs::read_to_string(machine.path("/etc/kubernetes/manifests/etcd.yaml")).unwrap();
-        self.stock_image = manifest.lines().find_map(|line| line.trim().strip_prefix("image: ")).unwrap().to_owned();
-        machine.shell().run(&images(&self.stock_image)).await.unwrap();
-        let [ca, cert, key] = ["etcd/ca.crt", "apiserver-etcd-client.crt", "apiserver-etcd-client.key"]
-            .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
-        let host = machine.shell().after(&page("drop-in").block("Change a member", "change_etcd() {"));
-        (host.replacing("sleep 1;", "sleep 0.1;"), machine.server("etcd", CertificateFiles { ca, cert, key }))
+        let manifest =
+            std::fs::read_to_string(machine.path("/etc/kubernetes/manifests/etcd.yaml")).unwrap();
+        self.stock_image = manifest
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("image: "))
+            .unwrap()
+            .to_owned();
+        machine
+            .shell()
+            .run(&images(&self.stock_image))
+            .await
+            .unwrap();
+        let [ca, cert, key] = [
+            "etcd/ca.crt",
+            "apiserver-etcd-client.crt",
+            "apiserver-etcd-client.key",
+        ]
+        .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
+        let host = machine
+            .shell()
+            .after(&page("drop-in").block("Change a member", "change_etcd() {"));
+        (
+            host.replacing("sleep 1;", "sleep 0.1;"),
+            machine.server("etcd", CertificateFiles { ca, cert, key }),
+        )
     }
 
     /// Ends a machine and its disk for good.
@@ -104,14 +143,16 @@ impl ControlPlane {
         self.machines[index].destroy();
     }
 
-    /// Boots an empty machine in the place of a destroyed one. Its manifest has our image, as kubeadm's configuration
-    /// demands by now, and waits in `/etc/kubernetes`.
+    /// Boots an empty machine in the place of a destroyed one. Its manifest has our image, as
+    /// kubeadm's configuration demands by now, and waits in `/etc/kubernetes`.
     pub async fn renew(&mut self, site: &Site, index: usize) {
         let machine = boot(site, index).await;
         let (host, server) = self.install(&machine).await;
         let ours = "sed -i 's|image: .*|image: REGISTRY/etcd:3.6.18-0.1.0|' /etc/kubernetes/manifests/etcd.yaml";
         host.run(ours).await.unwrap();
-        host.run(&page("drop-in").block("Replace a member", "while pgrep")).await.unwrap();
+        host.run(&page("drop-in").block("Replace a member", "while pgrep"))
+            .await
+            .unwrap();
         self.kubelets[index] = host.spawn("exec kubelet").unwrap();
         (self.hosts[index], self.servers[index], self.machines[index]) = (host, server, machine);
     }
@@ -130,7 +171,10 @@ impl ControlPlane {
 
     pub async fn record_through(servers: &[Server]) -> Recorder {
         // Few writes, to leave this host's processors to the three machines.
-        let workload = Workload { pause: Duration::from_millis(100), ..Workload::default() };
+        let workload = Workload {
+            pause: Duration::from_millis(100),
+            ..Workload::default()
+        };
         let recorder = Recorder::start(servers, workload);
         for server in servers {
             recorder.wait_for_write(server).await.unwrap();
@@ -140,20 +184,29 @@ impl ControlPlane {
 
     /// Fails if a container has exited, has failed a probe too often, or had to be killed.
     pub fn assert_no_container_failed(&self) {
-        self.kubelets.iter().for_each(|kubelet| assert_eq!(kubelet.printed(), ""));
+        self.kubelets
+            .iter()
+            .for_each(|kubelet| assert_eq!(kubelet.printed(), ""));
     }
 }
 
 async fn boot(site: &Site, index: usize) -> Machine {
-    site.machine(&format!("cp{}", index + 1), &[&format!("10.0.0.1{}", index + 1)]).await.unwrap()
+    site.machine(
+        &format!("cp{}", index + 1),
+        &[&format!("10.0.0.1{}", index + 1)],
+    )
+    .await
+    .unwrap()
 }
 
-/// Lets the real kubeadm write etcd's certificates and manifest. The members form their cluster at once instead of
-/// joining it, because `kubeadm join` needs an API server.
+/// Lets the real kubeadm write etcd's certificates and manifest. The members form their cluster at
+/// once instead of joining it, because `kubeadm join` needs an API server.
 fn kubeadm(machine: &Machine) -> String {
     let name = machine.name();
     let address = machine.address();
-    let cluster = [1, 2, 3].map(|number| format!("cp{number}=https://10.0.0.1{number}:2380")).join(",");
+    let cluster = [1, 2, 3]
+        .map(|number| format!("cp{number}=https://10.0.0.1{number}:2380"))
+        .join(",");
     format!(
         r#"mount --mkdir --bind /mnt/programs /opt/programs
 ln -s /opt/programs/{{etcdctl,etcdutl,kubeadm,kubectl,kubelet,prometheus}} /usr/local/bin

@@ -8,15 +8,18 @@ use super::{Journey, set_up};
 const HEADING: &str = "On members";
 
 impl Journey {
-    /// Destroys the next machine as soon as the last one is ready, so a member that is ready without a vote loses the
-    /// majority.
+    /// Destroys the next machine as soon as the last one is ready, so a member that is ready
+    /// without a vote loses the majority.
     pub(super) async fn replace_the_machines(&mut self, site: &Site) {
         for index in [1, 2, 0] {
             self.cluster.destroy(index);
             if index == 0 {
                 self.operator = set_up(&self.cluster.hosts[1]).await;
             }
-            self.operator_for(index).until(&page("drop-in").block("Replace a member", "member remove")).await.unwrap();
+            self.operator_for(index)
+                .until(&page("drop-in").block("Replace a member", "member remove"))
+                .await
+                .unwrap();
             self.add(site, index).await;
         }
         self.operator = set_up(&self.cluster.hosts[0]).await;
@@ -31,25 +34,56 @@ impl Journey {
         let look = lost_majority.block(HEADING, "recover\n");
         let give_up = lost_majority.block(HEADING, "--gone");
         // A member holds every write that it has acknowledged.
-        let held = ControlPlane::record_through(&cluster.servers[..1]).await.end().await;
-        survivor.run(&page("drop-in").block("Replace a member", "while pgrep")).await.unwrap();
-        let only_on_the_lost = ControlPlane::record_through(&cluster.servers[1..]).await.end().await;
+        let held = ControlPlane::record_through(&cluster.servers[..1])
+            .await
+            .end()
+            .await;
+        survivor
+            .run(&page("drop-in").block("Replace a member", "while pgrep"))
+            .await
+            .unwrap();
+        let only_on_the_lost = ControlPlane::record_through(&cluster.servers[1..])
+            .await
+            .end()
+            .await;
         cluster.destroy(1);
         cluster.destroy(2);
-        survivor.run("mv /etc/kubernetes/etcd.yaml /etc/kubernetes/manifests/").await.unwrap();
+        survivor
+            .run("mv /etc/kubernetes/etcd.yaml /etc/kubernetes/manifests/")
+            .await
+            .unwrap();
 
         let plan = fails_with(&operator, &give_up, "The furthest member is cp1").await;
-        assert!(plan.contains("writes through cp2, cp3") && plan.contains("may be lost"), "{plan}");
-        // Silence stops the plan. Do not wait for the end of this command, which tries again for a while.
-        operator.spawn(&look).unwrap().wait_printed("--gone cp2,cp3`").await.unwrap();
-        survivor.run(&lost_majority.block(HEADING, "--force-new-cluster")).await.unwrap();
+        assert!(
+            plan.contains("writes through cp2, cp3") && plan.contains("may be lost"),
+            "{plan}"
+        );
+        // Silence stops the plan. Do not wait for the end of this command, which tries again for a
+        // while.
+        operator
+            .spawn(&look)
+            .unwrap()
+            .wait_printed("--gone cp2,cp3`")
+            .await
+            .unwrap();
+        survivor
+            .run(&lost_majority.block(HEADING, "--force-new-cluster"))
+            .await
+            .unwrap();
         operator.run(&look).await.unwrap();
-        survivor.run("grep 'forcing a new cluster.*writes through cp2, cp3' /var/log/etcd.log").await.unwrap();
+        survivor
+            .run("grep 'forcing a new cluster.*writes through cp2, cp3' /var/log/etcd.log")
+            .await
+            .unwrap();
 
         for index in [1, 2] {
             self.add(site, index).await;
         }
-        self.members = self.operator.until("etcdctl member list 2>/dev/null").await.unwrap();
+        self.members = self
+            .operator
+            .until("etcdctl member list 2>/dev/null")
+            .await
+            .unwrap();
         self.assert_kept(&held).await;
         self.assert_lost(only_on_the_lost).await;
         let mut unused = lost_majority.unused();
@@ -61,23 +95,46 @@ impl Journey {
     async fn add(&mut self, site: &Site, index: usize) {
         let drop_in = page("drop-in");
         self.cluster.renew(site, index).await;
-        let printed = self.operator_for(index).until(&drop_in.block("Replace a member", "member add")).await.unwrap();
-        let list = printed.lines().find(|line| line.starts_with("ETCD_INITIAL_CLUSTER=")).unwrap();
+        let printed = self
+            .operator_for(index)
+            .until(&drop_in.block("Replace a member", "member add"))
+            .await
+            .unwrap();
+        let list = printed
+            .lines()
+            .find(|line| line.starts_with("ETCD_INITIAL_CLUSTER="))
+            .unwrap();
         let host = self.cluster.hosts[index].replacing("ETCD_INITIAL_CLUSTER=...", list);
-        host.run(&drop_in.block("Replace a member", "state=existing")).await.unwrap();
+        host.run(&drop_in.block("Replace a member", "state=existing"))
+            .await
+            .unwrap();
     }
 
     /// The operator's shell, with this member in the place of the page's example.
     fn operator_for(&self, index: usize) -> Shell {
-        let shell = self.operator.replacing("add cp2", &format!("add cp{}", index + 1));
-        shell.replacing("https://10.0.0.12", &format!("https://10.0.0.1{}", index + 1))
+        let shell = self
+            .operator
+            .replacing("add cp2", &format!("add cp{}", index + 1));
+        shell.replacing(
+            "https://10.0.0.12",
+            &format!("https://10.0.0.1{}", index + 1),
+        )
     }
 }
 
-/// Repeats a command until it prints `text`, and returns its output. The command must never succeed.
+/// Repeats a command until it prints `text`, and returns its output. The command must never
+/// succeed.
 async fn fails_with(shell: &Shell, command: &str, text: &str) -> String {
-    let script = format!("if {} >/tmp/printed 2>&1; then echo succeeded; exit; fi", command.trim());
-    let printed = shell.until(&format!("{script}; cat /tmp/printed; grep -qF -- '{text}' /tmp/printed")).await.unwrap();
+    let script = format!(
+        "if {} >/tmp/printed 2>&1; then echo succeeded; exit; fi",
+        command.trim()
+    );
+    let printed = shell
+        .until(&format!(
+            "{script}; cat /tmp/printed; grep -qF -- '{text}' /tmp/printed"
+        ))
+        .await
+        .unwrap();
     assert!(printed.contains(text), "{printed}");
     printed
 }

@@ -1,4 +1,5 @@
-//! The journey of members: the program `etcd` takes over a kubeadm cluster's etcd, and gives it back.
+//! The journey of members: the program `etcd` takes over a kubeadm cluster's etcd, and gives it
+//! back.
 
 mod control_plane;
 mod lost_machines;
@@ -12,7 +13,9 @@ use crate::undelete::Undeletes;
 
 #[tokio::test]
 async fn members_work_as_their_pages_say() {
-    let Some(programs) = Programs::install() else { return };
+    let Some(programs) = Programs::install() else {
+        return;
+    };
     let Some(site) = Site::new() else { return };
     let mut journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
 
@@ -20,14 +23,17 @@ async fn members_work_as_their_pages_say() {
     journey.install().await;
     journey.replace_the_machines(&site).await;
     let early = writer.check(&journey.cluster.servers).await.unwrap();
-    // This comes before the archive, which would hold an uncertain part of the writes that the survivor lacks.
+    // This comes before the archive, which would hold an uncertain part of the writes that the
+    // survivor lacks.
     journey.lose_the_majority(&site).await;
     journey.assert_kept(&early).await;
 
     let cluster = &journey.cluster;
     let writer = cluster.record().await;
     journey.archive().await;
-    cluster.on_all(&page("alerts").block("Members", "listen-metrics-urls")).await;
+    cluster
+        .on_all(&page("alerts").block("Members", "listen-metrics-urls"))
+        .await;
     let undeletes = Undeletes::begin(&journey.operator.replacing("etcd-adapter ", "etcd ")).await;
     journey.scrape_the_metrics().await;
     undeletes.finish().await;
@@ -47,31 +53,48 @@ struct Journey {
     cluster: ControlPlane,
     /// The shell for commands, on the first machine.
     operator: Shell,
-    /// What `etcdctl member list` has printed on stock etcd, or after the last change of the members.
+    /// What `etcdctl member list` has printed on stock etcd, or after the last change of the
+    /// members.
     members: String,
 }
 
 impl Journey {
     async fn begin(cluster: ControlPlane) -> Journey {
         let operator = set_up(&cluster.hosts[0]).await;
-        Journey { members: operator.run("etcdctl member list").await.unwrap(), cluster, operator }
+        Journey {
+            members: operator.run("etcdctl member list").await.unwrap(),
+            cluster,
+            operator,
+        }
     }
 
     async fn install(&self) {
         let drop_in = page("drop-in");
-        self.cluster.on_all(&drop_in.block("Change a member", "image: ")).await;
+        self.cluster
+            .on_all(&drop_in.block("Change a member", "image: "))
+            .await;
         self.wait_for_engine("journal").await;
         self.assert_same_members().await;
-        self.operator.until(&drop_in.block("Set up your shell", "etcd journal status")).await.unwrap();
+        self.operator
+            .until(&drop_in.block("Set up your shell", "etcd journal status"))
+            .await
+            .unwrap();
     }
 
     /// All three members write to one directory.
     async fn archive(&self) {
         self.operator.run("mkdir /mnt/backup").await.unwrap();
         let backup = page("backup");
-        self.operator.run(&backup.block("Encrypt the archive", "urandom")).await.unwrap();
-        self.cluster.on_all(&backup.block("Archive members", "install ")).await;
-        self.cluster.on_all(&backup.block("Archive members", "ETCD_ARCHIVE")).await;
+        self.operator
+            .run(&backup.block("Encrypt the archive", "urandom"))
+            .await
+            .unwrap();
+        self.cluster
+            .on_all(&backup.block("Archive members", "install "))
+            .await;
+        self.cluster
+            .on_all(&backup.block("Archive members", "ETCD_ARCHIVE"))
+            .await;
     }
 
     /// A real Prometheus gets the page's jobs and the shipped rules.
@@ -88,16 +111,30 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
         );
         let _prometheus = operator.spawn(&prometheus).unwrap();
         let has_result = async |query: &str| {
-            let ask = format!("curl -fsS http://127.0.0.1:9090/api/v1/query --data-urlencode 'query={query}'");
-            operator.until(&format!("{ask} | tee /dev/stderr | grep -q value")).await.unwrap();
+            let ask = format!(
+                "curl -fsS http://127.0.0.1:9090/api/v1/query --data-urlencode 'query={query}'"
+            );
+            operator
+                .until(&format!("{ask} | tee /dev/stderr | grep -q value"))
+                .await
+                .unwrap();
         };
         has_result(r#"count(etcd_server_has_leader{job="etcd-adapter"} == 1) == 3"#).await;
         has_result(r#"count(journal_info{job="journal", name="kubernetes"} == 1) == 3"#).await;
-        has_result(r#"count(archive_last_verified_timestamp_seconds{job="etcd-archive"} > 0) == 3"#).await;
-        let dashboard = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../etcd-adapter/deploy/dashboard.json"));
+        has_result(
+            r#"count(archive_last_verified_timestamp_seconds{job="etcd-archive"} > 0) == 3"#,
+        )
+        .await;
+        let dashboard = include_str!(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../etcd-adapter/deploy/dashboard.json"
+        ));
         let dashboard: serde_json::Value = serde_json::from_str(dashboard).unwrap();
         for panel in dashboard["panels"].as_array().unwrap() {
-            let query = panel["targets"][0]["expr"].as_str().unwrap_or_default().replace("$cluster", "prod");
+            let query = panel["targets"][0]["expr"]
+                .as_str()
+                .unwrap_or_default()
+                .replace("$cluster", "prod");
             if query.contains("archive_") {
                 has_result(&query).await;
             }
@@ -111,66 +148,118 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
         frozen.run(&format!("kill -STOP {children}")).await.unwrap();
         has_result(r#"count(ALERTS{alertname=~"JournalNodeDown|ArchiverDown", instance="10.0.0.13:2381"}) == 2"#).await;
         frozen.run(&format!("kill -CONT {children}")).await.unwrap();
-        frozen.until("curl -fsS http://127.0.0.1:2381/readyz").await.unwrap();
+        frozen
+            .until("curl -fsS http://127.0.0.1:2381/readyz")
+            .await
+            .unwrap();
     }
 
     async fn upgrade(&self) {
-        self.cluster.on_all(&page("upgrade").block("Members", "image: ")).await;
+        self.cluster
+            .on_all(&page("upgrade").block("Members", "image: "))
+            .await;
     }
 
     /// Goes back to a moment, and then to a snapshot. `before` are the writes that both have.
     async fn restore(&self, before: &Written) {
         let backup = page("backup");
-        self.operator.run(&backup.block("Restore members", "snapshot save")).await.unwrap();
+        self.operator
+            .run(&backup.block("Restore members", "snapshot save"))
+            .await
+            .unwrap();
         let after_snapshot = self.cluster.record().await.end().await;
         let moment = self.operator.run("date -u '+%F %T.%3N'").await.unwrap();
         let after_moment = self.cluster.record().await.end().await;
 
         let operator = self.operator.after(&format!("MOMENT='{}'", moment.trim()));
         let archived = r"etcd restore --from /mnt/backup --replace --dry-run | grep -oP 'It has revision \K\d+'";
-        operator.until(&format!("[ $({archived}) -ge {} ]", after_moment.revision())).await.unwrap();
-        let dry_run = operator.run(&backup.block("Restore members", "--dry-run")).await.unwrap();
-        assert!(dry_run.contains("These members keep their ids"), "{dry_run}");
-        let restored = operator.run(&backup.block("Restore members", "--replace\n")).await.unwrap();
+        operator
+            .until(&format!(
+                "[ $({archived}) -ge {} ]",
+                after_moment.revision()
+            ))
+            .await
+            .unwrap();
+        let dry_run = operator
+            .run(&backup.block("Restore members", "--dry-run"))
+            .await
+            .unwrap();
+        assert!(
+            dry_run.contains("These members keep their ids"),
+            "{dry_run}"
+        );
+        let restored = operator
+            .run(&backup.block("Restore members", "--replace\n"))
+            .await
+            .unwrap();
         self.assert_lost(after_moment).await;
         self.assert_kept(&after_snapshot).await;
         self.assert_same_members().await;
         // The archivers follow the restored journal.
-        operator.until("etcd archive list --from /mnt/backup | grep -c kubernetes | grep -x 2").await.unwrap();
+        operator
+            .until("etcd archive list --from /mnt/backup | grep -c kubernetes | grep -x 2")
+            .await
+            .unwrap();
 
-        operator.run(&backup.block("Restore members", "--from backup.db")).await.unwrap();
+        operator
+            .run(&backup.block("Restore members", "--from backup.db"))
+            .await
+            .unwrap();
         self.assert_lost(after_snapshot).await;
         self.assert_kept(before).await;
         self.assert_same_members().await;
 
-        let closed = restored.split('`').find(|name| name.starts_with("kubernetes.closed-")).unwrap();
+        let closed = restored
+            .split('`')
+            .find(|name| name.starts_with("kubernetes.closed-"))
+            .unwrap();
         let operator = operator.replacing("kubernetes.closed-3", closed);
-        operator.until(&backup.block("Restore members", "etcd journal delete")).await.unwrap();
-        self.cluster.on_all(&backup.block("Restore members", "kept-")).await;
+        operator
+            .until(&backup.block("Restore members", "etcd journal delete"))
+            .await
+            .unwrap();
+        self.cluster
+            .on_all(&backup.block("Restore members", "kept-"))
+            .await;
     }
 
     async fn leave_for_etcd(&self) {
         let drop_in = page("drop-in");
-        self.cluster.on_all(&drop_in.block("Change a member", "ETCD_ENGINE")).await;
+        self.cluster
+            .on_all(&drop_in.block("Change a member", "ETCD_ENGINE"))
+            .await;
         self.wait_for_engine("etcd").await;
         for host in &self.cluster.hosts {
             host.until("! pgrep -x etcd-archiver").await.unwrap();
             let host = host.replacing("REGISTRY/etcd:3.6.18-0.1.0", &self.cluster.stock_image);
-            host.run(&drop_in.block("Change a member", "image: ")).await.unwrap();
-            host.run("[ /proc/$(pgrep -x etcd)/exe -ef /opt/programs/etcd ]").await.unwrap();
+            host.run(&drop_in.block("Change a member", "image: "))
+                .await
+                .unwrap();
+            host.run("[ /proc/$(pgrep -x etcd)/exe -ef /opt/programs/etcd ]")
+                .await
+                .unwrap();
         }
     }
 
     async fn wait_for_engine(&self, engine: &str) {
-        let watch = page("drop-in").block("Watch the switch", "curl").replace("curl", "curl -sS");
-        let serves = format!("page=$({watch}); echo \"$page\"; [[ $page = *'engine {engine}'*$'\\nok' ]]");
+        let watch = page("drop-in")
+            .block("Watch the switch", "curl")
+            .replace("curl", "curl -sS");
+        let serves =
+            format!("page=$({watch}); echo \"$page\"; [[ $page = *'engine {engine}'*$'\\nok' ]]");
         for host in &self.cluster.hosts {
             host.until(&serves).await.unwrap();
         }
     }
 
     async fn assert_same_members(&self) {
-        assert_eq!(self.operator.until("etcdctl member list 2>/dev/null").await.unwrap(), self.members);
+        assert_eq!(
+            self.operator
+                .until("etcdctl member list 2>/dev/null")
+                .await
+                .unwrap(),
+            self.members
+        );
     }
 
     async fn assert_kept(&self, written: &Written) {
@@ -181,7 +270,10 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 
     async fn assert_lost(&self, written: Written) {
         let acknowledged = written.acknowledged();
-        assert_eq!(written.lost(&self.cluster.servers[0]).await.unwrap(), acknowledged);
+        assert_eq!(
+            written.lost(&self.cluster.servers[0]).await.unwrap(),
+            acknowledged
+        );
     }
 }
 
@@ -189,6 +281,8 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 async fn set_up(host: &Shell) -> Shell {
     let drop_in = page("drop-in");
     let host = host.replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE);
-    host.run(&drop_in.block("Set up your shell", "install ")).await.unwrap();
+    host.run(&drop_in.block("Set up your shell", "install "))
+        .await
+        .unwrap();
     host.after(&drop_in.block("Set up your shell", "export "))
 }

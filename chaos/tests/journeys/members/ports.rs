@@ -7,11 +7,15 @@ use crate::ports::{Caller, Shape, for_each};
 
 #[tokio::test]
 async fn each_port_admits_what_security_md_says() {
-    let Some(programs) = Programs::install() else { return };
+    let Some(programs) = Programs::install() else {
+        return;
+    };
     let Some(site) = Site::new() else { return };
     let journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
     journey.install().await;
-    let operator = journey.operator.after("export ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s");
+    let operator = journey
+        .operator
+        .after("export ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s");
     let peer = "/etc/kubernetes/pki/etcd/peer";
     let mut shape = Shape {
         name: "members",
@@ -23,13 +27,24 @@ async fn each_port_admits_what_security_md_says() {
             ("archiver", peer),
             ("node", peer),
             ("administrator", peer),
-            ("administrator", "/etc/kubernetes/pki/etcd/healthcheck-client"),
+            (
+                "administrator",
+                "/etc/kubernetes/pki/etcd/healthcheck-client",
+            ),
         ],
         store: "/var/lib/etcd/member/adapter",
     };
-    shape.enable_users("kube-apiserver-etcd-client kube-etcd-healthcheck-client").await;
-    operator.run("etcd journal create events --policy free").await.unwrap();
-    operator.until("grep true /var/lib/etcd/member/has-users").await.unwrap();
+    shape
+        .enable_users("kube-apiserver-etcd-client kube-etcd-healthcheck-client")
+        .await;
+    operator
+        .run("etcd journal create events --policy free")
+        .await
+        .unwrap();
+    operator
+        .until("grep true /var/lib/etcd/member/has-users")
+        .await
+        .unwrap();
 
     let tool = |port, command| Caller(port, operator.clone(), for_each(command));
     let more_urls = r#"id=$(etcdctl member list | grep ', cp3, ' | cut -d, -f1)

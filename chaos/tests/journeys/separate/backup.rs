@@ -7,25 +7,57 @@ use super::{Journey, MARKS, assert_has};
 impl Journey {
     pub async fn back_up(&self) {
         self.mark('a').await;
-        self.operator.run(&self.backup.block("Save a snapshot", "snapshot save")).await.unwrap();
+        self.operator
+            .run(&self.backup.block("Save a snapshot", "snapshot save"))
+            .await
+            .unwrap();
         // The package makes this user, with the id of `journal.sysusers`.
-        self.operator.run("install -d -o 60742 /mnt/backup").await.unwrap();
+        self.operator
+            .run("install -d -o 60742 /mnt/backup")
+            .await
+            .unwrap();
         let make_key = self.backup.block("Encrypt the archive", "urandom");
         self.operator.run(&make_key).await.unwrap();
-        self.operator.run(&make_key).await.expect_err("a second run keeps the key");
-        let shell =
-            self.own.shell().replacing("s3://backup/prod", "/mnt/backup").replacing("--every 30s", "--every 1s");
-        shell.run(&self.backup.block("Archive continuously", "systemctl enable")).await.unwrap();
+        self.operator
+            .run(&make_key)
+            .await
+            .expect_err("a second run keeps the key");
+        let shell = self
+            .own
+            .shell()
+            .replacing("s3://backup/prod", "/mnt/backup")
+            .replacing("--every 30s", "--every 1s");
+        shell
+            .run(
+                &self
+                    .backup
+                    .block("Archive continuously", "systemctl enable"),
+            )
+            .await
+            .unwrap();
         // The archiver's trial restore needs the unit's directory for a copy.
-        let verified =
-            "curl -fsS http://127.0.0.1:2384/metrics | grep '^archive_last_verified_timestamp_seconds [1-9]'";
+        let verified = "curl -fsS http://127.0.0.1:2384/metrics | grep '^archive_last_verified_timestamp_seconds [1-9]'";
         self.operator.until(verified).await.unwrap();
-        let list = self.operator.run(&self.backup.block("Archive continuously", "archive list")).await.unwrap();
+        let list = self
+            .operator
+            .run(&self.backup.block("Archive continuously", "archive list"))
+            .await
+            .unwrap();
         assert_has(&list, "kubernetes");
         assert_has(&list, "The archive is encrypted.");
-        self.operator.run("! grep -r kubernetes /mnt/backup").await.unwrap();
-        self.operator.replacing("archive.key", "other.key").run(&make_key).await.unwrap();
-        for (key, error) in [("", "it is encrypted: set"), ("pki/other.key", "encrypted with another key")] {
+        self.operator
+            .run("! grep -r kubernetes /mnt/backup")
+            .await
+            .unwrap();
+        self.operator
+            .replacing("archive.key", "other.key")
+            .run(&make_key)
+            .await
+            .unwrap();
+        for (key, error) in [
+            ("", "it is encrypted: set"),
+            ("pki/other.key", "encrypted with another key"),
+        ] {
             for command in [
                 "archive list --from /mnt/backup",
                 "archive serve --from /mnt/backup",
@@ -42,7 +74,12 @@ impl Journey {
     /// Waits until the newest moment of the archive has this revision.
     async fn wait_archived(&self, revision: i64) {
         let newest = "etcd-adapter restore --from s3://backup/prod --file unused --dry-run";
-        self.operator.until(&format!("{newest} 2>&1 | grep 'It has revision {revision},'")).await.unwrap();
+        self.operator
+            .until(&format!(
+                "{newest} 2>&1 | grep 'It has revision {revision},'"
+            ))
+            .await
+            .unwrap();
     }
 
     pub async fn restore_a_moment(&mut self) {
@@ -56,14 +93,32 @@ impl Journey {
         let last = self.mark('c').await;
         self.wait_archived(last).await;
 
-        let serving = shell.spawn(&self.backup.block("Look at an earlier moment", "archive serve")).unwrap();
+        let serving = shell
+            .spawn(
+                &self
+                    .backup
+                    .block("Look at an earlier moment", "archive serve"),
+            )
+            .unwrap();
         serving.wait_printed("Serving").await.unwrap();
-        let then = shell.run(&self.backup.block("Look at an earlier moment", "etcdctl")).await.unwrap();
-        assert!(then.contains(&format!("{MARKS}b")) && !then.contains(&format!("{MARKS}c")), "{then}");
+        let then = shell
+            .run(&self.backup.block("Look at an earlier moment", "etcdctl"))
+            .await
+            .unwrap();
+        assert!(
+            then.contains(&format!("{MARKS}b")) && !then.contains(&format!("{MARKS}c")),
+            "{then}"
+        );
         drop(serving);
 
-        let printed = shell.run(&self.backup.block("Restore", "$MOMENT")).await.unwrap();
-        assert_has(&printed, &format!("Not restored: {} writes beyond the source", last - before));
+        let printed = shell
+            .run(&self.backup.block("Restore", "$MOMENT"))
+            .await
+            .unwrap();
+        assert_has(
+            &printed,
+            &format!("Not restored: {} writes beyond the source", last - before),
+        );
         self.nothing_is_lost("ab").await;
         let acknowledged = later.acknowledged();
         assert_eq!(later.lost(&self.servers[0]).await.unwrap(), acknowledged);
@@ -73,12 +128,24 @@ impl Journey {
         let restore = self.backup.block("Restore", "backup.db");
         let printed = self.operator.run(&restore).await.unwrap();
         self.all_have_marks("a").await;
-        let closed = printed.split('`').find(|word| word.starts_with("kubernetes.closed-")).unwrap();
-        self.operator.replacing("backup.db", &format!("journal:{closed}")).run(&restore).await.unwrap();
+        let closed = printed
+            .split('`')
+            .find(|word| word.starts_with("kubernetes.closed-"))
+            .unwrap();
+        self.operator
+            .replacing("backup.db", &format!("journal:{closed}"))
+            .run(&restore)
+            .await
+            .unwrap();
         self.nothing_is_lost("ab").await;
-        // The archiver may still be copying the end of the closed journal, and the journal is in use until then.
+        // The archiver may still be copying the end of the closed journal, and the journal is in
+        // use until then.
         let delete = self.backup.block("Restore", "journal delete");
-        self.operator.replacing("kubernetes.closed-3", closed).until(&delete).await.unwrap();
+        self.operator
+            .replacing("kubernetes.closed-3", closed)
+            .until(&delete)
+            .await
+            .unwrap();
     }
 
     /// The archiver was not restarted for any restore, and archives the newest journal.
@@ -88,25 +155,62 @@ impl Journey {
 
     /// Moves the cluster to stock etcd on the same machines, and then imports it from there.
     pub async fn leave_for_etcd_and_return(&mut self) {
-        self.operator.run(&self.backup.block("Leave for etcd", "snapshot save")).await.unwrap();
-        self.on_all(&self.backup.block("Leave for etcd", "snapshot restore")).await;
+        self.operator
+            .run(&self.backup.block("Leave for etcd", "snapshot save"))
+            .await
+            .unwrap();
+        self.on_all(&self.backup.block("Leave for etcd", "snapshot restore"))
+            .await;
         let etcd = self.backup.block("Leave for etcd", "etcd --data-dir");
-        let etcd: Vec<_> = self.hosts.iter().map(|host| host.spawn(&etcd).unwrap()).collect();
-        try_join_all(etcd.iter().map(|it| it.wait_printed("ready to serve client requests"))).await.unwrap();
+        let etcd: Vec<_> = self
+            .hosts
+            .iter()
+            .map(|host| host.spawn(&etcd).unwrap())
+            .collect();
+        try_join_all(
+            etcd.iter()
+                .map(|it| it.wait_printed("ready to serve client requests")),
+        )
+        .await
+        .unwrap();
         self.start_api_servers().await;
         self.nothing_is_lost("abdef").await;
         self.stop_api_servers().await;
 
         let old = self.operator.replacing("10.0.2.1", "10.0.0.11");
-        let before = old.run(&self.backup.block("Move a cluster", "snapshot save")).await.unwrap();
+        let before = old
+            .run(&self.backup.block("Move a cluster", "snapshot save"))
+            .await
+            .unwrap();
         drop(etcd);
-        self.on_all("while pgrep --exact etcd >/dev/null; do sleep 0.1; done").await;
-        self.on_all("find /run/etcd-adapter /var/lib/etcd-adapter -mindepth 1 -delete").await;
-        self.operator.run("systemctl stop etcd-archiver; journal delete --yes --force kubernetes").await.unwrap();
-        self.operator.run(&self.backup.block("Import", "etcd-adapter import")).await.unwrap();
+        self.on_all("while pgrep --exact etcd >/dev/null; do sleep 0.1; done")
+            .await;
+        self.on_all("find /run/etcd-adapter /var/lib/etcd-adapter -mindepth 1 -delete")
+            .await;
+        self.operator
+            .run("systemctl stop etcd-archiver; journal delete --yes --force kubernetes")
+            .await
+            .unwrap();
+        self.operator
+            .run(&self.backup.block("Import", "etcd-adapter import"))
+            .await
+            .unwrap();
         self.on_all("systemctl enable --now etcd-adapter").await;
-        let after = self.operator.run(&self.backup.block("Move a cluster", "10.0.0.11")).await.unwrap();
-        let hash = |printed: &str| printed.lines().last().unwrap().split(", ").nth(1).unwrap().to_owned();
+        let after = self
+            .operator
+            .run(&self.backup.block("Move a cluster", "10.0.0.11"))
+            .await
+            .unwrap();
+        let hash = |printed: &str| {
+            printed
+                .lines()
+                .last()
+                .unwrap()
+                .split(", ")
+                .nth(1)
+                .unwrap()
+                .to_owned()
+        };
         assert_eq!(hash(&before), hash(&after));
         self.users_are_enabled().await;
         self.start_api_servers().await;

@@ -1,9 +1,9 @@
-//! The journey of the separate shape. Three machines each run a node and an adapter. A fourth has the archiver, and is
-//! the operator's own.
+//! The journey of the separate shape. Three machines each run a node and an adapter. A fourth has
+//! the archiver, and is the operator's own.
 //!
-//! The test replaces only the examples in the pages' commands (names, addresses, the bucket), and shortens waits. A
-//! [`Recorder`] with the API servers' certificate stands for the API servers. To add a step, give [`Journey`] a method
-//! that leaves a working cluster behind, and call it below.
+//! The test replaces only the examples in the pages' commands (names, addresses, the bucket), and
+//! shortens waits. A [`Recorder`] with the API servers' certificate stands for the API servers. To
+//! add a step, give [`Journey`] a method that leaves a working cluster behind, and call it below.
 
 mod backup;
 mod install;
@@ -24,7 +24,9 @@ const MARKS: &str = "/registry/deployments/";
 
 #[tokio::test]
 async fn the_separate_shape_works_as_its_pages_say() {
-    let Some(mut journey) = Journey::begin().await else { return };
+    let Some(mut journey) = Journey::begin().await else {
+        return;
+    };
     journey.procedures_are_short();
 
     journey.install().await;
@@ -48,7 +50,12 @@ async fn the_separate_shape_works_as_its_pages_say() {
     journey.restore_a_moment().await;
     journey.restore_the_snapshot_and_undo_that().await;
 
-    journey.record(Workload { is_recovered: true, ..Workload::default() }).await;
+    journey
+        .record(Workload {
+            is_recovered: true,
+            ..Workload::default()
+        })
+        .await;
     journey.lose_a_majority_that_comes_back().await;
     journey.recover_by_hand().await;
     journey.let_the_archiver_recover().await;
@@ -84,11 +91,19 @@ struct Journey {
 impl Journey {
     /// Boots the machines. Returns `None` if the journey cannot run on this host.
     async fn begin() -> Option<Journey> {
-        let tools = [("etcd", peer("etcd")?), ("etcdctl", peer("etcdctl")?), ("etcdutl", peer("etcdutl")?)];
+        let tools = [
+            ("etcd", peer("etcd")?),
+            ("etcdctl", peer("etcdctl")?),
+            ("etcdutl", peer("etcdutl")?),
+        ];
         let site = Site::new()?;
         let boot = async |name: &str, addresses: &[&str]| {
             let machine = site.machine(name, addresses).await.unwrap();
-            tools.iter().for_each(|(tool, file)| machine.copy_in(file, &format!("/usr/local/bin/{tool}")).unwrap());
+            tools.iter().for_each(|(tool, file)| {
+                machine
+                    .copy_in(file, &format!("/usr/local/bin/{tool}"))
+                    .unwrap()
+            });
             machine
         };
         let own = boot("own", &["10.0.0.21"]).await;
@@ -109,11 +124,16 @@ impl Journey {
                 ("URLS=https://", "10.0.0.11", &address),
                 ("-urls https://", "10.0.0.11", &address),
             ];
-            hosts.push(examples.iter().fold(machine.shell(), |shell, (before, example, own)| {
-                shell.replacing(&format!("{before}{example}"), &format!("{before}{own}"))
-            }));
+            hosts.push(
+                examples
+                    .iter()
+                    .fold(machine.shell(), |shell, (before, example, own)| {
+                        shell.replacing(&format!("{before}{example}"), &format!("{before}{own}"))
+                    }),
+            );
         }
-        let [install, backup, upgrade, lost_majority] = ["install", "backup", "upgrade", "lost-majority"].map(page);
+        let [install, backup, upgrade, lost_majority] =
+            ["install", "backup", "upgrade", "lost-majority"].map(page);
         let api_servers = None;
         let written = Vec::new();
         let operator = set_up(&own.shell(), &backup);
@@ -133,22 +153,39 @@ impl Journey {
         })
     }
 
-    /// The `sh` blocks of these pages that the journey has not run. The other journey runs the sections for members.
+    /// The `sh` blocks of these pages that the journey has not run. The other journey runs the
+    /// sections for members.
     fn unused<'a>(pages: &[&'a DocPage]) -> Vec<(&'a str, &'a str)> {
         let unused = pages.iter().flat_map(|page| page.unused());
-        unused.filter(|(heading, _)| !heading.to_lowercase().contains("member")).collect()
+        unused
+            .filter(|(heading, _)| !heading.to_lowercase().contains("member"))
+            .collect()
     }
 
     fn procedures_are_short(&self) {
         let blocks = Journey::unused(&[&self.backup, &self.lost_majority]);
         for (heading, _) in &blocks {
-            let lines = blocks.iter().filter(|block| block.0 == *heading).flat_map(|block| block.1.lines());
-            assert!(lines.filter(|line| !line.ends_with('\\')).count() < COMMANDS_MAX, "{heading}");
+            let lines = blocks
+                .iter()
+                .filter(|block| block.0 == *heading)
+                .flat_map(|block| block.1.lines());
+            assert!(
+                lines.filter(|line| !line.ends_with('\\')).count() < COMMANDS_MAX,
+                "{heading}"
+            );
         }
     }
 
     fn no_procedure_was_left_out(&self) {
-        assert_eq!(Journey::unused(&[&self.install, &self.backup, &self.upgrade, &self.lost_majority]), []);
+        assert_eq!(
+            Journey::unused(&[
+                &self.install,
+                &self.backup,
+                &self.upgrade,
+                &self.lost_majority
+            ]),
+            []
+        );
     }
 
     /// A shell on `cp1`, `cp2` or `cp3` that is set up like the operator's.
@@ -164,7 +201,11 @@ impl Journey {
     /// Waits until the node (port 7401) or the adapter (port 2381) of each machine is ready.
     async fn wait_ready(&self, port: u16) {
         for host in &self.hosts {
-            host.until(&format!("curl -sS --fail-with-body http://127.0.0.1:{port}/readyz")).await.unwrap();
+            host.until(&format!(
+                "curl -sS --fail-with-body http://127.0.0.1:{port}/readyz"
+            ))
+            .await
+            .unwrap();
         }
     }
 
@@ -179,13 +220,27 @@ impl Journey {
 
     async fn writes_go_on(&self) {
         for server in &self.servers {
-            self.api_servers.as_ref().unwrap().wait_for_write(server).await.unwrap();
+            self.api_servers
+                .as_ref()
+                .unwrap()
+                .wait_for_write(server)
+                .await
+                .unwrap();
         }
     }
 
     async fn stop_api_servers(&mut self) {
-        let written = self.api_servers.take().unwrap().check(&self.servers).await.unwrap();
-        println!("{written}; the longest pause was {:.1?}", written.longest_pause());
+        let written = self
+            .api_servers
+            .take()
+            .unwrap()
+            .check(&self.servers)
+            .await
+            .unwrap();
+        println!(
+            "{written}; the longest pause was {:.1?}",
+            written.longest_pause()
+        );
         self.written.push(written);
     }
 
@@ -197,16 +252,23 @@ impl Journey {
             revision = client.put(&format!("{MARKS}{letter}"), "x").await.ok();
             revision.is_some()
         };
-        self.servers[0].wait_until("accepting a put", put).await.unwrap();
+        self.servers[0]
+            .wait_until("accepting a put", put)
+            .await
+            .unwrap();
         revision.unwrap()
     }
 
     /// Waits until each server has exactly these marks.
     async fn all_have_marks(&self, letters: &str) {
         for server in &self.servers {
-            let list = format!("etcdctl --endpoints {} get --prefix {MARKS} --keys-only", server.client_url());
-            let script =
-                format!("found=$({list} | sed 's,{MARKS},,' | tr -d '\\n'); echo $found; [ $found = {letters} ]");
+            let list = format!(
+                "etcdctl --endpoints {} get --prefix {MARKS} --keys-only",
+                server.client_url()
+            );
+            let script = format!(
+                "found=$({list} | sed 's,{MARKS},,' | tr -d '\\n'); echo $found; [ $found = {letters} ]"
+            );
             self.operator.until(&script).await.unwrap();
         }
     }
@@ -232,12 +294,16 @@ fn page(name: &str) -> DocPage {
 
 fn set_up(shell: &Shell, backup: &DocPage) -> Shell {
     // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.
-    let shell = shell.after(&backup.block("Set up your shell", "export")).after("export ETCDCTL_DIAL_TIMEOUT=60s");
+    let shell = shell
+        .after(&backup.block("Set up your shell", "export"))
+        .after("export ETCDCTL_DIAL_TIMEOUT=60s");
     shell.replacing("s3://backup/prod", "/mnt/backup")
 }
 
 async fn on_each(shells: &[Shell], script: &str) {
-    futures::future::try_join_all(shells.iter().map(|shell| shell.run(script))).await.unwrap();
+    futures::future::try_join_all(shells.iter().map(|shell| shell.run(script)))
+        .await
+        .unwrap();
 }
 
 #[track_caller]

@@ -5,9 +5,13 @@ use crate::ports::{Caller, Shape, for_each};
 
 #[tokio::test]
 async fn each_port_admits_what_security_md_says() {
-    let Some(journey) = Journey::begin().await else { return };
+    let Some(journey) = Journey::begin().await else {
+        return;
+    };
     journey.install().await;
-    let operator = journey.operator_on(0).after("unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379");
+    let operator = journey
+        .operator_on(0)
+        .after("unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379");
     let mut shape = Shape {
         name: "separate",
         operator: operator.clone(),
@@ -24,15 +28,24 @@ async fn each_port_admits_what_security_md_says() {
         ],
         store: "/run/etcd-adapter",
     };
-    shape.enable_users("kube-apiserver-etcd-client etcd-admin etcd-archiver").await;
+    shape
+        .enable_users("kube-apiserver-etcd-client etcd-admin etcd-archiver")
+        .await;
     journey.back_up().await;
-    operator.run("journal create events --policy free").await.unwrap();
+    operator
+        .run("journal create events --policy free")
+        .await
+        .unwrap();
 
     let host = &journey.hosts[0];
     let own = journey.own.shell();
     let tool = |port, command| Caller(port, operator.clone(), for_each(command));
     let restart = |port, shell: &super::Shell, setting: &str, file: &str, service: &str| {
-        Caller(port, shell.clone(), format!("echo {setting} >>{file}; systemctl restart --no-block {service}"))
+        Caller(
+            port,
+            shell.clone(),
+            format!("echo {setting} >>{file}; systemctl restart --no-block {service}"),
+        )
     };
     let peers = "ETCD_INITIAL_CLUSTER=x=https://${FALSE//,/,x=https://}";
     let callers = vec![
@@ -41,8 +54,20 @@ async fn each_port_admits_what_security_md_says() {
         tool(7400, "journal members add $ONE"),
         tool(2379, "etcd-adapter partitions --endpoints $ONE"),
         tool(2379, "etcd-adapter hash --endpoints $ONE"),
-        restart(7400, &own, "JOURNAL_ENDPOINTS=$FALSE", "/etc/etcd-archiver/environment", "etcd-archiver"),
-        restart(7400, host, "JOURNAL_ENDPOINTS=$FALSE", "/etc/default/journal", "etcd-adapter"),
+        restart(
+            7400,
+            &own,
+            "JOURNAL_ENDPOINTS=$FALSE",
+            "/etc/etcd-archiver/environment",
+            "etcd-archiver",
+        ),
+        restart(
+            7400,
+            host,
+            "JOURNAL_ENDPOINTS=$FALSE",
+            "/etc/default/journal",
+            "etcd-adapter",
+        ),
         // The adapter has no journal any more, so it knows only these peers.
         restart(2380, host, peers, "/etc/default/journal", "etcd-adapter"),
     ];

@@ -12,8 +12,9 @@ use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{
-    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
-    LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
+    LeaseGrantRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
@@ -23,17 +24,36 @@ use super::{fill, setup, switch};
 
 const LEASE: i64 = 7;
 
-/// With kubeadm's TLS. The login is a signed token, because etcd keeps simple tokens only in memory.
+/// With kubeadm's TLS. The login is a signed token, because etcd keeps simple tokens only in
+/// memory.
 #[tokio::test]
 async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     let Some(setup) = setup("3.6", 3) else { return };
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, [b'x'; 32]).unwrap();
-    let tokens = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", secret.path().display());
-    let members = setup.tls().flags([&tokens, "--bcrypt-cost=4"]).start_as(Program::Stock).await.unwrap();
+    let tokens = format!(
+        "--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}",
+        secret.path().display()
+    );
+    let members = setup
+        .tls()
+        .flags([&tokens, "--bcrypt-cost=4"])
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     let channel = members[0].channel();
-    LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
-    let put = PutRequest { key: "leased".into(), lease: LEASE, ..Default::default() };
+    LeaseClient::new(channel.clone())
+        .lease_grant(LeaseGrantRequest {
+            id: LEASE,
+            ttl: 600,
+        })
+        .await
+        .unwrap();
+    let put = PutRequest {
+        key: "leased".into(),
+        lease: LEASE,
+        ..Default::default()
+    };
     KvClient::new(channel.clone()).put(put).await.unwrap();
     let token = enable_auth(channel.clone()).await;
     let ids = member_ids(&members[0]).await;
@@ -45,21 +65,47 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
         switch(&members, to).await;
         writer.wait_for_write(&members[1]).await.unwrap();
         let channel = members[1].channel();
-        let request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
-        let lease = LeaseClient::new(channel.clone()).lease_time_to_live(request).await.unwrap().into_inner();
-        assert_eq!((lease.granted_ttl, lease.keys), (600, vec!["leased".into()]), "{to:?}");
+        let request = LeaseTimeToLiveRequest {
+            id: LEASE,
+            keys: true,
+        };
+        let lease = LeaseClient::new(channel.clone())
+            .lease_time_to_live(request)
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            (lease.granted_ttl, lease.keys),
+            (600, vec!["leased".into()]),
+            "{to:?}"
+        );
         // The certificate would allow this read, and an invalid token would be `Unauthenticated`.
-        let mut read = Request::new(RangeRequest { key: "leased".into(), ..Default::default() });
+        let mut read = Request::new(RangeRequest {
+            key: "leased".into(),
+            ..Default::default()
+        });
         read.metadata_mut().insert("token", token.parse().unwrap());
-        assert_eq!(KvClient::new(channel).range(read).await.unwrap_err().code(), Code::PermissionDenied, "{to:?}");
+        assert_eq!(
+            KvClient::new(channel).range(read).await.unwrap_err().code(),
+            Code::PermissionDenied,
+            "{to:?}"
+        );
         if to == Engine::Journal {
             assert_eq!(member_ids(&members[1]).await, ids);
-            assert!(members.iter().all(|member| member.data_dir().join("member/etcd-before/member/snap/db").exists()));
+            assert!(members.iter().all(|member| {
+                member
+                    .data_dir()
+                    .join("member/etcd-before/member/snap/db")
+                    .exists()
+            }));
         }
     }
     members[0].replace(Program::Stock).await.unwrap();
     let last = writer.check(&members).await.unwrap().revision();
-    reached.wait_for(|revision| *revision >= last).await.expect("the watch has failed");
+    reached
+        .wait_for(|revision| *revision >= last)
+        .await
+        .expect("the watch has failed");
     watching.abort();
 }
 
@@ -67,31 +113,58 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
 async fn enable_auth(channel: Channel) -> String {
     let mut auth = AuthClient::new(channel);
     for name in ["root", "operator", "guest"] {
-        let user = AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: "secret".into(),
+            ..Default::default()
+        };
         auth.user_add(user).await.unwrap();
         if name != "guest" {
-            auth.user_grant_role(AuthUserGrantRoleRequest { user: name.into(), role: "root".into() }).await.unwrap();
+            auth.user_grant_role(AuthUserGrantRoleRequest {
+                user: name.into(),
+                role: "root".into(),
+            })
+            .await
+            .unwrap();
         }
     }
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    let login = AuthenticateRequest { name: "guest".into(), password: "secret".into() };
+    let login = AuthenticateRequest {
+        name: "guest".into(),
+        password: "secret".into(),
+    };
     auth.authenticate(login).await.unwrap().into_inner().token
 }
 
 async fn member_ids(member: &Member) -> Vec<u64> {
-    let list = ClusterClient::new(member.channel()).member_list(MemberListRequest::default()).await;
-    let mut ids: Vec<_> = list.unwrap().into_inner().members.iter().map(|member| member.id).collect();
+    let list = ClusterClient::new(member.channel())
+        .member_list(MemberListRequest::default())
+        .await;
+    let mut ids: Vec<_> = list
+        .unwrap()
+        .into_inner()
+        .members
+        .iter()
+        .map(|member| member.id)
+        .collect();
     ids.sort();
     ids
 }
 
-/// Watches all keys, and resumes after a broken connection, as etcd's clients do. Panics unless every revision arrives.
+/// Watches all keys, and resumes after a broken connection, as etcd's clients do. Panics unless
+/// every revision arrives.
 async fn watch_all(channel: Channel, reached: watch::Sender<i64>) {
     loop {
         let start_revision = *reached.borrow() + 1;
-        let create =
-            WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), start_revision, ..Default::default() };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let create = WatchCreateRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            start_revision,
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
         if let Ok(mut responses) = WatchClient::new(channel.clone()).watch(requests).await {
             while let Ok(Some(response)) = responses.get_mut().message().await {
@@ -105,7 +178,11 @@ async fn watch_all(channel: Channel, reached: watch::Sender<i64>) {
                 }
             }
         }
-        let_pass(Duration::from_millis(50), "the client's pause before it reconnects").await;
+        let_pass(
+            Duration::from_millis(50),
+            "the client's pause before it reconnects",
+        )
+        .await;
     }
 }
 
@@ -124,7 +201,9 @@ async fn there_and_back(members: Deployment) {
 #[ignore = "run by `make soak`"]
 async fn each_version_of_etcd_switches_there_and_back() {
     for version in ["3.5", "3.6", "3.7"] {
-        let Some(setup) = setup(version, 3) else { continue };
+        let Some(setup) = setup(version, 3) else {
+            continue;
+        };
         there_and_back(setup.start_as(Program::Stock).await.unwrap()).await;
         println!("etcd {version}: in, back and in again");
     }
@@ -134,7 +213,9 @@ async fn each_version_of_etcd_switches_there_and_back() {
 #[ignore = "run by `make soak`"]
 async fn cluster_api_replaces_the_leader_after_a_switch() {
     for count in [1, 3] {
-        let Some(setup) = setup("3.6", count) else { return };
+        let Some(setup) = setup("3.6", count) else {
+            return;
+        };
         let members = setup.start_as(Program::Stock).await.unwrap();
         switch(&members, Engine::Journal).await;
         crate::changes::replace_the_leader(members).await;
@@ -172,13 +253,23 @@ async fn a_member_with_a_disk_80_percent_full_switches() {
     let image = members.dir().join("image");
     let disk = Mounted(members[2].data_dir());
     std::fs::create_dir_all(&disk.0).unwrap();
-    // Both the image and the ballast in it are sparse, so they take almost no space on the real disk.
+    // Both the image and the ballast in it are sparse, so they take almost no space on the real
+    // disk.
     let script = r#"truncate -s 20G "$0" && mkfs.ext4 -q -m 0 -i 16777216 -J size=4 "$0" && mount -o loop "$0" "$1" &&
         chmod 700 "$1" && fallocate -l 16G "$1/ballast""#;
-    if !Command::new("sh").args(["-c", script]).arg(image).arg(&disk.0).status().unwrap().success() {
+    if !Command::new("sh")
+        .args(["-c", script])
+        .arg(image)
+        .arg(&disk.0)
+        .status()
+        .unwrap()
+        .success()
+    {
         return local_cluster::skipped("no file system can be mounted");
     }
-    members.iter().for_each(|member| member.start_as(Program::Stock).unwrap());
+    members
+        .iter()
+        .for_each(|member| member.start_as(Program::Stock).unwrap());
     members.wait_ready().await.unwrap();
     let writer = members.record();
     switch(&members, Engine::Journal).await;

@@ -7,8 +7,8 @@ use tokio::time::timeout;
 use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, three, tried};
 use super::{switch, wait_engine, wait_reason};
 
-/// The lines that a member logs before and after each step. Only the switch to the journal imports, and only the way
-/// back releases.
+/// The lines that a member logs before and after each step. Only the switch to the journal imports,
+/// and only the way back releases.
 const STEPS: [&str; 11] = [
     "joining",
     "stopping",
@@ -32,16 +32,29 @@ enum Kill {
     AllMembers,
 }
 
-/// Kills at each step of both directions. A switch that commits leaves the cluster ready for the other direction.
+/// Kills at each step of both directions. A switch that commits leaves the cluster ready for the
+/// other direction.
 async fn kill_at_each_step(kill: Kill) {
-    let Some(members) = three(1).await else { return };
-    let mut to_journal: Vec<_> = STEPS.into_iter().filter(|step| *step != "releasing").collect();
-    let mut to_etcd: Vec<_> = STEPS.into_iter().filter(|step| !step.starts_with("import")).collect();
+    let Some(members) = three(1).await else {
+        return;
+    };
+    let mut to_journal: Vec<_> = STEPS
+        .into_iter()
+        .filter(|step| *step != "releasing")
+        .collect();
+    let mut to_etcd: Vec<_> = STEPS
+        .into_iter()
+        .filter(|step| !step.starts_with("import"))
+        .collect();
     let mut engine = Engine::Etcd;
     let mut written = Vec::new();
     while !to_journal.is_empty() || !to_etcd.is_empty() {
         let to = other(engine);
-        let steps = if to == Engine::Etcd { &mut to_etcd } else { &mut to_journal };
+        let steps = if to == Engine::Etcd {
+            &mut to_etcd
+        } else {
+            &mut to_journal
+        };
         let step = (!steps.is_empty()).then(|| steps.remove(0));
         let writer = members.record();
         let mut logs = begin_switch(&members, to).await;
@@ -55,7 +68,10 @@ async fn kill_at_each_step(kill: Kill) {
             Some(step) => println!("to {to:?}, {kill:?} killed at `{step}`: {engine:?} serves"),
             None => assert_eq!(engine, to),
         }
-        assert!(engine == to || !matches!(step, Some("committed" | "settled" | "releasing")), "a commit was undone");
+        assert!(
+            engine == to || !matches!(step, Some("committed" | "settled" | "releasing")),
+            "a commit was undone"
+        );
     }
     for written in written {
         written.check(&members[0]).await.unwrap();
@@ -66,11 +82,17 @@ async fn strike(members: &Deployment, victim: usize, kill: Kill) {
     let member = &members[victim];
     match kill {
         Kill::Children => {
-            member.children().into_iter().for_each(|child| Signal::Kill.send_to(child));
+            member
+                .children()
+                .into_iter()
+                .for_each(|child| Signal::Kill.send_to(child));
             // The supervisor exits if stock etcd dies while it serves.
             let _ = timeout(5 * AFTER, member.wait_end()).await;
         }
-        Kill::Supervisor => assert!(member.kill_supervisor(), "a child has outlived its supervisor"),
+        Kill::Supervisor => assert!(
+            member.kill_supervisor(),
+            "a child has outlived its supervisor"
+        ),
         Kill::Member => member.kill9(),
         Kill::AllMembers => {
             members.iter().for_each(|member| member.send(Signal::Stop));
@@ -110,10 +132,20 @@ async fn all_members_are_killed_at_each_step() {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn the_others_return_to_etcd_if_the_importer_dies() {
-    let Some(members) = three(4).await else { return };
+    let Some(members) = three(4).await else {
+        return;
+    };
     let writer = members.record();
     let mut others = members.to_vec();
-    others.remove(first_at(&mut begin_switch(&members, Engine::Journal).await, "importing").await).kill9();
+    others
+        .remove(
+            first_at(
+                &mut begin_switch(&members, Engine::Journal).await,
+                "importing",
+            )
+            .await,
+        )
+        .kill9();
     assert_eq!(outcome(&others, Engine::Journal).await, Engine::Etcd);
     writer.check(&others).await.unwrap();
 }
@@ -122,7 +154,9 @@ async fn the_others_return_to_etcd_if_the_importer_dies() {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_killed_import_costs_one_pause_and_no_second() {
-    let Some(members) = three(4).await else { return };
+    let Some(members) = three(4).await else {
+        return;
+    };
     let writer = members.record();
     let mut logs = begin_switch(&members, Engine::Journal).await;
     let importer = first_at(&mut logs, "importing").await;
@@ -133,12 +167,15 @@ async fn a_killed_import_costs_one_pause_and_no_second() {
     let_pass(5 * AFTER, "no second switch may begin meanwhile").await;
     assert!(logs.iter_mut().all(|log| log.count("stopping") == 1));
 
-    members.iter().for_each(|member| std::fs::remove_file(tried(member)).unwrap());
+    members
+        .iter()
+        .for_each(|member| std::fs::remove_file(tried(member)).unwrap());
     wait_engine(&members, Engine::Journal).await;
     writer.check(&members).await.unwrap();
 }
 
-/// Returns when the first two members have said `Checked`. The job of the last is paused, and its process is returned.
+/// Returns when the first two members have said `Checked`. The job of the last is paused, and its
+/// process is returned.
 async fn two_have_checked(members: &Deployment, to: Engine) -> u32 {
     let mut logs = begin_switch(members, to).await;
     first_at(&mut logs[2..], "checking").await;
@@ -155,7 +192,10 @@ fn job_of(member: &Member, log: &mut Log) -> u32 {
         if let Some(job) = member.child("switch-job") {
             return job;
         }
-        assert!(member.runs() && log.count("guarding") == 0, "the job was too fast");
+        assert!(
+            member.runs() && log.count("guarding") == 0,
+            "the job was too fast"
+        );
     }
 }
 
@@ -163,7 +203,9 @@ fn job_of(member: &Member, log: &mut Log) -> u32 {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_guarded_member_serves_nothing_before_the_verdict() {
-    let Some(members) = three(4).await else { return };
+    let Some(members) = three(4).await else {
+        return;
+    };
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
         let job = two_have_checked(&members, to).await;
@@ -179,7 +221,10 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
         wait_reason(&members[0], "the verdict").await;
         let_pass(2 * AFTER, "the member must not decide meanwhile").await;
         assert!(is_undecided(&members[0]));
-        assert_eq!((members[0].child("stock"), members[0].child("adapter")), (None, None));
+        assert_eq!(
+            (members[0].child("stock"), members[0].child("adapter")),
+            (None, None)
+        );
         members[1].start_as(Program::Ours).unwrap();
         members[2].start_as(Program::Ours).unwrap();
         wait_engine(&members, to).await;
@@ -191,8 +236,13 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn an_undecided_survivor_is_restored_from_its_database() {
-    for (to, database) in [(Engine::Journal, "snap.etcd/db"), (Engine::Etcd, "etcd-next/snap/db")] {
-        let Some(members) = three(4).await else { return };
+    for (to, database) in [
+        (Engine::Journal, "snap.etcd/db"),
+        (Engine::Etcd, "etcd-next/snap/db"),
+    ] {
+        let Some(members) = three(4).await else {
+            return;
+        };
         if to == Engine::Etcd {
             switch(&members, Engine::Journal).await;
         }
@@ -208,22 +258,33 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
         let old = members.dir().join("old");
         std::fs::rename(survivor.data_dir(), &old).unwrap();
         let mut restore = std::process::Command::new(survivor.bin().join("etcdutl"));
-        restore.args(["snapshot", "restore", "--skip-hash-check"]).arg(old.join("member").join(database));
+        restore
+            .args(["snapshot", "restore", "--skip-hash-check"])
+            .arg(old.join("member").join(database));
         restore.args(["--bump-revision=1000000000", "--mark-compacted"]);
-        restore.arg("--data-dir").arg(survivor.data_dir()).args(["--name", "m0"]);
+        restore
+            .arg("--data-dir")
+            .arg(survivor.data_dir())
+            .args(["--name", "m0"]);
         restore.arg(format!("--initial-cluster=m0={}", survivor.peer_url()));
-        restore.arg(format!("--initial-advertise-peer-urls={}", survivor.peer_url()));
+        restore.arg(format!(
+            "--initial-advertise-peer-urls={}",
+            survivor.peer_url()
+        ));
         assert!(restore.output().unwrap().status.success());
         survivor.replace(Program::Ours).await.unwrap();
         written.check(survivor).await.unwrap();
     }
 }
 
-/// First the last member wakes up after the others' `Abort`. Then its `Checked` races with a restart's `Abort`.
+/// First the last member wakes up after the others' `Abort`. Then its `Checked` races with a
+/// restart's `Abort`.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_late_check_and_an_abort_lead_to_one_verdict() {
-    let Some(members) = three(4).await else { return };
+    let Some(members) = three(4).await else {
+        return;
+    };
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
         two_have_checked(&members, to).await;
@@ -239,7 +300,9 @@ async fn a_late_check_and_an_abort_lead_to_one_verdict() {
         let engine = outcome(&members, to).await;
         println!("to {to:?}, a check has raced with an abort: {engine:?} serves");
         if engine != to {
-            members.iter().for_each(|member| std::fs::remove_file(tried(member)).unwrap());
+            members
+                .iter()
+                .for_each(|member| std::fs::remove_file(tried(member)).unwrap());
             switch(&members, to).await;
         }
     }

@@ -1,4 +1,5 @@
-//! The switch from etcd to the journal and back, always under writes whose acknowledgements are recorded.
+//! The switch from etcd to the journal and back, always under writes whose acknowledgements are
+//! recorded.
 //!
 //! The tests find the steps of a switch by the members' log lines `switch: STEP`.
 
@@ -21,19 +22,27 @@ use tokio::time::Instant;
 
 /// The value of `ETCD_SWITCH_AFTER`.
 const AFTER: Duration = Duration::from_secs(1);
-/// The value of `ETCD_SWITCH_PAUSE_MAX`. It is long, so that the estimate on a busy machine holds no switch back.
+/// The value of `ETCD_SWITCH_PAUSE_MAX`. It is long, so that the estimate on a busy machine holds
+/// no switch back.
 const SWITCH_MAX: Duration = Duration::from_secs(300);
 
 fn setup(version: &str, count: usize) -> Option<Setup> {
     let [after, max] = [AFTER, SWITCH_MAX].map(|time| format!("{}s", time.as_secs()));
     let setup = Deployment::members(count).stock(stock(version)?);
-    Some(setup.variable("ETCD_SWITCH_AFTER", &after).variable("ETCD_SWITCH_PAUSE_MAX", &max))
+    Some(
+        setup
+            .variable("ETCD_SWITCH_AFTER", &after)
+            .variable("ETCD_SWITCH_PAUSE_MAX", &max),
+    )
 }
 
-/// Three members of stock etcd 3.6 with this many MiB of values. Values and a real disk make the steps long
-/// enough to be hit. The timers are production's, because the steps have time limits that assume them.
+/// Three members of stock etcd 3.6 with this many MiB of values. Values and a real disk make the
+/// steps long enough to be hit. The timers are production's, because the steps have time limits
+/// that assume them.
 async fn three(mebibytes: usize) -> Option<Deployment> {
-    let setup = setup("3.6", 3)?.timers(Timers::Production).below(&std::env::temp_dir());
+    let setup = setup("3.6", 3)?
+        .timers(Timers::Production)
+        .below(&std::env::temp_dir());
     let members = setup.start_as(Program::Stock).await.unwrap();
     fill(&members[0], mebibytes).await;
     Some(members)
@@ -43,17 +52,32 @@ async fn fill(member: &Member, mebibytes: usize) {
     let mut kv = KvClient::new(member.channel());
     for number in 0..4 * mebibytes {
         let value = number.to_le_bytes().repeat(32 << 10);
-        let put = PutRequest { key: format!("fill/{number}").into(), value: value.into(), ..Default::default() };
+        let put = PutRequest {
+            key: format!("fill/{number}").into(),
+            value: value.into(),
+            ..Default::default()
+        };
         kv.put(put).await.unwrap();
     }
 }
 
 fn other(engine: Engine) -> Engine {
-    if engine == Engine::Etcd { Engine::Journal } else { Engine::Etcd }
+    if engine == Engine::Etcd {
+        Engine::Journal
+    } else {
+        Engine::Etcd
+    }
 }
 
 fn want(members: &Deployment, engine: Engine) {
-    members.set_variable("ETCD_ENGINE", if engine == Engine::Etcd { "etcd" } else { "journal" });
+    members.set_variable(
+        "ETCD_ENGINE",
+        if engine == Engine::Etcd {
+            "etcd"
+        } else {
+            "journal"
+        },
+    );
 }
 
 /// Asks for an engine by a rolling change, and waits until it serves.
@@ -63,7 +87,8 @@ async fn switch(members: &Deployment, to: Engine) {
     wait_engine(members, to).await;
 }
 
-/// Asks for an engine by restarting all members at once. Returns their logs from before the switch on.
+/// Asks for an engine by restarting all members at once. Returns their logs from before the switch
+/// on.
 async fn begin_switch(members: &Deployment, to: Engine) -> Vec<Log> {
     want(members, to);
     for member in members.iter() {
@@ -71,7 +96,9 @@ async fn begin_switch(members: &Deployment, to: Engine) -> Vec<Log> {
         let _ = std::fs::remove_file(tried(member));
     }
     let logs = members.iter().map(Log::from_now).collect();
-    members.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
+    members
+        .iter()
+        .for_each(|member| member.start_as(Program::Ours).unwrap());
     logs
 }
 
@@ -79,14 +106,19 @@ fn tried(member: &Member) -> PathBuf {
     member.data_dir().join("member/switch-tried")
 }
 
-/// Replaces `etcd.stock` or `etcdutl` by a shell script, in which `$real` is the program that was there.
+/// Replaces `etcd.stock` or `etcdutl` by a shell script, in which `$real` is the program that was
+/// there.
 fn wrap(member: &Member, program: &str, script: &str) {
     let path = member.bin().join(program);
     let real = std::fs::read_link(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     let real = real.display();
     let home = member.home().display();
-    std::fs::write(&path, format!("#!/bin/sh\nreal='{real}' home='{home}'\n{script}\n")).unwrap();
+    std::fs::write(
+        &path,
+        format!("#!/bin/sh\nreal='{real}' home='{home}'\n{script}\n"),
+    )
+    .unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
@@ -95,12 +127,17 @@ fn is_undecided(member: &Member) -> bool {
         .is_ok_and(|guard_file| guard_file.contains("undecided: "))
 }
 
-/// Waits until the switch has committed or was rolled back. Returns the engine that serves on all these members.
+/// Waits until the switch has committed or was rolled back. Returns the engine that serves on all
+/// these members.
 async fn outcome(members: &[Member], to: Engine) -> Engine {
     let mut found = to;
     let has_ended = async || {
-        let reasons: Vec<_> = members.iter().flat_map(|member| std::fs::read_to_string(tried(member))).collect();
-        let has_failed = !reasons.is_empty() && !reasons.iter().any(|why| why.contains("under way"));
+        let reasons: Vec<_> = members
+            .iter()
+            .flat_map(|member| std::fs::read_to_string(tried(member)))
+            .collect();
+        let has_failed =
+            !reasons.is_empty() && !reasons.iter().any(|why| why.contains("under way"));
         found = if has_failed { other(to) } else { to };
         for member in members {
             if member.engine().await != Some(found) {
@@ -109,7 +146,10 @@ async fn outcome(members: &[Member], to: Engine) -> Engine {
         }
         true
     };
-    members[0].wait_until("at the end of the switch", has_ended).await.unwrap();
+    members[0]
+        .wait_until("at the end of the switch", has_ended)
+        .await
+        .unwrap();
     found
 }
 
@@ -121,8 +161,16 @@ async fn wait_engine(members: &[Member], engine: Engine) {
 
 /// Waits until `/readyz?verbose` contains this text.
 async fn wait_reason(member: &Member, text: &str) {
-    let shows = async || member.page("/readyz?verbose").await.is_ok_and(|page| page.body.contains(text));
-    member.wait_until(&format!("saying `{text}`"), shows).await.unwrap();
+    let shows = async || {
+        member
+            .page("/readyz?verbose")
+            .await
+            .is_ok_and(|page| page.body.contains(text))
+    };
+    member
+        .wait_until(&format!("saying `{text}`"), shows)
+        .await
+        .unwrap();
 }
 
 /// What a member has logged since some moment.
@@ -136,16 +184,27 @@ impl Log {
     fn from_now(member: &Member) -> Log {
         let mut file = std::fs::File::open(member.log()).unwrap();
         file.seek(SeekFrom::End(0)).unwrap();
-        Log { file, unread: Vec::new(), steps: Vec::new() }
+        Log {
+            file,
+            unread: Vec::new(),
+            steps: Vec::new(),
+        }
     }
 
     /// How often the member has reached this step.
     fn count(&mut self, step: &str) -> usize {
         self.file.read_to_end(&mut self.unread).unwrap();
-        let end = self.unread.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
+        let end = self
+            .unread
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .unwrap_or(0);
         let lines: Vec<u8> = self.unread.drain(..end).collect();
         let lines = String::from_utf8_lossy(&lines);
-        let steps = lines.split(r#""msg":"switch: "#).skip(1).filter_map(|rest| rest.split_once('"'));
+        let steps = lines
+            .split(r#""msg":"switch: "#)
+            .skip(1)
+            .filter_map(|rest| rest.split_once('"'));
         self.steps.extend(steps.map(|(step, _)| step.to_owned()));
         self.steps.iter().filter(|reached| *reached == step).count()
     }
@@ -158,7 +217,14 @@ async fn first_at(logs: &mut [Log], step: &str) -> usize {
         if let Some(first) = logs.iter_mut().position(|log| log.count(step) > 0) {
             return first;
         }
-        assert!(Instant::now() < deadline, "no member has reached the step `{step}`");
-        let_pass(Duration::from_millis(1), "a step may be shorter than the pause of `eventually`").await;
+        assert!(
+            Instant::now() < deadline,
+            "no member has reached the step `{step}`"
+        );
+        let_pass(
+            Duration::from_millis(1),
+            "a step may be shorter than the pause of `eventually`",
+        )
+        .await;
     }
 }

@@ -4,24 +4,40 @@ use local_cluster::members::{Engine, Member, Program, stock};
 use local_cluster::{Signal, let_pass};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
-use proto::etcd::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest};
+use proto::etcd::{
+    MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest,
+};
 
-use super::{AFTER, Log, begin_switch, fill, first_at, outcome, setup, three, tried, wait_engine, wait_reason};
+use super::{
+    AFTER, Log, begin_switch, fill, first_at, outcome, setup, three, tried, wait_engine,
+    wait_reason,
+};
 
-/// One member's limit on the pause holds the switch back until another member, which has said `Ready`, is reverted.
+/// One member's limit on the pause holds the switch back until another member, which has said
+/// `Ready`, is reverted.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_reverted_member_prevents_the_pause() {
-    let Some(members) = three(0).await else { return };
+    let Some(members) = three(0).await else {
+        return;
+    };
     let writer = members.record();
     members[2].set_variable("ETCD_SWITCH_PAUSE_MAX", "1ms");
     let mut logs = begin_switch(&members, Engine::Journal).await;
     wait_reason(&members[2], "raise ETCD_SWITCH_PAUSE_MAX").await;
-    wait_reason(&members[0], &format!("{} is not ready", members[2].peer_endpoint())).await;
+    wait_reason(
+        &members[0],
+        &format!("{} is not ready", members[2].peer_endpoint()),
+    )
+    .await;
     members[0].replace(Program::Stock).await.unwrap();
     members[2].set_variable("ETCD_SWITCH_PAUSE_MAX", "5m");
     members[2].replace(Program::Ours).await.unwrap();
-    wait_reason(&members[2], &format!("the node of {} does not", members[0].peer_endpoint())).await;
+    wait_reason(
+        &members[2],
+        &format!("the node of {} does not", members[0].peer_endpoint()),
+    )
+    .await;
     let_pass(3 * AFTER, "no switch may begin meanwhile").await;
     assert!(logs.iter_mut().all(|log| log.count("stopping") == 0));
 
@@ -37,7 +53,11 @@ async fn a_reverted_member_prevents_the_pause() {
 #[ignore = "run by `make soak`"]
 async fn a_member_added_just_before_the_stop_aborts_the_switch() {
     let Some(setup) = setup("3.6", 3) else { return };
-    let members = setup.flags(["--strict-reconfig-check=false"]).start_as(Program::Stock).await.unwrap();
+    let members = setup
+        .flags(["--strict-reconfig-check=false"])
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     // A member hashes its data before it joins, which gives the test time to pause it.
     fill(&members[0], 24).await;
     let writer = members.record();
@@ -55,7 +75,10 @@ async fn a_member_added_just_before_the_stop_aborts_the_switch() {
     Signal::Continue.send_to(supervisor);
     assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
     let why = std::fs::read_to_string(tried(next)).unwrap();
-    assert!(why.contains(&format!("member {added:x} has no node")), "{why}");
+    assert!(
+        why.contains(&format!("member {added:x} has no node")),
+        "{why}"
+    );
     writer.check(&members).await.unwrap();
 }
 
@@ -86,26 +109,44 @@ async fn the_way_back_waits_until_stock_etcd_would_serve() {
 
 #[tokio::test]
 async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
-    let (Some(setup), Some(newer)) = (setup("3.5", 1), stock("3.6")) else { return };
-    let members = setup.flags(["--enable-v2=true"]).start_as(Program::Stock).await.unwrap();
+    let (Some(setup), Some(newer)) = (setup("3.5", 1), stock("3.6")) else {
+        return;
+    };
+    let members = setup
+        .flags(["--enable-v2=true"])
+        .start_as(Program::Stock)
+        .await
+        .unwrap();
     let member = &members[0];
     let writer = members.record();
     let mut log = Log::from_now(member);
     member.replace(Program::Ours).await.unwrap();
     wait_reason(member, "remove --enable-v2").await;
 
-    let [etcd, etcdutl, away] = ["etcd.stock", "etcdutl", "away"].map(|name| member.bin().join(name));
+    let [etcd, etcdutl, away] =
+        ["etcd.stock", "etcdutl", "away"].map(|name| member.bin().join(name));
     member.stop().await.unwrap();
     std::fs::rename(&etcd, &away).unwrap();
     member.start().unwrap();
-    assert!(!member.wait_end().await.unwrap().success(), "the takeover is not refused");
-    assert!(member.log_text().contains("remove --enable-v2. Until then, put the etcd that ran here at"));
+    assert!(
+        !member.wait_end().await.unwrap().success(),
+        "the takeover is not refused"
+    );
+    assert!(
+        member
+            .log_text()
+            .contains("remove --enable-v2. Until then, put the etcd that ran here at")
+    );
     std::fs::rename(&away, &etcd).unwrap();
 
     member.set_flag("enable-v2", "false");
     std::fs::rename(&etcdutl, &away).unwrap();
     member.start().unwrap();
-    wait_reason(member, "no way back: there is no etcdutl beside this program").await;
+    wait_reason(
+        member,
+        "no way back: there is no etcdutl beside this program",
+    )
+    .await;
     std::os::unix::fs::symlink(newer.etcdutl, &etcdutl).unwrap();
     wait_reason(member, "etcdutl is of etcd 3.6: install the one of 3.5").await;
     assert_eq!(log.count("stopping"), 0);
@@ -127,46 +168,87 @@ async fn a_directory_from_before_the_switch_says_what_to_do() {
     std::fs::rename(newer.join("member/etcd-before"), &data).unwrap();
     members[0].start().unwrap();
     // The log, because an etcd without a leader takes seconds to answer `/readyz`.
-    members[0].wait_log("the others run on the journal, and this directory is older: remove this").await.unwrap();
+    members[0]
+        .wait_log("the others run on the journal, and this directory is older: remove this")
+        .await
+        .unwrap();
 }
 
 /// Adds a learner, and returns its id.
 async fn add(through: &Member, url: &str) -> u64 {
-    let request = MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner: true };
-    let add = async || ClusterClient::new(through.channel()).member_add(request.clone()).await;
-    through.wait_until("adding a member", add).await.unwrap().into_inner().member.unwrap().id
+    let request = MemberAddRequest {
+        peer_ur_ls: vec![url.into()],
+        is_learner: true,
+    };
+    let add = async || {
+        ClusterClient::new(through.channel())
+            .member_add(request.clone())
+            .await
+    };
+    through
+        .wait_until("adding a member", add)
+        .await
+        .unwrap()
+        .into_inner()
+        .member
+        .unwrap()
+        .id
 }
 
-/// Cluster API replaces each machine: it adds a member, promotes it, moves the leader, and removes the old member.
+/// Cluster API replaces each machine: it adds a member, promotes it, moves the leader, and removes
+/// the old member.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn new_machines_join_etcd_and_then_switch() {
     for count in [1, 3] {
-        let Some(setup) = setup("3.6", count) else { return };
+        let Some(setup) = setup("3.6", count) else {
+            return;
+        };
         let mut members = setup.start_as(Program::Stock).await.unwrap();
         let mut writer = members.record();
         for old in 0..count {
             let new = members.add().unwrap();
-            let listed = members[old..].iter().map(|member| format!("{}={}", member.name(), member.peer_url()));
+            let listed = members[old..]
+                .iter()
+                .map(|member| format!("{}={}", member.name(), member.peer_url()));
             new.set_flag("initial-cluster", &listed.collect::<Vec<_>>().join(","));
             let old = &members[old];
             let id = add(old, &new.peer_url()).await;
             new.start_as(Program::Ours).unwrap();
             let mut cluster = ClusterClient::new(old.channel());
-            let is_promoted = async || cluster.member_promote(MemberPromoteRequest { id }).await.is_ok();
+            let is_promoted = async || {
+                cluster
+                    .member_promote(MemberPromoteRequest { id })
+                    .await
+                    .is_ok()
+            };
             new.wait_until("promoted", is_promoted).await.unwrap();
             new.wait_engine(Engine::Etcd).await.unwrap();
             writer.add(&new);
 
             let mut maintenance = MaintenanceClient::new(old.channel());
-            let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
+            let status = maintenance
+                .status(StatusRequest {})
+                .await
+                .unwrap()
+                .into_inner();
             let old_id = status.header.unwrap().member_id;
             if status.leader == old_id {
-                maintenance.move_leader(MoveLeaderRequest { target_id: id }).await.unwrap();
+                maintenance
+                    .move_leader(MoveLeaderRequest { target_id: id })
+                    .await
+                    .unwrap();
             }
             let mut cluster = ClusterClient::new(new.channel());
-            let is_removed = async || cluster.member_remove(MemberRemoveRequest { id: old_id }).await.is_ok();
-            new.wait_until("removing a member", is_removed).await.unwrap();
+            let is_removed = async || {
+                cluster
+                    .member_remove(MemberRemoveRequest { id: old_id })
+                    .await
+                    .is_ok()
+            };
+            new.wait_until("removing a member", is_removed)
+                .await
+                .unwrap();
             old.kill9();
         }
         wait_engine(&members[count..], Engine::Journal).await;

@@ -6,7 +6,8 @@ use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
 use super::{begin_switch, setup, wait_engine, wait_reason, wrap};
 
-/// First `etcdutl` changes one byte of a value. Then stock etcd passes its trial, but fails on the member's own files.
+/// First `etcdutl` changes one byte of a value. Then stock etcd passes its trial, but fails on the
+/// member's own files.
 #[tokio::test]
 async fn the_journal_is_kept_until_a_checked_database_has_served() {
     let Some(setup) = setup("3.6", 1) else { return };
@@ -16,13 +17,32 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
     for key in ["deleted", "overwritten", "overwritten"] {
         client.put(key, "precious").await.unwrap();
     }
-    let deleted = client.kv.delete_range(DeleteRangeRequest { key: "deleted".into(), ..Default::default() }).await;
+    let deleted = client
+        .kv
+        .delete_range(DeleteRangeRequest {
+            key: "deleted".into(),
+            ..Default::default()
+        })
+        .await;
     let revision = deleted.unwrap().into_inner().header.unwrap().revision;
-    client.kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    client
+        .kv
+        .compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
+        .unwrap();
     let [damages, fails] = ["damages", "fails"].map(|name| member.home().join(name));
-    [&damages, &fails].iter().for_each(|file| std::fs::write(file, "").unwrap());
+    [&damages, &fails]
+        .iter()
+        .for_each(|file| std::fs::write(file, "").unwrap());
     let damage = r#"LC_ALL=C sed -i s/precious/precioux/g "$5/member/snap/db""#;
-    wrap(member, "etcdutl", &format!(r#""$real" "$@" && if [ -e "$home/damages" ]; then {damage}; fi"#));
+    wrap(
+        member,
+        "etcdutl",
+        &format!(r#""$real" "$@" && if [ -e "$home/damages" ]; then {damage}; fi"#),
+    );
     wrap(
         member,
         "etcd.stock",
@@ -44,10 +64,20 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
     std::fs::rename(&stock, &away).unwrap();
     begin_switch(&members, Engine::Journal).await;
     assert!(!member.wait_end().await.unwrap().success());
-    assert!(member.log_text().contains("stock etcd has not served since the way back"));
+    assert!(
+        member
+            .log_text()
+            .contains("stock etcd has not served since the way back")
+    );
     std::fs::rename(&away, &stock).unwrap();
     let store = member.data_dir().join("member/adapter");
-    let restore = ["restore", "--from", &store.to_string_lossy(), "--file", &members.path("rescue.db")];
+    let restore = [
+        "restore",
+        "--from",
+        &store.to_string_lossy(),
+        "--file",
+        &members.path("rescue.db"),
+    ];
     let printed = run(&mut members.tool("etcd-adapter", &restore)).unwrap();
     assert!(printed.contains(&format!("revision {last}")), "{printed}");
 
@@ -56,15 +86,31 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
     begin_switch(&members, Engine::Etcd).await;
     wait_reason(member, "keeps the journal until etcd has served").await;
     let journals = || run(&mut members.tool("journal", &["list"])).unwrap_or_default();
-    member.wait_until("listing the journal", async || journals().contains("kubernetes")).await.unwrap();
-    let refused = run(&mut members.tool("journal", &["append", "kubernetes", "entry"])).unwrap_err();
+    member
+        .wait_until("listing the journal", async || {
+            journals().contains("kubernetes")
+        })
+        .await
+        .unwrap();
+    let refused =
+        run(&mut members.tool("journal", &["append", "kubernetes", "entry"])).unwrap_err();
     assert!(refused.contains("closed"), "{refused}");
 
     std::fs::remove_file(fails).unwrap();
     begin_switch(&members, Engine::Etcd).await;
     wait_engine(&members, Engine::Etcd).await;
     let kept = member.data_dir().join("member/switch-kept.json");
-    member.wait_until("deleting what was kept", async || !kept.exists()).await.unwrap();
-    assert!(!store.join("store").exists() && journals().contains("switch") && !journals().contains("kubernetes"));
-    assert_eq!(members.client(0).get("last").await.unwrap(), Some(("write".into(), last)));
+    member
+        .wait_until("deleting what was kept", async || !kept.exists())
+        .await
+        .unwrap();
+    assert!(
+        !store.join("store").exists()
+            && journals().contains("switch")
+            && !journals().contains("kubernetes")
+    );
+    assert_eq!(
+        members.client(0).get("last").await.unwrap(),
+        Some(("write".into(), last))
+    );
 }

@@ -1,4 +1,5 @@
-//! The format of bbolt, etcd's database engine: a file of pages that holds buckets, each an ordered map.
+//! The format of bbolt, etcd's database engine: a file of pages that holds buckets, each an ordered
+//! map.
 //!
 //! ```text
 //! file    = pages, numbered from 0. Pages 0 and 1 are metas; readers use the valid meta with the higher transaction
@@ -9,9 +10,10 @@
 //! bucket  = number of its root page:8, sequence:8. If the root page is 0, the bucket's only page follows, unpadded
 //! ```
 //!
-//! `name:N` is a field of N bytes. Numbers are little-endian. A meta is the file's header; of the two copies, the one
-//! with the higher transaction number is newer. The root bucket maps the name of each other bucket to its `bucket`
-//! value. A page whose content does not fit continues in the pages right after it, its overflow pages.
+//! `name:N` is a field of N bytes. Numbers are little-endian. A meta is the file's header; of the
+//! two copies, the one with the higher transaction number is newer. The root bucket maps the name
+//! of each other bucket to its `bucket` value. A page whose content does not fit continues in the
+//! pages right after it, its overflow pages.
 
 mod read;
 mod write;
@@ -64,7 +66,9 @@ impl Meta {
     fn decode(bytes: &[u8; META]) -> Option<Meta> {
         let short = |at| u32_at(bytes, at);
         let long = |at| u64_at(bytes, at);
-        let valid = short(0)? == MAGIC && short(4)? == VERSION && long(META - 8)? == fnv(&bytes[..META - 8]);
+        let valid = short(0)? == MAGIC
+            && short(4)? == VERSION
+            && long(META - 8)? == fnv(&bytes[..META - 8]);
         valid.then_some(Meta {
             page_bytes: short(8)?,
             root: long(16)?,
@@ -77,7 +81,9 @@ impl Meta {
 
 /// 64-bit FNV-1a.
 fn fnv(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {

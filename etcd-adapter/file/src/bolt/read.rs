@@ -1,5 +1,6 @@
-//! Reads buckets page by page. Pages have no checksum, so nothing in them is trusted. Each offset is checked. A cursor
-//! visits at most as many pages as the file has, so reading terminates even if a damaged tree has a cycle.
+//! Reads buckets page by page. Pages have no checksum, so nothing in them is trusted. Each offset
+//! is checked. A cursor visits at most as many pages as the file has, so reading terminates even if
+//! a damaged tree has a cycle.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -8,12 +9,14 @@ use bytes::Bytes;
 use super::{BRANCH, ELEMENT, HEADER, IS_BUCKET, LEAF, META, Meta, u32_at, u64_at};
 use crate::Unreadable;
 
-/// The valid page sizes, in bytes. bbolt uses the memory page size of the machine that created the file.
+/// The valid page sizes, in bytes. bbolt uses the memory page size of the machine that created the
+/// file.
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 16;
-/// Maximum length of a page including its overflow pages, in bytes. bbolt puts up to four values into one page, however
-/// long they are. So this limit is enough for values of up to 256 MiB each.
+/// Maximum length of a page including its overflow pages, in bytes. bbolt puts up to four values
+/// into one page, however long they are. So this limit is enough for values of up to 256 MiB each.
 const RUN_BYTES_MAX: u64 = 1 << 30;
-/// Maximum depth of a tree. Even with only two children per page, a tree this deep would not fit on any disk.
+/// Maximum depth of a tree. Even with only two children per page, a tree this deep would not fit on
+/// any disk.
 const DEPTH_MAX: usize = 50;
 
 pub struct Database<F> {
@@ -35,8 +38,8 @@ pub struct Item {
 pub struct Cursor {
     /// The pages from the root to the current page, each with the index of its next element.
     path: Vec<(Page, usize)>,
-    /// How many more pages this cursor may visit. It starts at the file's page count, so only a damaged tree can use it
-    /// up.
+    /// How many more pages this cursor may visit. It starts at the file's page count, so only a
+    /// damaged tree can use it up.
     left: u64,
 }
 
@@ -63,10 +66,13 @@ impl<F: Read + Seek> Database<F> {
         let meta = match meta_at(0, 0)? {
             Some(first) => {
                 let second = meta_at(first.page_bytes, 1)?;
-                second.filter(|second| second.transaction > first.transaction).unwrap_or(first)
+                second
+                    .filter(|second| second.transaction > first.transaction)
+                    .unwrap_or(first)
             }
-            // The first meta is damaged, perhaps by a crash while it was written, so the page size is not known. The
-            // second meta begins one page into the file, so look for it with each possible page size.
+            // The first meta is damaged, perhaps by a crash while it was written, so the page size
+            // is not known. The second meta begins one page into the file, so look for it with each
+            // possible page size.
             None => {
                 let mut second = None;
                 for page_bytes in (9..=16).map(|bits| 1 << bits) {
@@ -81,7 +87,12 @@ impl<F: Read + Seek> Database<F> {
         if found < expected {
             return Err(Unreadable::Short { found, expected });
         }
-        Ok(Database { file, page_bytes, pages: meta.pages, root: meta.root })
+        Ok(Database {
+            file,
+            page_bytes,
+            pages: meta.pages,
+            root: meta.root,
+        })
     }
 
     /// A cursor at the first item of a bucket. `None` if there is no such bucket.
@@ -92,8 +103,14 @@ impl<F: Read + Seek> Database<F> {
                 let malformed = || Unreadable::Malformed("bucket");
                 return match u64_at(&item.value, 0).ok_or_else(malformed)? {
                     0 => {
-                        let inline = item.value.get(16..).and_then(|_| Page::parse(item.value.slice(16..)).ok());
-                        Ok(Some(Cursor { path: vec![(inline.ok_or_else(malformed)?, 0)], left: self.pages }))
+                        let inline = item
+                            .value
+                            .get(16..)
+                            .and_then(|_| Page::parse(item.value.slice(16..)).ok());
+                        Ok(Some(Cursor {
+                            path: vec![(inline.ok_or_else(malformed)?, 0)],
+                            left: self.pages,
+                        }))
                     }
                     root => self.cursor(root).map(Some),
                 };
@@ -104,7 +121,10 @@ impl<F: Read + Seek> Database<F> {
 
     fn cursor(&mut self, root: u64) -> Result<Cursor, Unreadable> {
         let mut left = self.pages;
-        Ok(Cursor { path: vec![(self.page(root, &mut left)?, 0)], left })
+        Ok(Cursor {
+            path: vec![(self.page(root, &mut left)?, 0)],
+            left,
+        })
     }
 
     fn page(&mut self, number: u64, left: &mut u64) -> Result<Page, Unreadable> {
@@ -123,9 +143,12 @@ impl<F: Read + Seek> Database<F> {
         if number + more >= self.pages || run > RUN_BYTES_MAX {
             return Err(damaged("it is too long"));
         }
-        *left = left.checked_sub(1 + more).ok_or_else(|| damaged("the tree refers to a page more than once"))?;
+        *left = left
+            .checked_sub(1 + more)
+            .ok_or_else(|| damaged("the tree refers to a page more than once"))?;
         bytes.resize(run as usize, 0);
-        self.file.read_exact(&mut bytes[self.page_bytes as usize..])?;
+        self.file
+            .read_exact(&mut bytes[self.page_bytes as usize..])?;
         Page::parse(bytes.into()).map_err(damaged)
     }
 }
@@ -138,7 +161,11 @@ impl Page {
         if kind != LEAF && kind != BRANCH {
             return Err("it is neither a leaf nor a branch");
         }
-        Ok(Page { bytes, count, is_leaf: kind == LEAF })
+        Ok(Page {
+            bytes,
+            count,
+            is_leaf: kind == LEAF,
+        })
     }
 
     /// The `length` bytes of the page that start `offset` bytes after the start of an element.
@@ -156,7 +183,11 @@ impl Page {
         let value = number(3)?;
         let value_at = offset.checked_add(key)?;
         let is_bucket = flags & IS_BUCKET != 0;
-        Some(Item { key: self.slice(element, offset, key)?, value: self.slice(element, value_at, value)?, is_bucket })
+        Some(Item {
+            key: self.slice(element, offset, key)?,
+            value: self.slice(element, value_at, value)?,
+            is_bucket,
+        })
     }
 
     fn child(&self, element: usize) -> Option<u64> {
@@ -166,14 +197,20 @@ impl Page {
 
 impl Cursor {
     /// The next item. `None` after the last one.
-    pub fn next<F: Read + Seek>(&mut self, database: &mut Database<F>) -> Result<Option<Item>, Unreadable> {
+    pub fn next<F: Read + Seek>(
+        &mut self,
+        database: &mut Database<F>,
+    ) -> Result<Option<Item>, Unreadable> {
         while let Some((page, next)) = self.path.last_mut() {
             let element = *next;
             *next += 1;
             if element == page.count {
                 self.path.pop();
             } else if page.is_leaf {
-                return page.item(element).map(Some).ok_or(Unreadable::Malformed("item"));
+                return page
+                    .item(element)
+                    .map(Some)
+                    .ok_or(Unreadable::Malformed("item"));
             } else {
                 self.enter(element, database)?;
             }
@@ -187,7 +224,10 @@ impl Cursor {
     }
 
     /// The last item of the bucket. Call it only on a cursor that has not been advanced.
-    pub fn last<F: Read + Seek>(mut self, database: &mut Database<F>) -> Result<Option<Item>, Unreadable> {
+    pub fn last<F: Read + Seek>(
+        mut self,
+        database: &mut Database<F>,
+    ) -> Result<Option<Item>, Unreadable> {
         while let Some((page, next)) = self.path.last_mut()
             && page.count > 0
         {
@@ -202,11 +242,21 @@ impl Cursor {
     }
 
     /// Descends to a child of the current page.
-    fn enter<F: Read + Seek>(&mut self, element: usize, database: &mut Database<F>) -> Result<(), Unreadable> {
-        let child =
-            self.path.last().and_then(|(page, _)| page.child(element)).ok_or(Unreadable::Malformed("branch"))?;
+    fn enter<F: Read + Seek>(
+        &mut self,
+        element: usize,
+        database: &mut Database<F>,
+    ) -> Result<(), Unreadable> {
+        let child = self
+            .path
+            .last()
+            .and_then(|(page, _)| page.child(element))
+            .ok_or(Unreadable::Malformed("branch"))?;
         if self.path.len() == DEPTH_MAX {
-            return Err(Unreadable::Page { page: child, why: "it is too deep in its tree" });
+            return Err(Unreadable::Page {
+                page: child,
+                why: "it is too deep in its tree",
+            });
         }
         let child = database.page(child, &mut self.left)?;
         self.path.push((child, 0));

@@ -1,22 +1,25 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
-//! The lengths of all items must be known in advance ([`Layout`]), because the metas are written first, and they state
-//! how many pages the file has and where its root bucket is.
+//! The lengths of all items must be known in advance ([`Layout`]), because the metas are written
+//! first, and they state how many pages the file has and where its root bucket is.
 //!
-//! The writer also follows two rules that the format does not require. If a tree breaks them, bbolt panics or damages
-//! the file when it modifies that tree:
+//! The writer also follows two rules that the format does not require. If a tree breaks them, bbolt
+//! panics or damages the file when it modifies that tree:
 //!
 //! - A branch page has at least two children.
-//! - A child's key in its branch page is exactly the first key of the child, not just a lower bound.
+//! - A child's key in its branch page is exactly the first key of the child, not just a lower
+//!   bound.
 
 use super::{BRANCH, ELEMENT, FREELIST, HEADER, IS_BUCKET, LEAF, META_PAGE, Meta};
 
 pub const PAGE_BYTES: usize = 4096;
 /// Number of the freelist page. The freelist is always empty.
 const FREELIST_AT: u64 = 2;
-/// Maximum number of children of a branch page: as many as fit into one page with etcd's 18-byte revision keys.
+/// Maximum number of children of a branch page: as many as fit into one page with etcd's 18-byte
+/// revision keys.
 const FANOUT: u64 = 120;
-/// As in bbolt, a bucket of up to this many bytes gets no pages of its own, and is stored inside the root bucket.
+/// As in bbolt, a bucket of up to this many bytes gets no pages of its own, and is stored inside
+/// the root bucket.
 const INLINE_MAX: usize = PAGE_BYTES / 4;
 
 /// The shape of a bucket, which follows from the lengths of its items in their order.
@@ -60,13 +63,19 @@ impl Layout {
         self.pages + pages(self.bytes) + levels(self.leaves).map(|(_, pages)| pages).sum::<u64>()
     }
 
-    /// The number of the root page, for a bucket that starts at page `first`. The root is written last, so it is the
-    /// bucket's last page. If the bucket has a single leaf, that leaf is the root, and it begins at `first`.
+    /// The number of the root page, for a bucket that starts at page `first`. The root is written
+    /// last, so it is the bucket's last page. If the bucket has a single leaf, that leaf is the
+    /// root, and it begins at `first`.
     fn root(&self, first: u64) -> u64 {
-        if self.leaves > 1 { first + self.pages() - 1 } else { first }
+        if self.leaves > 1 {
+            first + self.pages() - 1
+        } else {
+            first
+        }
     }
 
-    /// The value that the root bucket stores for this bucket, given that this bucket's pages start at `first`.
+    /// The value that the root bucket stores for this bucket, given that this bucket's pages start
+    /// at `first`.
     pub fn bucket(&self, first: u64) -> Vec<u8> {
         match self.leaves {
             0 => inline(&mut Page::default()),
@@ -75,8 +84,8 @@ impl Layout {
     }
 }
 
-/// The levels of branch pages above `leaves` leaves, lowest first. For each level, yields `(children, pages)`: how many
-/// children its pages have in total, and how many pages it has.
+/// The levels of branch pages above `leaves` leaves, lowest first. For each level, yields
+/// `(children, pages)`: how many children its pages have in total, and how many pages it has.
 fn levels(leaves: u64) -> impl Iterator<Item = (u64, u64)> {
     let mut children = leaves;
     std::iter::from_fn(move || {
@@ -121,9 +130,22 @@ struct Branch {
 
 impl Tree {
     pub fn new(planned: Layout, first: u64) -> Tree {
-        let level = |(children, pages)| Branch { children, pages, added: 0, written: 0, page: Page::default() };
+        let level = |(children, pages)| Branch {
+            children,
+            pages,
+            added: 0,
+            written: 0,
+            page: Page::default(),
+        };
         let branches = levels(planned.leaves).map(level).collect();
-        Tree { planned, written: Layout::default(), next: first, leaf: Page::default(), branches, root: 0 }
+        Tree {
+            planned,
+            written: Layout::default(),
+            next: first,
+            leaf: Page::default(),
+            branches,
+            root: 0,
+        }
     }
 
     /// Adds the next item, and writes the pages that are full. `flags` are 0, or [`IS_BUCKET`].
@@ -153,10 +175,15 @@ impl Tree {
         self.root = child.1;
     }
 
-    /// Writes the last pages. Returns two page numbers: of the root, and of the first page after the tree.
+    /// Writes the last pages. Returns two page numbers: of the root, and of the first page after
+    /// the tree.
     pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(u64, u64), Differs> {
         self.end_leaf(out);
-        if self.written == self.planned { Ok((self.root, self.next)) } else { Err(Differs) }
+        if self.written == self.planned {
+            Ok((self.root, self.next))
+        } else {
+            Err(Differs)
+        }
     }
 }
 
@@ -177,13 +204,17 @@ struct Element {
 
 impl Page {
     fn push(&mut self, key: &[u8], value: &[u8], flags_or_child: u64) {
-        self.elements.push(Element { key: key.len(), value: value.len(), flags_or_child });
+        self.elements.push(Element {
+            key: key.len(),
+            value: value.len(),
+            flags_or_child,
+        });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
     }
 
-    /// Appends this page to `out` with the page number `next`, advances `next` past it, and empties this page for
-    /// reuse. Returns the page's first key and its number.
+    /// Appends this page to `out` with the page number `next`, advances `next` past it, and empties
+    /// this page for reuse. Returns the page's first key and its number.
     fn write(&mut self, kind: u16, next: &mut u64, out: &mut Vec<u8>) -> (Vec<u8>, u64) {
         let first = self.elements.first().map_or(0, |element| element.key);
         let key = self.data[..first].to_vec();
@@ -199,17 +230,29 @@ impl Page {
     fn encode(&mut self, kind: u16, number: u64, overflow: u32, out: &mut Vec<u8>) {
         put_header(number, kind, self.elements.len() as u16, overflow, out);
         let mut offset = ELEMENT * self.elements.len();
-        for Element { key, value, flags_or_child } in self.elements.drain(..) {
+        for Element {
+            key,
+            value,
+            flags_or_child,
+        } in self.elements.drain(..)
+        {
             let at = offset as u32;
             let key_length = key as u32;
             let value_length = value as u32;
             let words = match kind {
-                BRANCH => [at, key_length, flags_or_child as u32, (flags_or_child >> 32) as u32],
+                BRANCH => [
+                    at,
+                    key_length,
+                    flags_or_child as u32,
+                    (flags_or_child >> 32) as u32,
+                ],
                 _ => [flags_or_child as u32, at, key_length, value_length],
             };
-            words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
-            // An offset is relative to its own element. The next key starts `key + value` bytes after this key, and the
-            // next element starts `ELEMENT` bytes after this element.
+            words
+                .iter()
+                .for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+            // An offset is relative to its own element. The next key starts `key + value` bytes
+            // after this key, and the next element starts `ELEMENT` bytes after this element.
             offset = offset + key + value - ELEMENT;
         }
         out.append(&mut self.data);
@@ -233,21 +276,32 @@ fn inline(page: &mut Page) -> Vec<u8> {
 /// Keys with their values, in the order of the keys.
 pub type Items = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Writes a bucket, starting at page `next`. Returns the value that the root bucket stores for this bucket.
+/// Writes a bucket, starting at page `next`. Returns the value that the root bucket stores for this
+/// bucket.
 pub fn bucket(items: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
-    let lengths = items.iter().map(|(key, value)| ELEMENT + key.len() + value.len());
+    let lengths = items
+        .iter()
+        .map(|(key, value)| ELEMENT + key.len() + value.len());
     if HEADER + lengths.sum::<usize>() > INLINE_MAX {
-        return [tree(items, 0, next, out), 0].map(u64::to_le_bytes).concat();
+        return [tree(items, 0, next, out), 0]
+            .map(u64::to_le_bytes)
+            .concat();
     }
     let mut page = Page::default();
-    items.iter().for_each(|(key, value)| page.push(key, value, 0));
+    items
+        .iter()
+        .for_each(|(key, value)| page.push(key, value, 0));
     inline(&mut page)
 }
 
 fn tree(items: &Items, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
     let mut tree = Tree::new(Layout::of_items(items), *next);
-    items.iter().for_each(|(key, value)| tree.add(key, value, flags, out));
-    let (root, end) = tree.finish(out).expect("the layout was computed from these items");
+    items
+        .iter()
+        .for_each(|(key, value)| tree.add(key, value, flags, out));
+    let (root, end) = tree
+        .finish(out)
+        .expect("the layout was computed from these items");
     *next = end;
     root
 }
@@ -255,15 +309,24 @@ fn tree(items: &Items, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
 /// The number of the first page after the metas and the list of free pages.
 pub const FIRST: u64 = FREELIST_AT + 1;
 
-/// Writes the root bucket at the end of the file, from page `next` on. Returns the pages before [`FIRST`] (the metas
-/// and the freelist), which the caller must put at the beginning of the file.
+/// Writes the root bucket at the end of the file, from page `next` on. Returns the pages before
+/// [`FIRST`] (the metas and the freelist), which the caller must put at the beginning of the file.
 pub fn root(buckets: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let root = tree(buckets, IS_BUCKET, next, out);
     let mut first = Vec::with_capacity(FIRST as usize * PAGE_BYTES);
     for (number, transaction) in [(0, 2), (1, 1)] {
         let page_bytes = PAGE_BYTES as u32;
         put_header(number, META_PAGE, 0, 0, &mut first);
-        first.extend(Meta { page_bytes, root, freelist: FREELIST_AT, pages: *next, transaction }.encode());
+        first.extend(
+            Meta {
+                page_bytes,
+                root,
+                freelist: FREELIST_AT,
+                pages: *next,
+                transaction,
+            }
+            .encode(),
+        );
         first.resize((number as usize + 1) * PAGE_BYTES, 0);
     }
     put_header(FREELIST_AT, FREELIST, 0, 0, &mut first);
@@ -280,21 +343,30 @@ mod tests {
     use super::super::Database;
     use super::*;
 
-    /// Creates items with values of these lengths, and a file that holds them twice: in a bucket written in one pass,
-    /// and in a bucket built in memory.
+    /// Creates items with values of these lengths, and a file that holds them twice: in a bucket
+    /// written in one pass, and in a bucket built in memory.
     fn written(lengths: &[usize]) -> (Items, Vec<u8>) {
-        let item = |(n, length): (usize, &usize)| (n.to_be_bytes().to_vec(), vec![n as u8; *length]);
+        let item =
+            |(n, length): (usize, &usize)| (n.to_be_bytes().to_vec(), vec![n as u8; *length]);
         let items: Items = lengths.iter().enumerate().map(item).collect();
         let layout = Layout::of_items(&items);
         let mut next = FIRST + layout.pages();
         let mut end = Vec::new();
         let other = bucket(&items, &mut next, &mut end);
-        let buckets = vec![(b"one pass".to_vec(), layout.bucket(FIRST)), (b"whole".to_vec(), other)];
+        let buckets = vec![
+            (b"one pass".to_vec(), layout.bucket(FIRST)),
+            (b"whole".to_vec(), other),
+        ];
         let mut file = root(&buckets, &mut next, &mut end);
         let mut tree = Tree::new(layout, FIRST);
-        items.iter().for_each(|(key, value)| tree.add(key, value, 0, &mut file));
+        items
+            .iter()
+            .for_each(|(key, value)| tree.add(key, value, 0, &mut file));
         let (root, after) = tree.finish(&mut file).unwrap();
-        assert_eq!((layout.leaves == 0 || layout.root(FIRST) == root, after), (true, FIRST + layout.pages()));
+        assert_eq!(
+            (layout.leaves == 0 || layout.root(FIRST) == root, after),
+            (true, FIRST + layout.pages())
+        );
         file.extend(end);
         assert_eq!(file.len() as u64, next * PAGE_BYTES as u64);
         (items, file)
@@ -303,7 +375,12 @@ mod tests {
     fn read(file: &[u8], name: &[u8]) -> Items {
         let mut database = Database::open(Cursor::new(file)).unwrap();
         let mut cursor = database.bucket(name).unwrap().unwrap();
-        let next = || cursor.next(&mut database).unwrap().map(|item| (item.key.to_vec(), item.value.to_vec()));
+        let next = || {
+            cursor
+                .next(&mut database)
+                .unwrap()
+                .map(|item| (item.key.to_vec(), item.value.to_vec()))
+        };
         std::iter::from_fn(next).collect()
     }
 
@@ -319,14 +396,24 @@ mod tests {
         }
     }
 
-    /// The only child of a branch page would have no siblings, and bbolt panics when it deletes from such a page.
+    /// The only child of a branch page would have no siblings, and bbolt panics when it deletes
+    /// from such a page.
     #[test]
     fn no_branch_page_has_a_single_child() {
         let one_per_page = vec![PAGE_BYTES - HEADER - ELEMENT - 8; FANOUT as usize + 1];
         let (items, file) = written(&one_per_page);
         assert!(read(&file, b"one pass") == items && read(&file, b"whole") == items);
-        let header = |page: &[u8]| (u16::from_le_bytes([page[8], page[9]]), u16::from_le_bytes([page[10], page[11]]));
-        let counts = file.chunks(PAGE_BYTES).map(header).filter(|(kind, _)| *kind == BRANCH).map(|(_, count)| count);
+        let header = |page: &[u8]| {
+            (
+                u16::from_le_bytes([page[8], page[9]]),
+                u16::from_le_bytes([page[10], page[11]]),
+            )
+        };
+        let counts = file
+            .chunks(PAGE_BYTES)
+            .map(header)
+            .filter(|(kind, _)| *kind == BRANCH)
+            .map(|(_, count)| count);
         assert_eq!(counts.collect::<Vec<_>>(), [60, 61, 2].repeat(2));
     }
 }

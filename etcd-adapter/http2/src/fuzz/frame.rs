@@ -79,7 +79,9 @@ pub fn settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> {
 pub fn write_header(kind: u8, flags: u8, stream: u32, length: usize, out: &mut Vec<u8>) {
     let length = (length as u32).to_be_bytes();
     let stream = stream.to_be_bytes();
-    out.extend([length[1], length[2], length[3], kind, flags, stream[0], stream[1], stream[2], stream[3]]);
+    out.extend([
+        length[1], length[2], length[3], kind, flags, stream[0], stream[1], stream[2], stream[3],
+    ]);
 }
 
 pub fn write_settings(settings: &[(u16, u32)], out: &mut Vec<u8>) {

@@ -1,15 +1,18 @@
-//! Admission control for the memory of responses ("answers"): which response holds how much, and which ones wait.
+//! Admission control for the memory of responses ("answers"): which response holds how much, and
+//! which ones wait.
 //!
-//! If there is no memory for a response, the partial response is discarded. Its call waits without holding memory, and
-//! builds the response again later. The memory is split into two lanes, each with its own queue. Small responses have a
-//! lane with a quarter of the memory, so that they never wait for a large response. Large responses use the other lane.
-//! A response larger than its lane's memory is built only while it is the only large response. A response is refused if
-//! it is several times larger than the memory of both lanes together.
+//! If there is no memory for a response, the partial response is discarded. Its call waits without
+//! holding memory, and builds the response again later. The memory is split into two lanes, each
+//! with its own queue. Small responses have a lane with a quarter of the memory, so that they never
+//! wait for a large response. Large responses use the other lane. A response larger than its lane's
+//! memory is built only while it is the only large response. A response is refused if it is several
+//! times larger than the memory of both lanes together.
 //!
-//! Backpressure: while other responses wait for memory, a client must keep reading its responses. A response is dropped
-//! if its client reads nothing for [`READ_TIMEOUT`], or reads much too slowly for the response's size. If a connection
-//! already holds responses, it gets memory for another one only if all of them together fit into its fair share, which
-//! is half of the lane's free memory. So unread responses delay only the calls of their own connection.
+//! Backpressure: while other responses wait for memory, a client must keep reading its responses. A
+//! response is dropped if its client reads nothing for [`READ_TIMEOUT`], or reads much too slowly
+//! for the response's size. If a connection already holds responses, it gets memory for another one
+//! only if all of them together fit into its fair share, which is half of the lane's free memory.
+//! So unread responses delay only the calls of their own connection.
 //!
 //! [`READ_TIMEOUT`]: super::READ_TIMEOUT
 
@@ -31,30 +34,32 @@ use super::sending::Sending;
 const SMALL_SHARE: usize = 4;
 /// A response of up to this many bytes uses the lane for small responses.
 const SMALL_BYTES: usize = 128 << 10;
-/// A single response may take this many times the memory for all responses. A response that exceeds its lane is built
-/// only while no other large response exists.
+/// A single response may take this many times the memory for all responses. A response that exceeds
+/// its lane is built only while no other large response exists.
 const ALONE_TIMES: usize = 4;
-/// No response may take more bytes than this, however large the budget is. Clients accept messages up to 2 GiB, and a
-/// message takes twice its length while it is built.
+/// No response may take more bytes than this, however large the budget is. Clients accept messages
+/// up to 2 GiB, and a message takes twice its length while it is built.
 const ALONE_BYTES: usize = 2 * i32::MAX as usize;
-/// Interval at which waiting responses check whether it is their turn, and whether an unread response must be dropped.
+/// Interval at which waiting responses check whether it is their turn, and whether an unread
+/// response must be dropped.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A waiting response is removed from the queue if it has not checked for its turn for this long, so that it does not
-/// block those behind it. That happens when its connection stops polling calls because the output buffer is full.
+/// A waiting response is removed from the queue if it has not checked for its turn for this long,
+/// so that it does not block those behind it. That happens when its connection stops polling calls
+/// because the output buffer is full.
 const ABSENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection to which the memory of a response is charged.
 pub type Payer = Arc<ConnectionUsage>;
 
-/// How one connection uses the memory for responses. Each array has one element per lane. Changed only under the lock
-/// of `State`.
+/// How one connection uses the memory for responses. Each array has one element per lane. Changed
+/// only under the lock of `State`.
 #[derive(Default)]
 pub struct ConnectionUsage {
     /// The bytes that the connection's responses hold.
     held: [AtomicUsize; 2],
-    /// The ticket (queue number) of the oldest response that waits because the connection exceeds its fair share, or 0
-    /// if there is none. Later responses of the connection wait behind that response, because a steady flow of later
-    /// responses would otherwise starve it.
+    /// The ticket (queue number) of the oldest response that waits because the connection exceeds
+    /// its fair share, or 0 if there is none. Later responses of the connection wait behind that
+    /// response, because a steady flow of later responses would otherwise starve it.
     first: [AtomicU64; 2],
     /// Notified when the connection releases memory.
     pub(super) freed: Notify,
@@ -71,12 +76,13 @@ impl ConnectionUsage {
 }
 
 tokio::task_local! {
-    /// The connection whose call is being polled. Unset while a response is built outside of any connection. Such a
-    /// response is exempt from the fair-share limit.
+    /// The connection whose call is being polled. Unset while a response is built outside of any
+    /// connection. Such a response is exempt from the fair-share limit.
     pub static PAYER: Payer;
 }
 
-/// Wraps a future that will run in another task, so that its responses are charged to the current connection.
+/// Wraps a future that will run in another task, so that its responses are charged to the current
+/// connection.
 pub fn with_current_payer<F: Future>(future: F) -> TaskLocalFuture<Payer, F> {
     PAYER.scope(PAYER.try_with(Clone::clone).unwrap_or_default(), future)
 }
@@ -95,10 +101,12 @@ struct Inner {
 struct State {
     /// One lane for responses up to [`SMALL_BYTES`], and one for all others.
     lanes: [Lane; 2],
-    /// The responses that hold memory, each with its connection. The key is the `number` of the response's [`Share`].
+    /// The responses that hold memory, each with its connection. The key is the `number` of the
+    /// response's [`Share`].
     holders: BTreeMap<u64, (Arc<Sending>, Option<Payer>)>,
     next: u64,
-    /// Time of the last search for responses whose clients read too slowly. One search serves all waiting responses.
+    /// Time of the last search for responses whose clients read too slowly. One search serves all
+    /// waiting responses.
     last_overdue_check: Option<Instant>,
 }
 
@@ -116,23 +124,29 @@ struct Waiter {
 
 impl Lane {
     fn new(bytes_max: usize) -> Lane {
-        Lane { bytes_max, held: 0, queue: BTreeMap::new() }
+        Lane {
+            bytes_max,
+            held: 0,
+            queue: BTreeMap::new(),
+        }
     }
 
-    /// Whether a response fits into the lane. `own` is the bytes that the response already holds, and `paid` is the
-    /// bytes that all responses of its connection hold in this lane. A response that is alone in the lane fits whatever
-    /// its size.
+    /// Whether a response fits into the lane. `own` is the bytes that the response already holds,
+    /// and `paid` is the bytes that all responses of its connection hold in this lane. A response
+    /// that is alone in the lane fits whatever its size.
     fn fits(&self, bytes: usize, own: usize, paid: usize) -> bool {
         let others = self.held - own;
         self.is_fair(bytes, own, paid) && (others == 0 || others + bytes <= self.bytes_max)
     }
 
-    /// Whether a response is within the fair share of its connection. This is always true if the connection holds no
-    /// other response, or if the response is alone in its lane.
+    /// Whether a response is within the fair share of its connection. This is always true if the
+    /// connection holds no other response, or if the response is alone in its lane.
     fn is_fair(&self, bytes: usize, own: usize, paid: usize) -> bool {
         let others = self.held - own;
         let of_connection = paid.saturating_sub(own);
-        others == 0 || of_connection == 0 || of_connection + bytes <= self.bytes_max.saturating_sub(others) / 2
+        others == 0
+            || of_connection == 0
+            || of_connection + bytes <= self.bytes_max.saturating_sub(others) / 2
     }
 
     fn wake_first(&self) {
@@ -151,8 +165,17 @@ impl AnswerMemory {
         let answer_max = ALONE_BYTES.min(bytes_max.saturating_mul(ALONE_TIMES));
         let small = bytes_max / SMALL_SHARE;
         let lanes = [Lane::new(small), Lane::new(bytes_max - small)];
-        let state = State { lanes, holders: BTreeMap::new(), next: 0, last_overdue_check: None };
-        AnswerMemory(Arc::new(Inner { state: Mutex::new(state), answer_max, lost: Count::default() }))
+        let state = State {
+            lanes,
+            holders: BTreeMap::new(),
+            next: 0,
+            last_overdue_check: None,
+        };
+        AnswerMemory(Arc::new(Inner {
+            state: Mutex::new(state),
+            answer_max,
+            lost: Count::default(),
+        }))
     }
 
     /// Bytes held by responses.
@@ -162,11 +185,23 @@ impl AnswerMemory {
 
     /// Number of responses that wait for memory.
     pub fn waiting(&self) -> usize {
-        self.0.state.lock().lanes.iter().map(|lane| lane.queue.len()).sum()
+        self.0
+            .state
+            .lock()
+            .lanes
+            .iter()
+            .map(|lane| lane.queue.len())
+            .sum()
     }
 
     pub fn bytes_max(&self) -> usize {
-        self.0.state.lock().lanes.iter().map(|lane| lane.bytes_max).sum()
+        self.0
+            .state
+            .lock()
+            .lanes
+            .iter()
+            .map(|lane| lane.bytes_max)
+            .sum()
     }
 
     /// The largest response, in bytes. Larger ones are refused, however much memory is free.
@@ -195,19 +230,32 @@ impl AnswerMemory {
         state.next
     }
 
-    /// Reserves this many bytes, or grows the existing reservation in `share` to that size. Fails if too little memory
-    /// is free, or if other responses wait.
-    pub(super) fn take(&self, bytes: usize, share: &mut Option<Share>, sending: &Arc<Sending>) -> bool {
+    /// Reserves this many bytes, or grows the existing reservation in `share` to that size. Fails
+    /// if too little memory is free, or if other responses wait.
+    pub(super) fn take(
+        &self,
+        bytes: usize,
+        share: &mut Option<Share>,
+        sending: &Arc<Sending>,
+    ) -> bool {
         let mut state = self.0.state.lock();
         let lane = lane_of(bytes);
         let payer = match share {
             Some(share) => share.payer.clone(),
             None => PAYER.try_with(Clone::clone).ok(),
         };
-        let own = share.as_ref().filter(|share| share.lane == lane).map_or(0, |share| share.bytes);
+        let own = share
+            .as_ref()
+            .filter(|share| share.lane == lane)
+            .map_or(0, |share| share.bytes);
         let paid = payer.as_ref().map_or(0, |payer| payer.held(lane));
-        let is_later = own == 0 && payer.as_ref().is_some_and(|payer| payer.first(lane).is_some());
-        let fits = !is_later && state.lanes[lane].queue.is_empty() && state.lanes[lane].fits(bytes, own, paid);
+        let is_later = own == 0
+            && payer
+                .as_ref()
+                .is_some_and(|payer| payer.first(lane).is_some());
+        let fits = !is_later
+            && state.lanes[lane].queue.is_empty()
+            && state.lanes[lane].fits(bytes, own, paid);
         if bytes > self.0.answer_max || !fits {
             return false;
         }
@@ -218,8 +266,9 @@ impl AnswerMemory {
         true
     }
 
-    /// Reserves memory if it is this waiting response's turn. Otherwise returns `None`, and the caller must try again
-    /// later. If the response is in the queue, `wake` is notified when it may be its turn.
+    /// Reserves memory if it is this waiting response's turn. Otherwise returns `None`, and the
+    /// caller must try again later. If the response is in the queue, `wake` is notified when it may
+    /// be its turn.
     pub(super) fn take_in_turn(
         &self,
         ticket: u64,
@@ -233,7 +282,9 @@ impl AnswerMemory {
         let number = lane_of(bytes);
         let lane = &mut state.lanes[number];
         let paid = payer.map_or(0, |payer| payer.held(number));
-        let is_later = payer.and_then(|payer| payer.first(number)).is_some_and(|first| first < ticket);
+        let is_later = payer
+            .and_then(|payer| payer.first(number))
+            .is_some_and(|first| first < ticket);
         let is_fair = !is_later && lane.is_fair(bytes, 0, paid);
         if let Some(payer) = payer
             && !is_later
@@ -241,20 +292,29 @@ impl AnswerMemory {
             payer.first[number].store(if is_fair { 0 } else { ticket }, Ordering::Relaxed);
         }
         if !is_fair {
-            // The response's connection has used up its fair share, or has an older response that waits for that share.
-            // So the response must wait until its own client reads. It waits outside of the queue, so that it delays no
-            // other connection.
+            // The response's connection has used up its fair share, or has an older response that
+            // waits for that share. So the response must wait until its own client reads. It waits
+            // outside of the queue, so that it delays no other connection.
             lane.queue.remove(&ticket);
             lane.wake_first();
             return None;
         }
-        lane.queue.insert(ticket, Waiter { seen: now, wake: wake.clone() });
+        lane.queue.insert(
+            ticket,
+            Waiter {
+                seen: now,
+                wake: wake.clone(),
+            },
+        );
         while let Some(first) = lane.queue.first_entry()
             && first.get().seen + ABSENT_AFTER < now
         {
             first.remove();
         }
-        let is_first = lane.queue.first_key_value().is_some_and(|(first, _)| *first == ticket);
+        let is_first = lane
+            .queue
+            .first_key_value()
+            .is_some_and(|(first, _)| *first == ticket);
         if !is_first || !lane.fits(bytes, 0, paid) {
             return None;
         }
@@ -276,29 +336,47 @@ impl AnswerMemory {
         }
     }
 
-    fn admit(&self, state: &mut State, bytes: usize, sending: &Arc<Sending>, payer: Option<Payer>) -> Share {
+    fn admit(
+        &self,
+        state: &mut State,
+        bytes: usize,
+        sending: &Arc<Sending>,
+        payer: Option<Payer>,
+    ) -> Share {
         state.next += 1;
         let number = state.next;
-        state.holders.insert(number, (sending.clone(), payer.clone()));
+        state
+            .holders
+            .insert(number, (sending.clone(), payer.clone()));
         let lane = lane_of(bytes);
-        let mut share = Share { answers: self.clone(), number, bytes: 0, lane, payer };
+        let mut share = Share {
+            answers: self.clone(),
+            number,
+            bytes: 0,
+            lane,
+            payer,
+        };
         share.resize(state, bytes, lane);
         share
     }
 
-    /// Drops responses that their clients do not read, if other responses wait for the memory. A response that waits in
-    /// a lane's queue can cause drops in any connection. One that waits only because its connection exceeds its fair
-    /// share causes drops in that connection alone.
+    /// Drops responses that their clients do not read, if other responses wait for the memory. A
+    /// response that waits in a lane's queue can cause drops in any connection. One that waits only
+    /// because its connection exceeds its fair share causes drops in that connection alone.
     pub(super) fn drop_overdue(&self) {
         let now = Instant::now();
         let overdue: Vec<_> = {
             let mut state = self.0.state.lock();
-            if state.last_overdue_check.is_some_and(|last_overdue_check| now < last_overdue_check + CHECK_EVERY) {
+            if state
+                .last_overdue_check
+                .is_some_and(|last_overdue_check| now < last_overdue_check + CHECK_EVERY)
+            {
                 return;
             }
             state.last_overdue_check = Some(now);
             let others_wait = state.lanes.iter().any(|lane| !lane.queue.is_empty());
-            let own_wait = |payer: &Payer| (0..payer.first.len()).any(|lane| payer.first(lane).is_some());
+            let own_wait =
+                |payer: &Payer| (0..payer.first.len()).any(|lane| payer.first(lane).is_some());
             let holders = state.holders.values().filter(|(sending, payer)| {
                 sending.is_overdue(now) && (others_wait || payer.as_ref().is_some_and(own_wait))
             });

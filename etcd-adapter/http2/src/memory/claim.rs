@@ -22,13 +22,13 @@ pub enum NoMemory {
 
 /// A response's claim to memory while it is being built.
 ///
-/// The code that builds a response requests memory before each part. After a refusal it stops building, but still calls
-/// [`Claim::grow`] for each remaining part, so that the total size is known. Then it waits for that total, and builds
-/// the response again.
+/// The code that builds a response requests memory before each part. After a refusal it stops
+/// building, but still calls [`Claim::grow`] for each remaining part, so that the total size is
+/// known. Then it waits for that total, and builds the response again.
 pub struct Claim {
     answers: Option<AnswerMemory>,
-    /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`]. A piece of a
-    /// streamed response uses the tracker of its stream instead.
+    /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`].
+    /// A piece of a streamed response uses the tracker of its stream instead.
     sending: Option<Arc<Sending>>,
     bytes: usize,
     share: Option<Share>,
@@ -37,7 +37,13 @@ pub struct Claim {
 
 impl Claim {
     pub(super) fn new(answers: Option<AnswerMemory>, sending: Option<Arc<Sending>>) -> Claim {
-        Claim { answers, sending, bytes: 0, share: None, refused: false }
+        Claim {
+            answers,
+            sending,
+            bytes: 0,
+            share: None,
+            refused: false,
+        }
     }
 
     /// A claim that is never refused, for responses that go to no client or are always small.
@@ -45,11 +51,13 @@ impl Claim {
         Claim::new(None, None)
     }
 
-    /// Asks for this many more bytes. Returns false if there is no memory. The caller must then not build this part of
-    /// the response.
+    /// Asks for this many more bytes. Returns false if there is no memory. The caller must then not
+    /// build this part of the response.
     pub fn grow(&mut self, bytes: usize) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
-        let Some(answers) = &self.answers else { return true };
+        let Some(answers) = &self.answers else {
+            return true;
+        };
         if self.refused {
             return false;
         }
@@ -69,15 +77,17 @@ impl Claim {
         self.refused
     }
 
-    /// Resets the requested bytes to 0 and forgets a refusal, so that the response can be built again from the
-    /// beginning.
+    /// Resets the requested bytes to 0 and forgets a refusal, so that the response can be built
+    /// again from the beginning.
     pub fn restart(&mut self) {
         (self.bytes, self.refused) = (0, false);
     }
 
     /// Waits for the memory that was refused, until the deadline.
     pub async fn wait(&mut self, until: Instant) -> Result<(), NoMemory> {
-        let Some(answers) = self.answers.clone() else { return Ok(()) };
+        let Some(answers) = self.answers.clone() else {
+            return Ok(());
+        };
         let bytes = self.bytes;
         let bytes_max = answers.answer_max();
         if bytes > bytes_max {
@@ -89,14 +99,16 @@ impl Claim {
         let payer = PAYER.try_with(Clone::clone).ok();
         let _guard = QueueGuard(&answers, ticket, payer.as_ref());
         loop {
-            if let Some(share) = answers.take_in_turn(ticket, bytes, &sending, &wake, payer.as_ref()) {
+            if let Some(share) =
+                answers.take_in_turn(ticket, bytes, &sending, &wake, payer.as_ref())
+            {
                 self.share = Some(share);
                 self.restart();
                 return Ok(());
             }
             answers.drop_overdue();
-            // All pieces of a streamed response share `sending`. If an earlier piece was dropped because the client did
-            // not read it, the whole response has failed, so stop waiting.
+            // All pieces of a streamed response share `sending`. If an earlier piece was dropped
+            // because the client did not read it, the whole response has failed, so stop waiting.
             if sending.is_lost() || Instant::now() >= until {
                 return Err(NoMemory::Timeout);
             }
@@ -113,8 +125,8 @@ impl Claim {
         }
     }
 
-    /// Finishes the claim of a complete response. Shrinks the reservation to at most `bytes`. The response holds that
-    /// memory until it is sent.
+    /// Finishes the claim of a complete response. Shrinks the reservation to at most `bytes`. The
+    /// response holds that memory until it is sent.
     pub fn finish(mut self, bytes: usize) -> Option<ResponseMemory> {
         let mut share = self.share.take()?;
         share.shrink(bytes);
@@ -123,8 +135,8 @@ impl Claim {
     }
 }
 
-/// Removes the response from the queue on drop, also when the call is cancelled, so that the next response gets its
-/// turn.
+/// Removes the response from the queue on drop, also when the call is cancelled, so that the next
+/// response gets its turn.
 struct QueueGuard<'a>(&'a AnswerMemory, u64, Option<&'a Payer>);
 
 impl Drop for QueueGuard<'_> {
@@ -152,7 +164,9 @@ mod tests {
     /// Like `held`, for a response of this connection. `None` if there is no memory.
     fn held_of(payer: &Payer, answers: &AnswerMemory, bytes: usize) -> Option<ResponseMemory> {
         let mut claim = answers.claim();
-        PAYER.sync_scope(payer.clone(), || claim.grow(bytes)).then(|| claim.finish(bytes).unwrap())
+        PAYER
+            .sync_scope(payer.clone(), || claim.grow(bytes))
+            .then(|| claim.finish(bytes).unwrap())
     }
 
     fn soon() -> Instant {
@@ -165,7 +179,10 @@ mod tests {
         let first = held(&budget, 2 * MIB);
         let mut large = budget.claim();
         assert!(!large.grow(MIB) || !large.grow(MIB));
-        assert!(!large.grow(MIB), "a refused claim keeps counting, but gets no memory");
+        assert!(
+            !large.grow(MIB),
+            "a refused claim keeps counting, but gets no memory"
+        );
         assert_eq!((budget.held(), large.bytes), (2 * MIB, 3 * MIB));
         let mut waiting = Box::pin(large.wait(soon()));
         assert!(futures::poll!(&mut waiting).is_pending());
@@ -196,7 +213,11 @@ mod tests {
             drop(gone);
             waits.await.unwrap();
         }
-        assert_eq!(long.wait(soon()).await, Err(NoMemory::Timeout), "too little memory is free");
+        assert_eq!(
+            long.wait(soon()).await,
+            Err(NoMemory::Timeout),
+            "too little memory is free"
+        );
         drop((first, other));
         assert_eq!((budget.held(), budget.waiting()), (0, 0));
         // The oversized response is admitted while no other response exists.
@@ -210,7 +231,13 @@ mod tests {
         assert!(claim.grow(15 * MIB) && !claim.grow(15 * MIB));
         assert_eq!(budget.held(), 0);
         let began = Instant::now();
-        assert_eq!(claim.wait(soon()).await, Err(NoMemory::TooLarge { bytes: 30 * MIB, bytes_max: 16 * MIB }));
+        assert_eq!(
+            claim.wait(soon()).await,
+            Err(NoMemory::TooLarge {
+                bytes: 30 * MIB,
+                bytes_max: 16 * MIB
+            })
+        );
         assert_eq!((began.elapsed(), budget.waiting()), (Duration::ZERO, 0));
     }
 
@@ -243,7 +270,8 @@ mod tests {
         assert!(futures::poll!(&mut never_polled_again).is_pending());
         drop(first);
         other.wait(Instant::now() + 2 * READ_TIMEOUT).await.unwrap();
-        // The response that was passed over has not failed. It rejoins the queue with its old ticket when it is polled.
+        // The response that was passed over has not failed. It rejoins the queue with its old
+        // ticket when it is polled.
         assert!(futures::poll!(&mut never_polled_again).is_pending());
         drop(other);
         never_polled_again.await.unwrap();
@@ -258,18 +286,24 @@ mod tests {
         assert!((8..16).contains(&unread.len()), "{} of 30", unread.len());
         let mut claim = answers.claim();
         assert!(!PAYER.sync_scope(greedy.clone(), || claim.grow(MIB)));
-        let mut waits = Box::pin(PAYER.scope(greedy.clone(), claim.wait(Instant::now() + 10 * READ_TIMEOUT)));
+        let mut waits = Box::pin(PAYER.scope(
+            greedy.clone(),
+            claim.wait(Instant::now() + 10 * READ_TIMEOUT),
+        ));
         assert!(futures::poll!(&mut waits).is_pending());
         let others: Vec<_> = (0..5).map(|_| held_of(&other, &answers, MIB)).collect();
-        assert!(others.iter().all(Option::is_some), "other connections are not blocked");
+        assert!(
+            others.iter().all(Option::is_some),
+            "other connections are not blocked"
+        );
         unread.truncate(2);
         waits.await.unwrap();
         drop((unread, others));
     }
 
-    /// Later responses of a connection wait behind a large one that exceeds the connection's fair share. Otherwise the
-    /// large one could starve, because even a client that reads promptly may make so many calls that its connection
-    /// always holds some responses.
+    /// Later responses of a connection wait behind a large one that exceeds the connection's fair
+    /// share. Otherwise the large one could starve, because even a client that reads promptly may
+    /// make so many calls that its connection always holds some responses.
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_goes_before_later_ones_of_its_connection() {
         let answers = AnswerMemory::new(40 * MIB);

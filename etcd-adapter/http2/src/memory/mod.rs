@@ -1,23 +1,29 @@
-//! Memory budget for everything that clients can make this process hold: one [`Budget`] for all connections, in three
-//! fixed parts, so that no kind of use starves another. When a part is full, clients get backpressure.
+//! Memory budget for everything that clients can make this process hold: one [`Budget`] for all
+//! connections, in three fixed parts, so that no kind of use starves another. When a part is full,
+//! clients get backpressure.
 //!
-//! - **Connections** (a quarter): requests, open calls, and data that a connection buffers. A request counts at its
-//!   inflated and decoded size until its call ends, or until its stream has handled it. Large messages wait for a
-//!   reservation in half of this part, see [`requests`]. Small responses and non-gRPC responses count until they are
-//!   sent. Each connection has an [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its
-//!   share, its new requests are refused. Strangers cannot reduce the share of a user to nothing, see [`Rank`].
-//! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`] before it is built,
-//!   and waits if none is free. A [`ResponseMemory`] then holds the reservation until the client has read the response,
-//!   or until the unread response is dropped to free memory for waiting responses. See [`answers`].
-//! - **Watches** (a quarter): events that watch streams still hold. An event counts once, however many streams hold it.
-//!   Above the limit, the streams that are furthest behind drop their queued events, and read them again from the
-//!   store. The state of each watcher also counts. Watchers may use only half of this part, so that they leave memory
-//!   for events. The watchers of one stream are limited to a fair share of that half.
+//! - **Connections** (a quarter): requests, open calls, and data that a connection buffers. A
+//!   request counts at its inflated and decoded size until its call ends, or until its stream has
+//!   handled it. Large messages wait for a reservation in half of this part, see [`requests`].
+//!   Small responses and non-gRPC responses count until they are sent. Each connection has an
+//!   [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its share, its
+//!   new requests are refused. Strangers cannot reduce the share of a user to nothing, see
+//!   [`Rank`].
+//! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`]
+//!   before it is built, and waits if none is free. A [`ResponseMemory`] then holds the reservation
+//!   until the client has read the response, or until the unread response is dropped to free memory
+//!   for waiting responses. See [`answers`].
+//! - **Watches** (a quarter): events that watch streams still hold. An event counts once, however
+//!   many streams hold it. Above the limit, the streams that are furthest behind drop their queued
+//!   events, and read them again from the store. The state of each watcher also counts. Watchers
+//!   may use only half of this part, so that they leave memory for events. The watchers of one
+//!   stream are limited to a fair share of that half.
 //!
-//! All connections and streams of a user without the role `root` also count together, see [`Tenant`].
+//! All connections and streams of a user without the role `root` also count together, see
+//! [`Tenant`].
 //!
-//! Not counted: buffers of a fixed size, of which each connection has a few, and the read buffers that the
-//! HPACK table of `h2` keeps.
+//! Not counted: buffers of a fixed size, of which each connection has a few, and the read buffers
+//! that the HPACK table of `h2` keeps.
 
 pub mod answers;
 mod claim;
@@ -45,14 +51,17 @@ pub struct Budget {
     requests: RequestMemory,
     pub answers: AnswerMemory,
     pub watches: Arc<Pool>,
-    /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted by this one alone.
-    /// This pool counts no events, so a client can still create a watcher while other clients' events fill `watches`.
+    /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted
+    /// by this one alone. This pool counts no events, so a client can still create a watcher while
+    /// other clients' events fill `watches`.
     pub watchers: Arc<Pool>,
-    /// Root's watchers also count here, and get their share from whichever pool gives more. So tenants that fill
-    /// `watchers` cannot lock root out. At least a quarter of `watches` stays for events.
+    /// Root's watchers also count here, and get their share from whichever pool gives more. So
+    /// tenants that fill `watchers` cannot lock root out. At least a quarter of `watches` stays for
+    /// events.
     pub root_watchers: Arc<Pool>,
-    /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits them as `requests`
-    /// admits messages. Its own pool is not reported, because the copies count as memory of their connections.
+    /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits
+    /// them as `requests` admits messages. Its own pool is not reported, because the copies count
+    /// as memory of their connections.
     pub watch_copies: RequestMemory,
     pub tenants: Arc<Tenants>,
 }

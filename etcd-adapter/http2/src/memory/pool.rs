@@ -1,5 +1,5 @@
-//! Memory pools that only count bytes and never block. When a pool is over its limit, the code that uses it refuses
-//! requests or drops data.
+//! Memory pools that only count bytes and never block. When a pool is over its limit, the code that
+//! uses it refuses requests or drops data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,9 +8,9 @@ use super::answers::Payer;
 use super::count::Count;
 use super::requests::{Charges, RequestMemory};
 
-/// An account updates its pool only when its usage has changed by this many bytes, so that connections do not contend
-/// for the pool's counter on each call. This is also the amount that each connection may always hold, however full the
-/// pool is.
+/// An account updates its pool only when its usage has changed by this many bytes, so that
+/// connections do not contend for the pool's counter on each call. This is also the amount that
+/// each connection may always hold, however full the pool is.
 const STEP_BYTES: usize = 64 << 10;
 
 /// One part of the memory budget, shared by all threads.
@@ -23,7 +23,11 @@ pub struct Pool {
 
 impl Pool {
     pub fn new(bytes_max: usize) -> Arc<Pool> {
-        Arc::new(Pool { bytes_max, held: AtomicUsize::new(0), refused: Count::default() })
+        Arc::new(Pool {
+            bytes_max,
+            held: AtomicUsize::new(0),
+            refused: Count::default(),
+        })
     }
 
     pub fn bytes_max(&self) -> usize {
@@ -38,23 +42,28 @@ impl Pool {
         self.held() >= self.bytes_max
     }
 
-    /// The fair share of one connection: a quarter of what is free. What the connection takes is no longer free, so one
-    /// connection gets at most a fifth of the pool (a quarter of the other four fifths), and ten greedy connections
-    /// together leave a tenth free.
+    /// The fair share of one connection: a quarter of what is free. What the connection takes is no
+    /// longer free, so one connection gets at most a fifth of the pool (a quarter of the other four
+    /// fifths), and ten greedy connections together leave a tenth free.
     pub fn share(&self) -> usize {
         self.bytes_max.saturating_sub(self.held()) / 4
     }
 
     /// Counts `bytes` in place of the `counted` bytes that the caller has counted so far.
     pub(super) fn replace(&self, counted: usize, bytes: usize) {
-        // One step, so that no other thread sees both amounts at once. The difference wraps if it is negative.
-        self.held.fetch_add(bytes.wrapping_sub(counted), Ordering::Relaxed);
+        // One step, so that no other thread sees both amounts at once. The difference wraps if it
+        // is negative.
+        self.held
+            .fetch_add(bytes.wrapping_sub(counted), Ordering::Relaxed);
     }
 
     /// Counts these bytes in the pool until the returned [`PoolShare`] is dropped.
     pub fn count(self: &Arc<Self>, bytes: usize) -> PoolShare {
         self.held.fetch_add(bytes, Ordering::Relaxed);
-        PoolShare { pool: self.clone(), bytes: AtomicUsize::new(bytes) }
+        PoolShare {
+            pool: self.clone(),
+            bytes: AtomicUsize::new(bytes),
+        }
     }
 }
 
@@ -87,7 +96,9 @@ impl PoolShare {
 
 impl Drop for PoolShare {
     fn drop(&mut self) {
-        self.pool.held.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+        self.pool
+            .held
+            .fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
     }
 }
 
@@ -103,14 +114,20 @@ pub struct Account {
 }
 
 impl Account {
-    /// An account whose large messages share their memory with no other connection. For tests; an adapter uses
-    /// [`Budget::account`](super::Budget::account).
+    /// An account whose large messages share their memory with no other connection. For tests; an
+    /// adapter uses [`Budget::account`](super::Budget::account).
     pub fn new(pool: Arc<Pool>) -> Account {
         Account::with(pool.clone(), RequestMemory::new(pool).charges(None))
     }
 
     pub(super) fn with(pool: Arc<Pool>, charges: Charges) -> Account {
-        Account { pool, held: 0, counted: 0, payer: Payer::default(), charges }
+        Account {
+            pool,
+            held: 0,
+            counted: 0,
+            payer: Payer::default(),
+            charges,
+        }
     }
 
     /// Sets the bytes that the connection holds now.

@@ -1,12 +1,15 @@
-//! Admission control for the memory of requests. Each call has one [`Charge`], which its transport creates.
+//! Admission control for the memory of requests. Each call has one [`Charge`], which its transport
+//! creates.
 //!
-//! A large message reserves memory before it is received or inflated, and keeps the reservation until its call ends. If
-//! too little is free, the message waits, and flow control holds its client back (backpressure). Client addresses take
-//! turns, and the smallest message of an address goes first. While messages wait, a call that keeps its reservation for
-//! too long is evicted: its transport ends it. So a client cannot lock others out, however many connections it opens.
+//! A large message reserves memory before it is received or inflated, and keeps the reservation
+//! until its call ends. If too little is free, the message waits, and flow control holds its client
+//! back (backpressure). Client addresses take turns, and the smallest message of an address goes
+//! first. While messages wait, a call that keeps its reservation for too long is evicted: its
+//! transport ends it. So a client cannot lock others out, however many connections it opens.
 //!
-//! Small buffers need no reservation, and a call that may wait without a limit must not keep one. Both use a [`Hold`]
-//! instead, which counts against the connection's fair share, and is refused above it.
+//! Small buffers need no reservation, and a call that may wait without a limit must not keep one.
+//! Both use a [`Hold`] instead, which counts against the connection's fair share, and is refused
+//! above it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,23 +26,27 @@ use tonic::Status;
 use super::answers::CHECK_EVERY;
 use super::{Pool, PoolShare, Tenant};
 
-/// Bytes of a message that are read without a reservation. A longer message asks for one only after this many bytes
-/// have arrived, so that announcing a length reserves nothing. Half of an HTTP/2 stream's initial window.
+/// Bytes of a message that are read without a reservation. A longer message asks for one only after
+/// this many bytes have arrived, so that announcing a length reserves nothing. Half of an HTTP/2
+/// stream's initial window.
 pub const SMALL_BYTES: usize = 32 << 10;
-/// A message is charged this many times its length, because it is copied when it is decoded or proposed.
+/// A message is charged this many times its length, because it is copied when it is decoded or
+/// proposed.
 pub const COPIES: usize = 2;
 /// Deadline for a message to arrive completely, including its wait for memory.
 pub const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Checks without progress that a message may take to arrive after it got its reservation, while other messages wait
-/// for memory. Two seconds, unless the connection's thread is overloaded.
+/// Checks without progress that a message may take to arrive after it got its reservation, while
+/// other messages wait for memory. Two seconds, unless the connection's thread is overloaded.
 const ARRIVAL_CHECKS: u32 = 8;
 /// Bytes that must arrive between two checks to count as progress. That is 256 KiB per second.
 const PROGRESS_BYTES: usize = 64 << 10;
-/// Checks for which a call may run with a reservation while other messages wait. Ten seconds are longer than the
-/// default request timeout, so this normally ends only calls that are not polled, because their client does not read.
+/// Checks for which a call may run with a reservation while other messages wait. Ten seconds are
+/// longer than the default request timeout, so this normally ends only calls that are not polled,
+/// because their client does not read.
 const EXECUTION_CHECKS: u32 = 40;
-/// Bytes that a connection may always have in each of the two kinds of [`Hold`], however full the pool is. Enough for
-/// the beginning of a large message together with one read from the socket, or for ten open streams.
+/// Bytes that a connection may always have in each of the two kinds of [`Hold`], however full the
+/// pool is. Enough for the beginning of a large message together with one read from the socket, or
+/// for ten open streams.
 const HOLD_BYTES_MIN: usize = 160 << 10;
 
 /// The remote address of a connection. `None` for a unix socket.
@@ -49,8 +56,9 @@ pub type Address = Option<Arc<str>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refused;
 
-/// The error for a request that the memory budget refuses. etcd has no such error. With the code `Unavailable` and a
-/// text that it does not know, etcd's client repeats a read, and resumes a watch or a renewal.
+/// The error for a request that the memory budget refuses. etcd has no such error. With the code
+/// `Unavailable` and a text that it does not know, etcd's client repeats a read, and resumes a
+/// watch or a renewal.
 impl From<Refused> for Status {
     fn from(_: Refused) -> Status {
         Status::unavailable("etcdserver: not enough memory for the request")
@@ -59,16 +67,18 @@ impl From<Refused> for Status {
 
 /// The kind of user that a connection has shown itself to be.
 ///
-/// Fair shares alone do not protect a connection, because a client without credentials can fill the pool with the idle
-/// streams of many connections. So the connections of each rank also count in a pool of their own, which has half the
-/// size, and get their share from whichever pool gives more. One tenant can fill only a part of the tenants' pool.
+/// Fair shares alone do not protect a connection, because a client without credentials can fill the
+/// pool with the idle streams of many connections. So the connections of each rank also count in a
+/// pool of their own, which has half the size, and get their share from whichever pool gives more.
+/// One tenant can fill only a part of the tenants' pool.
 pub enum Rank {
     Tenant(Arc<Tenant>),
     Root,
 }
 
-/// The memory for large request messages: half of the pool of the connections. A reservation counts in that pool, but
-/// is admitted by this half alone, so that large messages pass even if headers and open streams fill the pool.
+/// The memory for large request messages: half of the pool of the connections. A reservation counts
+/// in that pool, but is admitted by this half alone, so that large messages pass even if headers
+/// and open streams fill the pool.
 #[derive(Clone)]
 pub struct RequestMemory {
     pool: Arc<Pool>,
@@ -107,13 +117,23 @@ struct Signal {
 }
 
 impl State {
-    /// Gives reservations to waiting messages, in turn, as far as they fit. A message fits whatever its size if no
-    /// other reservation exists.
+    /// Gives reservations to waiting messages, in turn, as far as they fit. A message fits whatever
+    /// its size if no other reservation exists.
     fn admit(&mut self) {
         loop {
-            let after_last = (Bound::Excluded((self.last.clone(), usize::MAX, u64::MAX)), Bound::Unbounded);
-            let next = self.queue.range(after_last).next().or(self.queue.first_key_value());
-            let Some((place, signal)) = next.map(|(place, signal)| (place.clone(), signal.clone())) else { return };
+            let after_last = (
+                Bound::Excluded((self.last.clone(), usize::MAX, u64::MAX)),
+                Bound::Unbounded,
+            );
+            let next = self
+                .queue
+                .range(after_last)
+                .next()
+                .or(self.queue.first_key_value());
+            let Some((place, signal)) = next.map(|(place, signal)| (place.clone(), signal.clone()))
+            else {
+                return;
+            };
             let held = self.held.bytes();
             let bytes = place.1;
             if held > 0 && held + bytes > self.bytes_max {
@@ -122,7 +142,13 @@ impl State {
             self.queue.remove(&place);
             self.held.add(bytes);
             signal.admitted.notify_one();
-            self.holders.insert(place.2, Holder { bytes, checks_left: ARRIVAL_CHECKS });
+            self.holders.insert(
+                place.2,
+                Holder {
+                    bytes,
+                    checks_left: ARRIVAL_CHECKS,
+                },
+            );
             self.last = place.0;
         }
     }
@@ -139,7 +165,11 @@ impl RequestMemory {
             tickets: 0,
         };
         let of_root = Pool::new(pool.bytes_max() / 2);
-        RequestMemory { pool, of_root, state: Arc::new(Mutex::new(state)) }
+        RequestMemory {
+            pool,
+            of_root,
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     /// The charges of a new connection from this address.
@@ -148,12 +178,19 @@ impl RequestMemory {
         let kept = AtomicUsize::new(0);
         let counted = Mutex::new(0);
         let rank = OnceLock::new();
-        Charges(Arc::new(Connection { memory: self.clone(), address, buffers, kept, counted, rank }))
+        Charges(Arc::new(Connection {
+            memory: self.clone(),
+            address,
+            buffers,
+            kept,
+            counted,
+            rank,
+        }))
     }
 
-    /// Checks a reservation until it ends, and evicts its call if the reservation is overdue while other messages wait.
-    /// This runs on the call's own thread and counts checks instead of time. So if that thread is too busy to read a
-    /// message, the client is not blamed.
+    /// Checks a reservation until it ends, and evicts its call if the reservation is overdue while
+    /// other messages wait. This runs on the call's own thread and counts checks instead of time.
+    /// So if that thread is too busy to read a message, the client is not blamed.
     async fn supervise(self, place: Place, signal: Arc<Signal>) {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
@@ -185,12 +222,13 @@ pub struct Charges(Arc<Connection>);
 struct Connection {
     memory: RequestMemory,
     address: Address,
-    /// Bytes in the holds of [`Charge::buffer`]. Counted apart from `kept`, so that a connection with many open streams
-    /// can still send messages.
+    /// Bytes in the holds of [`Charge::buffer`]. Counted apart from `kept`, so that a connection
+    /// with many open streams can still send messages.
     buffers: AtomicUsize,
     /// Bytes in the holds of [`Charge::kept`].
     kept: AtomicUsize,
-    /// Bytes that the connection's holds and account have counted in the pool. Locked while `rank` is set.
+    /// Bytes that the connection's holds and account have counted in the pool. Locked while `rank`
+    /// is set.
     counted: Mutex<usize>,
     /// The pool of this rank counts `counted`, too.
     rank: OnceLock<Rank>,
@@ -251,13 +289,28 @@ impl Charges {
         }
     }
 
-    /// The charge of a new call. `transport` is woken if the call is evicted, and must then end the call.
+    /// The charge of a new call. `transport` is woken if the call is evicted, and must then end the
+    /// call.
     pub fn begin(&self, transport: Waker) -> Charge {
         let received = AtomicUsize::new(0);
         let evicted = AtomicBool::new(false);
-        let signal = Arc::new(Signal { admitted: Notify::new(), received, evicted, transport });
-        let kept = Mutex::new(Hold { connection: self.0.clone(), is_kept: true, bytes: 0 });
-        Charge(Arc::new(Call { connection: self.0.clone(), signal, place: Mutex::new(None), kept }))
+        let signal = Arc::new(Signal {
+            admitted: Notify::new(),
+            received,
+            evicted,
+            transport,
+        });
+        let kept = Mutex::new(Hold {
+            connection: self.0.clone(),
+            is_kept: true,
+            bytes: 0,
+        });
+        Charge(Arc::new(Call {
+            connection: self.0.clone(),
+            signal,
+            place: Mutex::new(None),
+            kept,
+        }))
     }
 
     /// Bytes of the reservations of all connections together, above which messages wait.
@@ -266,8 +319,9 @@ impl Charges {
     }
 }
 
-/// The memory that the request of one call takes. Clones share it, and the last one frees it. The transport keeps a
-/// clone until the call has ended, and passes another to the handler as an extension of the HTTP request.
+/// The memory that the request of one call takes. Clones share it, and the last one frees it. The
+/// transport keeps a clone until the call has ended, and passes another to the handler as an
+/// extension of the HTTP request.
 #[derive(Clone)]
 pub struct Charge(Arc<Call>);
 
@@ -280,9 +334,14 @@ struct Call {
 }
 
 impl Charge {
-    /// The charge among the extensions of a request. A request that came from no connection is not limited.
+    /// The charge among the extensions of a request. A request that came from no connection is not
+    /// limited.
     pub fn of(extensions: &http::Extensions) -> Charge {
-        let unbounded = || RequestMemory::new(Pool::new(usize::MAX)).charges(None).begin(Waker::noop().clone());
+        let unbounded = || {
+            RequestMemory::new(Pool::new(usize::MAX))
+                .charges(None)
+                .begin(Waker::noop().clone())
+        };
         extensions.get().cloned().unwrap_or_else(unbounded)
     }
 
@@ -295,23 +354,27 @@ impl Charge {
         self.0.signal.evicted.load(Ordering::Acquire)
     }
 
-    /// Waits until this many bytes are reserved for the call, in place of an earlier reservation. A caller that gives
-    /// up must release or drop the charge.
+    /// Waits until this many bytes are reserved for the call, in place of an earlier reservation. A
+    /// caller that gives up must release or drop the charge.
     pub async fn reserve(&self, bytes: usize) {
         self.release();
-        let Connection { memory, address, .. } = &*self.0.connection;
+        let Connection {
+            memory, address, ..
+        } = &*self.0.connection;
         let ticket = {
             let mut state = memory.state.lock();
             state.tickets += 1;
             let ticket = state.tickets;
-            state.queue.insert((address.clone(), bytes, ticket), self.0.signal.clone());
+            state
+                .queue
+                .insert((address.clone(), bytes, ticket), self.0.signal.clone());
             state.admit();
             ticket
         };
         let place = (address.clone(), bytes, ticket);
         *self.0.place.lock() = Some(place.clone());
-        // A task of its own, because a connection polls no calls while its client does not read. Only tests of the
-        // HTTP/2 session have no runtime.
+        // A task of its own, because a connection polls no calls while its client does not read.
+        // Only tests of the HTTP/2 session have no runtime.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(memory.clone().supervise(place, self.0.signal.clone()));
         }
@@ -325,13 +388,19 @@ impl Charge {
         self.0.signal.received.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Grows the reservation to at least `bytes`. This never waits, because calls that wait while they hold memory
-    /// could deadlock. Instead, one call at a time may exceed the limit, and the others are refused.
+    /// Grows the reservation to at least `bytes`. This never waits, because calls that wait while
+    /// they hold memory could deadlock. Instead, one call at a time may exceed the limit, and the
+    /// others are refused.
     pub fn grow(&self, bytes: usize) -> Result<(), Refused> {
         let memory = &self.0.connection.memory;
         let ticket = self.ticket().ok_or(Refused)?;
         let mut state = memory.state.lock();
-        let State { bytes_max, held, holders, .. } = &mut *state;
+        let State {
+            bytes_max,
+            held,
+            holders,
+            ..
+        } = &mut *state;
         let holder = holders.get_mut(&ticket).ok_or(Refused)?;
         if bytes <= holder.bytes {
             return Ok(());
@@ -348,7 +417,14 @@ impl Charge {
     /// Records that the message has arrived, and that the call begins to run.
     pub fn arrived(&self) {
         if let Some(ticket) = self.ticket()
-            && let Some(holder) = self.0.connection.memory.state.lock().holders.get_mut(&ticket)
+            && let Some(holder) = self
+                .0
+                .connection
+                .memory
+                .state
+                .lock()
+                .holders
+                .get_mut(&ticket)
         {
             holder.checks_left = EXECUTION_CHECKS;
         }
@@ -359,7 +435,8 @@ impl Charge {
         self.0.release();
     }
 
-    /// Charges this many bytes until the call ends, in place of its reservation. For a call that may wait for long.
+    /// Charges this many bytes until the call ends, in place of its reservation. For a call that
+    /// may wait for long.
     pub fn keep(&self, bytes: usize) -> Result<(), Refused> {
         self.release();
         self.0.kept.lock().set(bytes)
@@ -367,12 +444,20 @@ impl Charge {
 
     /// An empty hold, for more memory that the call keeps while it waits.
     pub fn kept(&self) -> Hold {
-        Hold { connection: self.0.connection.clone(), is_kept: true, bytes: 0 }
+        Hold {
+            connection: self.0.connection.clone(),
+            is_kept: true,
+            bytes: 0,
+        }
     }
 
     /// An empty hold, for a buffer that is needed only briefly.
     pub fn buffer(&self) -> Hold {
-        Hold { connection: self.0.connection.clone(), is_kept: false, bytes: 0 }
+        Hold {
+            connection: self.0.connection.clone(),
+            is_kept: false,
+            bytes: 0,
+        }
     }
 
     fn ticket(&self) -> Option<u64> {
@@ -382,7 +467,9 @@ impl Charge {
 
 impl Call {
     fn release(&self) {
-        let Some(place) = self.place.lock().take() else { return };
+        let Some(place) = self.place.lock().take() else {
+            return;
+        };
         let mut state = self.connection.memory.state.lock();
         state.queue.remove(&place);
         if let Some(holder) = state.holders.remove(&place.2) {
@@ -418,7 +505,11 @@ impl Hold {
             return Ok(());
         }
         let connection = &*self.connection;
-        let all = if self.is_kept { &connection.kept } else { &connection.buffers };
+        let all = if self.is_kept {
+            &connection.kept
+        } else {
+            &connection.buffers
+        };
         let allowed = HOLD_BYTES_MIN.max(connection.share());
         if bytes > self.bytes && all.load(Ordering::Relaxed) + (bytes - self.bytes) > allowed {
             connection.memory.pool.refused.add(1);
@@ -438,7 +529,8 @@ impl Drop for Hold {
     }
 }
 
-/// Bytes together with what charges them. With `Bytes::from_owner`, the charge ends when the last slice is dropped.
+/// Bytes together with what charges them. With `Bytes::from_owner`, the charge ends when the last
+/// slice is dropped.
 pub struct ChargedBytes<C>(pub bytes::Bytes, pub C);
 
 impl<C> AsRef<[u8]> for ChargedBytes<C> {
@@ -457,7 +549,9 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn call(memory: &RequestMemory, address: &str) -> Charge {
-        memory.charges(Some(address.into())).begin(Waker::noop().clone())
+        memory
+            .charges(Some(address.into()))
+            .begin(Waker::noop().clone())
     }
 
     #[tokio::test(start_paused = true)]
@@ -475,7 +569,10 @@ mod tests {
             }
         });
         tokio::join!(biased; futures::future::join_all(waiters), async { first.release() });
-        assert_eq!(*order.lock(), [("b", 4), ("a", 3), ("b", 4), ("a", 4), ("a", 4)]);
+        assert_eq!(
+            *order.lock(),
+            [("b", 4), ("a", 3), ("b", 4), ("a", 4), ("a", 4)]
+        );
         assert_eq!(memory.pool.held(), 0);
     }
 
@@ -489,9 +586,18 @@ mod tests {
         running.arrived();
         assert!(!stalled.is_evicted());
         let mut waits = std::pin::pin!(waiting.reserve(MIB));
-        assert!(timeout(2 * ARRIVAL_CHECKS * CHECK_EVERY, &mut waits).await.is_err());
+        assert!(
+            timeout(2 * ARRIVAL_CHECKS * CHECK_EVERY, &mut waits)
+                .await
+                .is_err()
+        );
         assert!(stalled.is_evicted() && !running.is_evicted());
-        assert!(timeout(EXECUTION_CHECKS * CHECK_EVERY, &mut waits).await.is_err() && running.is_evicted());
+        assert!(
+            timeout(EXECUTION_CHECKS * CHECK_EVERY, &mut waits)
+                .await
+                .is_err()
+                && running.is_evicted()
+        );
         drop(stalled);
         waits.await;
     }
@@ -520,8 +626,15 @@ mod tests {
     fn one_call_at_a_time_may_grow_beyond_the_limit() {
         let memory = RequestMemory::new(Pool::new(8 * MIB));
         let [one, other] = ["a", "b"].map(|address| call(&memory, address));
-        assert!([&one, &other].iter().all(|call| call.reserve(MIB).now_or_never().is_some()));
-        assert_eq!((one.grow(9 * MIB), other.grow(2 * MIB), other.grow(MIB)), (Ok(()), Err(Refused), Ok(())));
+        assert!(
+            [&one, &other]
+                .iter()
+                .all(|call| call.reserve(MIB).now_or_never().is_some())
+        );
+        assert_eq!(
+            (one.grow(9 * MIB), other.grow(2 * MIB), other.grow(MIB)),
+            (Ok(()), Err(Refused), Ok(()))
+        );
         drop(one);
         assert_eq!((other.grow(2 * MIB), memory.pool.held()), (Ok(()), 2 * MIB));
     }
@@ -535,7 +648,10 @@ mod tests {
             let calls = std::iter::repeat_with(|| charges.begin(Waker::noop().clone()));
             let before = memory.pool.held();
             waiting.extend(calls.take_while(|call| call.keep(16 << 10).is_ok()));
-            assert!(memory.pool.held() - before <= 2 * MIB, "one connection takes more than its share");
+            assert!(
+                memory.pool.held() - before <= 2 * MIB,
+                "one connection takes more than its share"
+            );
         }
         assert!(call(&memory, "a").reserve(4 * MIB).now_or_never().is_some());
         drop(waiting);

@@ -1,5 +1,5 @@
-//! Progress of a response that is being sent. It shows whether the client reads the response, or only blocks memory
-//! that other responses wait for.
+//! Progress of a response that is being sent. It shows whether the client reads the response, or
+//! only blocks memory that other responses wait for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,16 +15,16 @@ use super::answers::Share;
 pub const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum read rate in bytes per second. A slower client is treated as if it read nothing.
 const RATE_MIN: u64 = 256 << 10;
-/// A client must also read fast enough to finish its whole response within this many seconds. For a large response,
-/// this raises the required rate above [`RATE_MIN`].
+/// A client must also read fast enough to finish its whole response within this many seconds. For a
+/// large response, this raises the required rate above [`RATE_MIN`].
 const WHOLE_WITHIN_S: u64 = 20;
 
 /// The progress of sending a response.
 #[derive(Default)]
 pub struct Sending {
-    /// The time after which the response is overdue, and may be dropped if other responses wait for memory. Each byte
-    /// that the client reads moves this time later, but at most to [`READ_TIMEOUT`] from now. `None` while the response
-    /// is being built.
+    /// The time after which the response is overdue, and may be dropped if other responses wait for
+    /// memory. Each byte that the client reads moves this time later, but at most to
+    /// [`READ_TIMEOUT`] from now. `None` while the response is being built.
     until: Mutex<Option<Instant>>,
     /// Bytes per second that the client must read while other responses wait.
     rate: AtomicU64,
@@ -41,7 +41,9 @@ impl Sending {
         self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
         let mut until = self.until.lock();
         let now = Instant::now();
-        let more = Duration::from_millis(bytes as u64 * 1000 / self.rate.load(Ordering::Relaxed).max(RATE_MIN));
+        let more = Duration::from_millis(
+            bytes as u64 * 1000 / self.rate.load(Ordering::Relaxed).max(RATE_MIN),
+        );
         *until = until.map(|until| (until.max(now) + more).min(now + READ_TIMEOUT));
     }
 
@@ -53,8 +55,8 @@ impl Sending {
         self.until.lock().is_some_and(|until| until < now)
     }
 
-    /// Drops the response if it is still overdue. The client may have read some of it since the caller checked. Returns
-    /// whether this call dropped it.
+    /// Drops the response if it is still overdue. The client may have read some of it since the
+    /// caller checked. Returns whether this call dropped it.
     pub(super) fn lose(&self, now: Instant) -> bool {
         // The lock orders this with a concurrent `sent`.
         let until = self.until.lock();
@@ -76,8 +78,8 @@ impl Sending {
         }
     }
 
-    /// Whether the response must be dropped, because its client did not read it while other responses waited for
-    /// memory.
+    /// Whether the response must be dropped, because its client did not read it while other
+    /// responses waited for memory.
     pub fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Acquire)
     }
@@ -103,25 +105,39 @@ pub struct ResponseMemory {
 impl ResponseMemory {
     /// For a complete response. From here on, the client's read rate is checked.
     pub(super) fn new(sending: Arc<Sending>, share: Share) -> ResponseMemory {
-        sending.rate.store(share.bytes() as u64 / WHOLE_WITHIN_S, Ordering::Relaxed);
+        sending
+            .rate
+            .store(share.bytes() as u64 / WHOLE_WITHIN_S, Ordering::Relaxed);
         let mut until = sending.until.lock();
         *until = (*until).max(Some(Instant::now() + READ_TIMEOUT));
         drop(until);
-        ResponseMemory { sending, _share: Some(Arc::new(share)), counted: true }
+        ResponseMemory {
+            sending,
+            _share: Some(Arc::new(share)),
+            counted: true,
+        }
     }
 
     /// For a streamed response whose pieces hold their own memory.
     pub fn by_pieces(sending: &Arc<Sending>) -> ResponseMemory {
-        ResponseMemory { sending: sending.clone(), _share: None, counted: true }
+        ResponseMemory {
+            sending: sending.clone(),
+            _share: None,
+            counted: true,
+        }
     }
 
-    /// For a streamed response, such as a watch, whose pieces count against the response budget only until their
-    /// sending begins. From then on, a piece counts as memory of the connection.
+    /// For a streamed response, such as a watch, whose pieces count against the response budget
+    /// only until their sending begins. From then on, a piece counts as memory of the connection.
     pub fn uncounted(sending: &Arc<Sending>) -> ResponseMemory {
-        ResponseMemory { counted: false, ..ResponseMemory::by_pieces(sending) }
+        ResponseMemory {
+            counted: false,
+            ..ResponseMemory::by_pieces(sending)
+        }
     }
 
-    /// Whether the bytes being sent count as memory of responses. Otherwise they count as memory of the connection.
+    /// Whether the bytes being sent count as memory of responses. Otherwise they count as memory of
+    /// the connection.
     pub fn is_counted(&self) -> bool {
         self.counted
     }

@@ -1,7 +1,7 @@
 //! The memory of each tenant, which is a user without the role `root`.
 //!
-//! A fair share for each connection or stream does not limit a user, because the user can open more of them. So all
-//! connections and streams of a tenant also count together.
+//! A fair share for each connection or stream does not limit a user, because the user can open more
+//! of them. So all connections and streams of a tenant also count together.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -10,20 +10,24 @@ use parking_lot::Mutex;
 
 use super::Pool;
 
-/// Most bytes that one tenant's streams may hold in events, however large the budget is. It is enough for a few streams
-/// with full queues.
+/// Most bytes that one tenant's streams may hold in events, however large the budget is. It is
+/// enough for a few streams with full queues.
 const EVENTS_BYTES_MAX: usize = 64 << 20;
-/// A tenant may use this fraction of the memory for watches, and of the tenants' reserve for connections.
+/// A tenant may use this fraction of the memory for watches, and of the tenants' reserve for
+/// connections.
 const PARTS: usize = 4;
 
 pub struct Tenant {
-    /// Counts the tenant's watchers. It has no limit of its own, because their sum is held to one fair share.
+    /// Counts the tenant's watchers. It has no limit of its own, because their sum is held to one
+    /// fair share.
     pub watchers: Arc<Pool>,
-    /// Limits the events that the tenant's streams have not sent yet. An event counts once for each watcher.
+    /// Limits the events that the tenant's streams have not sent yet. An event counts once for each
+    /// watcher.
     pub events: Arc<Pool>,
     /// Bytes that the tenant's connections hold.
     connections: Mutex<usize>,
-    /// The pool from which the connections of all tenants get a share when other clients have filled the budget.
+    /// The pool from which the connections of all tenants get a share when other clients have
+    /// filled the budget.
     reserve: Arc<Pool>,
 }
 
@@ -34,15 +38,18 @@ impl Tenant {
 
     /// The bytes of the reserve that one connection may hold.
     pub(super) fn share(&self) -> usize {
-        self.reserve_max().saturating_sub(*self.connections.lock()).min(self.reserve.share())
+        self.reserve_max()
+            .saturating_sub(*self.connections.lock())
+            .min(self.reserve.share())
     }
 
-    /// Counts `bytes` of a connection in place of `before`. Only the tenant's own part counts in the reserve, because a
-    /// connection may have taken any amount before its user was known.
+    /// Counts `bytes` of a connection in place of `before`. Only the tenant's own part counts in
+    /// the reserve, because a connection may have taken any amount before its user was known.
     pub(super) fn replace(&self, before: usize, bytes: usize) {
         let mut held = self.connections.lock();
         let now = *held + bytes - before;
-        self.reserve.replace((*held).min(self.reserve_max()), now.min(self.reserve_max()));
+        self.reserve
+            .replace((*held).min(self.reserve_max()), now.min(self.reserve_max()));
         *held = now;
     }
 }

@@ -1,10 +1,12 @@
-//! The calls of one connection: passes input bytes to `h2`, starts and polls calls, and collects output bytes.
+//! The calls of one connection: passes input bytes to `h2`, starts and polls calls, and collects
+//! output bytes.
 //!
-//! The session owns the streams, their calls and the pending output. It takes request data out of `h2` as soon as it
-//! arrives, and gives `h2` only response data that can be sent at once. So all data that waits is here, where the
-//! memory budget counts it. The session does no I/O, so that tests and fuzzers can feed it any bytes. Its methods are
-//! spread over several modules: `requests` begins calls, `windows` admits large messages, `pace` has the time slices
-//! and rate limits, and `send` writes responses.
+//! The session owns the streams, their calls and the pending output. It takes request data out of
+//! `h2` as soon as it arrives, and gives `h2` only response data that can be sent at once. So all
+//! data that waits is here, where the memory budget counts it. The session does no I/O, so that
+//! tests and fuzzers can feed it any bytes. Its methods are spread over several modules: `requests`
+//! begins calls, `windows` admits large messages, `pace` has the time slices and rate limits, and
+//! `send` writes responses.
 
 mod pace;
 mod requests;
@@ -25,40 +27,48 @@ use super::wire::{Input, Kind, Wire};
 use crate::memory::{Account, Charge};
 use pace::{BandwidthPing, Pings, Rate, Round};
 
-/// Limit on pending output, in bytes. At the limit, the session stops polling calls and sending their data.
-/// This is the backpressure for a client that does not read its responses. The session still reads the client's input,
-/// because some clients read nothing while their own write is blocked. If the session stopped reading, too, both sides
-/// would wait forever.
+/// Limit on pending output, in bytes. At the limit, the session stops polling calls and sending
+/// their data. This is the backpressure for a client that does not read its responses. The session
+/// still reads the client's input, because some clients read nothing while their own write is
+/// blocked. If the session stopped reading, too, both sides would wait forever.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
-/// Limit on pending output, in bytes, at which reading stops. Responses already stop at [`OUT_BYTES_MAX`], so only
-/// replies to pings, settings and stream errors can grow the output that far.
+/// Limit on pending output, in bytes, at which reading stops. Responses already stop at
+/// [`OUT_BYTES_MAX`], so only replies to pings, settings and stream errors can grow the output that
+/// far.
 pub const REPLY_BYTES_MAX: usize = 2 * OUT_BYTES_MAX;
-/// Limit on "parked" bytes: response bytes that wait for the client's flow-control windows. These are the bytes of
-/// small responses and of pages (non-gRPC responses); large responses have a memory budget of their own. At the limit
-/// no call is polled, even if the connection is still within its share of the memory.
+/// Limit on "parked" bytes: response bytes that wait for the client's flow-control windows. These
+/// are the bytes of small responses and of pages (non-gRPC responses); large responses have a
+/// memory budget of their own. At the limit no call is polled, even if the connection is still
+/// within its share of the memory.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
-/// Limit on calls that wait to be polled. At the limit, reading stops. But if the calls wait for the client's
-/// flow-control windows, the session must keep reading to receive window updates, so it refuses new calls instead.
+/// Limit on calls that wait to be polled. At the limit, reading stops. But if the calls wait for
+/// the client's flow-control windows, the session must keep reading to receive window updates, so
+/// it refuses new calls instead.
 const WAITING_MAX: usize = 10_000;
-/// Rate limit against the rapid reset attack, in calls per second. It counts the calls that a client cancels right
-/// after starting them, and the calls that end because of a client's protocol error.
+/// Rate limit against the rapid reset attack, in calls per second. It counts the calls that a
+/// client cancels right after starting them, and the calls that end because of a client's protocol
+/// error.
 const RESETS_MAX: usize = 1000;
-/// Once in this interval, a client may cancel all its open calls, and these cancellations do not count towards
-/// [`RESETS_MAX`]. That is legitimate, because the program that made the calls may have exited.
+/// Once in this interval, a client may cancel all its open calls, and these cancellations do not
+/// count towards [`RESETS_MAX`]. That is legitimate, because the program that made the calls may
+/// have exited.
 const MASS_CANCEL_INTERVAL: Duration = Duration::from_secs(10);
-/// A client may save up its unused allowance of [`RESETS_MAX`] for at most this many seconds. That is needed because,
-/// after a stall, this process reads the resets of several seconds at once.
+/// A client may save up its unused allowance of [`RESETS_MAX`] for at most this many seconds. That
+/// is needed because, after a stall, this process reads the resets of several seconds at once.
 const STALL_SECONDS: u64 = 10;
-/// A cancellation counts as a rapid reset only if the call is younger than this. Older calls are exempt, because a
-/// well-behaved client cancels many of them at once when they reach their deadlines together.
+/// A cancellation counts as a rapid reset only if the call is younger than this. Older calls are
+/// exempt, because a well-behaved client cancels many of them at once when they reach their
+/// deadlines together.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(20);
-/// A slot number that no stream ever occupies. Waking it wakes the connection's task without polling a call.
+/// A slot number that no stream ever occupies. Waking it wakes the connection's task without
+/// polling a call.
 const NO_SLOT: usize = usize::MAX;
-/// Rate limit on the visits of streams that a client's SETTINGS and GOAWAY frames cause, per second. gRPC's Go client
-/// changes its settings at most twenty times, so the limit allows it 50,000 open streams.
+/// Rate limit on the visits of streams that a client's SETTINGS and GOAWAY frames cause, per
+/// second. gRPC's Go client changes its settings at most twenty times, so the limit allows it
+/// 50,000 open streams.
 const VISITS_MAX: usize = 1_000_000;
-/// Number of slots that ended streams may leave behind without counting against the connection's memory. This many
-/// are enough for busy clients.
+/// Number of slots that ended streams may leave behind without counting against the connection's
+/// memory. This many are enough for busy clients.
 const SLOTS_FREE: usize = 256;
 
 pub struct Session<A: Handler> {
@@ -77,13 +87,15 @@ pub struct Session<A: Handler> {
     last_id: u32,
     visits: Rate,
     resets: Rate,
-    /// When the client last used its allowance to cancel all open calls (see [`MASS_CANCEL_INTERVAL`]), and the highest
-    /// stream id at that time. Resets of streams up to that id are exempt from the rate limit.
+    /// When the client last used its allowance to cancel all open calls (see
+    /// [`MASS_CANCEL_INTERVAL`]), and the highest stream id at that time. Resets of streams up to
+    /// that id are exempt from the rate limit.
     mass_cancel: Option<(Instant, u32)>,
     pub(super) pings: Pings,
     pub(super) bandwidth_ping: BandwidthPing,
     pub(super) round: Round,
-    /// Number of ready streams to poll before reading from the socket again. At most the length of `ready`.
+    /// Number of ready streams to poll before reading from the socket again. At most the length of
+    /// `ready`.
     polls_before_read: usize,
     /// The sum of [`Stream::request_bytes`] over all streams.
     pub(super) request_bytes: usize,
@@ -95,20 +107,21 @@ pub struct Session<A: Handler> {
     pub(super) unsent: usize,
     /// The sum of [`Stream::parked`] over all streams.
     pub(super) parked: usize,
-    /// Number of streams that ended while their data waited for a window. `h2` may keep the entry of such a stream
-    /// until the connection ends.
+    /// Number of streams that ended while their data waited for a window. `h2` may keep the entry
+    /// of such a stream until the connection ends.
     abandoned: usize,
-    /// Bytes of all CONTINUATION frames so far. A path in the HPACK table of `h2` keeps the buffer of its whole header
-    /// block, which may be twice as large.
+    /// Bytes of all CONTINUATION frames so far. A path in the HPACK table of `h2` keeps the buffer
+    /// of its whole header block, which may be twice as large.
     continuation_bytes: usize,
     pub(super) memory: Account,
-    /// Slots whose streamed responses are paused, because `unsent` exceeds the connection's share of the memory. They
-    /// are polled again once the client has read enough of its other responses.
+    /// Slots whose streamed responses are paused, because `unsent` exceeds the connection's share
+    /// of the memory. They are polled again once the client has read enough of its other responses.
     pub(super) paused: BTreeSet<usize>,
     /// The slot after the one that was resumed last, so that paused slots take turns.
     pub(super) resume_at: usize,
-    /// The slots of the streams whose request message is longer than the stream's window, by stream id, which is
-    /// oldest first. Each waits for admission, which reserves memory for the whole message.
+    /// The slots of the streams whose request message is longer than the stream's window, by stream
+    /// id, which is oldest first. Each waits for admission, which reserves memory for the whole
+    /// message.
     waiting: BTreeMap<u32, usize>,
     /// The wait for the memory of the first stream in `waiting`, with that stream's id.
     admission: Option<(u32, BoxFuture<'static, Charge>)>,
@@ -119,11 +132,16 @@ pub struct Session<A: Handler> {
 }
 
 impl<A: Handler> Session<A> {
-    /// Creates a session with our SETTINGS frame as pending output. The caller must have read the client's preface.
-    /// `pings_every` is the shortest allowed interval between pings. A client that keeps pinging more often is
-    /// disconnected. But a ping never counts as too early if the client has received a response since its previous
-    /// ping.
-    pub fn new(handler: A, concurrent_max: Option<u32>, pings_every: Duration, memory: Account) -> Self {
+    /// Creates a session with our SETTINGS frame as pending output. The caller must have read the
+    /// client's preface. `pings_every` is the shortest allowed interval between pings. A client
+    /// that keeps pinging more often is disconnected. But a ping never counts as too early if the
+    /// client has received a response since its previous ping.
+    pub fn new(
+        handler: A,
+        concurrent_max: Option<u32>,
+        pings_every: Duration,
+        memory: Account,
+    ) -> Self {
         let mut out = Vec::new();
         let wire = Wire::new(concurrent_max, &mut out);
         let streams = Streams::new();
@@ -181,13 +199,15 @@ impl<A: Handler> Session<A> {
         self.out.len() >= OUT_BYTES_MAX
     }
 
-    /// Whether so many response bytes wait for the client's flow-control windows that no more responses may be
-    /// produced. The session still reads, because only input can enlarge the windows.
+    /// Whether so many response bytes wait for the client's flow-control windows that no more
+    /// responses may be produced. The session still reads, because only input can enlarge the
+    /// windows.
     fn is_window_blocked(&self) -> bool {
         self.parked >= PARKED_BYTES_MAX || !self.memory.allows(self.parked)
     }
 
-    /// Bytes that earlier requests may have left in tables that never shrink. Only closing the connection frees them.
+    /// Bytes that earlier requests may have left in tables that never shrink. Only closing the
+    /// connection frees them.
     fn retained_bytes(&self) -> usize {
         let slots = (self.streams.free_slots() + self.abandoned).saturating_sub(SLOTS_FREE);
         slots * STREAM_BYTES + 2 * self.continuation_bytes
@@ -195,10 +215,13 @@ impl<A: Handler> Session<A> {
 
     /// Updates the memory account of this connection.
     pub(super) fn update_account(&mut self) {
-        self.memory.set(self.request_bytes + self.bodies + self.unsent + self.out.len() + self.retained_bytes());
+        self.memory.set(
+            self.request_bytes + self.bodies + self.unsent + self.out.len() + self.retained_bytes(),
+        );
     }
 
-    /// Whether this connection holds more than its share of the memory, so that new requests are refused.
+    /// Whether this connection holds more than its share of the memory, so that new requests are
+    /// refused.
     fn is_over_share(&mut self) -> bool {
         self.update_account();
         self.memory.is_over()
@@ -225,14 +248,16 @@ impl<A: Handler> Session<A> {
         self.wire.has_ended()
     }
 
-    /// Whether a call is running whose response has not begun. This walks over all streams, so it is for rare checks
-    /// only.
+    /// Whether a call is running whose response has not begun. This walks over all streams, so it
+    /// is for rare checks only.
     pub fn has_calls(&self) -> bool {
-        self.streams.iter().any(|(_, stream)| matches!(stream.work, Work::Answering(_) | Work::Serving(_)))
+        self.streams
+            .iter()
+            .any(|(_, stream)| matches!(stream.work, Work::Answering(_) | Work::Serving(_)))
     }
 
-    /// Handles the whole frames at the beginning of `input`, and returns their length in bytes. Stops when the time
-    /// slice is used up, and leaves the rest for the next round.
+    /// Handles the whole frames at the beginning of `input`, and returns their length in bytes.
+    /// Stops when the time slice is used up, and leaves the rest for the next round.
     pub fn receive(&mut self, input: &[u8]) -> usize {
         let mut at = 0;
         while !self.is_finished()
@@ -247,22 +272,26 @@ impl<A: Handler> Session<A> {
         if self.is_finished() { input.len() } else { at }
     }
 
-    /// Polls the woken calls until the time slice is used up. Returns true if there may be more to do.
+    /// Polls the woken calls until the time slice is used up. Returns true if there may be more to
+    /// do.
     pub fn run(&mut self) -> bool {
         self.streams.calls.drain(&mut self.ready);
-        // `window_wake` signals two things: that a response must be dropped, and that a message is admitted. Rearm it
-        // before handling either, so that a later signal wakes the connection again.
+        // `window_wake` signals two things: that a response must be dropped, and that a message is
+        // admitted. Rearm it before handling either, so that a later signal wakes the connection
+        // again.
         self.window_wake.rearm();
         self.reset_evicted();
         let mut done = false;
-        // Begin a new pass over the calls that are ready now, unless the last pass is unfinished. Calls that are woken
-        // during a pass are polled in the next one.
+        // Begin a new pass over the calls that are ready now, unless the last pass is unfinished.
+        // Calls that are woken during a pass are polled in the next one.
         if self.polls_before_read == 0 {
             self.polls_before_read = self.ready.len();
         }
         while self.polls_before_read > 0 && !self.is_blocked() && !self.is_time_up() {
             self.polls_before_read -= 1;
-            let Some(slot) = self.ready.pop_front() else { break };
+            let Some(slot) = self.ready.pop_front() else {
+                break;
+            };
             self.poll_slot(slot);
             done = true;
         }
@@ -278,7 +307,8 @@ impl<A: Handler> Session<A> {
         done || self.is_time_up() || can_poll || can_send
     }
 
-    /// Begins a graceful close. Calls that the client began before it learned of the close are still answered.
+    /// Begins a graceful close. Calls that the client began before it learned of the close are
+    /// still answered.
     pub fn close(&mut self) {
         self.wire.close(&mut self.out);
     }
@@ -316,7 +346,8 @@ impl<A: Handler> Session<A> {
     fn on_input(&mut self, input: Input<'_>) {
         match input.kind {
             Kind::Ping => return self.on_ping(input.bytes),
-            // `h2` would log a warning for each answer that is not due, so a client could flood the log.
+            // `h2` would log a warning for each answer that is not due, so a client could flood the
+            // log.
             Kind::PingAnswer => {
                 if !self.wire.count_ping_answer() {
                     return;
@@ -327,7 +358,8 @@ impl<A: Handler> Session<A> {
                     return self.wire.abort("too_many_settings", &mut self.out);
                 }
             }
-            // The header table changes even if the request is refused, so a refusal does not limit this memory.
+            // The header table changes even if the request is refused, so a refusal does not limit
+            // this memory.
             Kind::Continuation => {
                 self.continuation_bytes += input.bytes.len();
                 if !self.memory.allows(self.continuation_bytes) {
@@ -357,41 +389,56 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Handles the news that `h2` has for streams. This never waits for backpressure, because `h2` would keep data
-    /// meanwhile that no budget counts.
+    /// Handles the news that `h2` has for streams. This never waits for backpressure, because `h2`
+    /// would keep data meanwhile that no budget counts.
     fn handle_events(&mut self) {
         while !self.is_finished() {
             if self.events.is_empty() {
                 self.streams.events.drain(&mut self.events);
             }
-            let Some(slot) = self.events.pop_front() else { return };
+            let Some(slot) = self.events.pop_front() else {
+                return;
+            };
             self.on_event(slot);
         }
     }
 
     /// Asks `h2` whether the stream was reset, may send, or has request data.
     fn on_event(&mut self, slot: usize) {
-        let Some((stream, mut context)) = self.streams.prepare_event(slot) else { return };
+        let Some((stream, mut context)) = self.streams.prepare_event(slot) else {
+            return;
+        };
         if stream.is_reset(&mut context) {
             return self.on_reset(slot);
         }
-        if !stream.pending.is_empty() && stream.sender.as_ref().is_some_and(|sender| sender.capacity() > 0) {
+        if !stream.pending.is_empty()
+            && stream
+                .sender
+                .as_ref()
+                .is_some_and(|sender| sender.capacity() > 0)
+        {
             self.queue_to_send(slot);
         }
         self.read_body(slot);
     }
 
-    /// Removes a stream that the client has cancelled, or on which it has broken the protocol. Both count towards the
-    /// rate limit, because a client could otherwise evade the limit by provoking errors.
+    /// Removes a stream that the client has cancelled, or on which it has broken the protocol. Both
+    /// count towards the rate limit, because a client could otherwise evade the limit by provoking
+    /// errors.
     fn on_reset(&mut self, slot: usize) {
-        let Some(stream) = self.remove(slot) else { return };
+        let Some(stream) = self.remove(slot) else {
+            return;
+        };
         let now = self.round.began();
-        // Cancelling an answered call never counts as a rapid reset, because some clients open a stream for each lease
-        // renewal, and cancel it as soon as they have the response.
+        // Cancelling an answered call never counts as a rapid reset, because some clients open a
+        // stream for each lease renewal, and cancel it as soon as they have the response.
         if stream.answered || now.duration_since(stream.begun) >= RAPID_RESET_AGE {
             return;
         }
-        if self.mass_cancel.is_none_or(|(since, _)| now.duration_since(since) >= MASS_CANCEL_INTERVAL) {
+        if self
+            .mass_cancel
+            .is_none_or(|(since, _)| now.duration_since(since) >= MASS_CANCEL_INTERVAL)
+        {
             self.mass_cancel = Some((now, self.last_id));
         }
         let is_mass_cancel = self.mass_cancel.is_some_and(|(_, last)| stream.id <= last);

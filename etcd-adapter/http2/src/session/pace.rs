@@ -1,28 +1,31 @@
-//! Time slices for the work of a session, and rate limits for requests that are cheap for a client and costly for the
-//! server.
+//! Time slices for the work of a session, and rate limits for requests that are cheap for a client
+//! and costly for the server.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. With a shorter
-/// slice, a brief preemption of the thread could end the slice early, and so split a batch of responses into several
-/// writes.
+/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn.
+/// With a shorter slice, a brief preemption of the thread could end the slice early, and so split a
+/// batch of responses into several writes.
 const ROUND_MAX: Duration = Duration::from_millis(4);
-/// Maximum number of steps (frames or polls) between two reads of the clock. The gap begins at one step and doubles up
-/// to this maximum, so that a round of slow steps still ends soon after its time is up.
+/// Maximum number of steps (frames or polls) between two reads of the clock. The gap begins at one
+/// step and doubles up to this maximum, so that a round of slow steps still ends soon after its
+/// time is up.
 const CLOCK_STEPS_MAX: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of consecutive too-early pings that a client may send before it is disconnected.
 const EARLY_MAX: usize = 2;
 /// Longest time for which the answer to a bandwidth ping is held back.
 const HOLD_MAX: Duration = Duration::from_millis(100);
-/// The answer to a bandwidth ping is due once this many bytes of responses were sent since the last answer. The client
-/// enlarges its windows only if it receives two thirds of a window between two answers, and a window has at least
-/// 64 KiB. So no answer that could enlarge a window is held back.
+/// The answer to a bandwidth ping is due once this many bytes of responses were sent since the last
+/// answer. The client enlarges its windows only if it receives two thirds of a window between two
+/// answers, and a window has at least 64 KiB. So no answer that could enlarge a window is held
+/// back.
 const HOLD_BYTES_MAX: usize = 32 << 10;
 
-/// One time slice of a session: the work that it has done since it last yielded to other connections.
+/// One time slice of a session: the work that it has done since it last yielded to other
+/// connections.
 pub(crate) struct Round {
     began: Instant,
     /// Steps of work so far.
@@ -34,7 +37,12 @@ pub(crate) struct Round {
 
 impl Round {
     pub(super) fn begin() -> Round {
-        Round { began: Instant::now(), steps: 0, next_clock_read: 1, time_up: false }
+        Round {
+            began: Instant::now(),
+            steps: 0,
+            next_clock_read: 1,
+            time_up: false,
+        }
     }
 
     pub(super) fn began(&self) -> Instant {
@@ -60,17 +68,24 @@ impl Round {
 pub(super) struct Rate {
     times: usize,
     since: Instant,
-    /// A client may save the allowance of idle seconds for a later burst. This is the most seconds that it can save.
+    /// A client may save the allowance of idle seconds for a later burst. This is the most seconds
+    /// that it can save.
     saved_max: u64,
     saved: u64,
 }
 
 impl Rate {
     pub(super) fn new(saved_max: u64) -> Rate {
-        Rate { times: 0, since: Instant::now(), saved_max, saved: 0 }
+        Rate {
+            times: 0,
+            since: Instant::now(),
+            saved_max,
+            saved: 0,
+        }
     }
 
-    /// Counts `times` events. Returns whether the events of this second exceed `times_max` plus the burst allowance.
+    /// Counts `times` events. Returns whether the events of this second exceed `times_max` plus the
+    /// burst allowance.
     pub(super) fn exceeds(&mut self, times: usize, times_max: usize) -> bool {
         let now = Instant::now();
         let elapsed = now.duration_since(self.since);
@@ -83,8 +98,9 @@ impl Rate {
     }
 }
 
-/// Rate limit for pings. Some clients measure the round-trip time with a ping each time that they receive something. So
-/// a ping does not count as too early if the server has sent a response since the previous ping.
+/// Rate limit for pings. Some clients measure the round-trip time with a ping each time that they
+/// receive something. So a ping does not count as too early if the server has sent a response since
+/// the previous ping.
 pub(crate) struct Pings {
     /// Shortest allowed interval between two pings.
     every: Duration,
@@ -96,12 +112,20 @@ pub(crate) struct Pings {
 
 impl Pings {
     pub(super) fn new(every: Duration) -> Pings {
-        Pings { every, last: None, early: 0, has_sent: false }
+        Pings {
+            every,
+            last: None,
+            early: 0,
+            has_sent: false,
+        }
     }
 
     pub(super) fn count(&mut self) {
         let now = Instant::now();
-        let early = !self.has_sent && self.last.is_some_and(|last| now.duration_since(last) < self.every);
+        let early = !self.has_sent
+            && self
+                .last
+                .is_some_and(|last| now.duration_since(last) < self.every);
         self.early = if early { self.early + 1 } else { 0 };
         (self.last, self.has_sent) = (Some(now), false);
     }
@@ -111,9 +135,10 @@ impl Pings {
     }
 }
 
-/// The ping with which gRPC's Go client estimates the bandwidth-delay product (BDP). The client sends one as soon as it
-/// receives data and its last one is answered, so prompt answers would double the messages of small calls. The answer
-/// is therefore held back. No call waits for it, and keepalive pings have another payload.
+/// The ping with which gRPC's Go client estimates the bandwidth-delay product (BDP). The client
+/// sends one as soon as it receives data and its last one is answered, so prompt answers would
+/// double the messages of small calls. The answer is therefore held back. No call waits for it, and
+/// keepalive pings have another payload.
 #[derive(Default)]
 pub(crate) struct BandwidthPing {
     /// When the answer that is held back is due.
@@ -172,7 +197,8 @@ mod tests {
         assert!(!rate.exceeds(1, 10));
     }
 
-    /// The allowance is needed because, after a stall, the process reads the calls of several seconds at once.
+    /// The allowance is needed because, after a stall, the process reads the calls of several
+    /// seconds at once.
     #[tokio::test(start_paused = true)]
     async fn idle_seconds_give_a_limited_burst_allowance() {
         let mut rate = Rate::new(3);

@@ -14,7 +14,12 @@ async fn headers_in_pieces_padding_and_trailers_are_understood() {
     client.write(kind::CONTINUATION, 0, 1, &block[5..9]);
     client.write(kind::CONTINUATION, flag::END_HEADERS, 1, &block[9..]);
     let message = enveloped(b"in pieces");
-    client.write(kind::DATA, flag::PADDED, 1, &[&[3], &message[..7], &[0; 3]].concat());
+    client.write(
+        kind::DATA,
+        flag::PADDED,
+        1,
+        &[&[3], &message[..7], &[0; 3]].concat(),
+    );
     client.write(kind::DATA, 0, 1, b"");
     client.write(kind::DATA, 0, 1, &message[7..]);
     let mut trailers = Vec::new();
@@ -41,8 +46,8 @@ async fn changing_send_windows_are_respected() {
     let mut headers = [client.receive().await.0, client.receive().await.0];
     headers.sort_by_key(|header| header.kind);
     assert_eq!(data(headers[0]), (kind::DATA, 10, 0));
-    // Ten bytes were sent, so an initial window of 5 leaves the stream's window at -5. The first update of 5 raises it
-    // to 0, and the second to 5.
+    // Ten bytes were sent, so an initial window of 5 leaves the stream's window at -5. The first
+    // update of 5 raises it to 0, and the second to 5.
     frame::write_settings(&[(4, 5)], &mut client.out);
     frame::write_window_update(1, 5, &mut client.out);
     client.send().await;
@@ -72,12 +77,17 @@ async fn streams_above_the_limit_are_refused_and_others_continue() {
     client.write_call(7, "/Echo", b"y");
     client.send().await;
     client.assert_answered(7, b"y").await;
-    assert_eq!(client.echo.in_flight(), 1, "the call of stream 1 must be cancelled");
+    assert_eq!(
+        client.echo.in_flight(),
+        1,
+        "the call of stream 1 must be cancelled"
+    );
     client.echo.release();
     client.assert_answered(3, b"x").await;
 }
 
-/// A connection error ends the connection and its calls, even if the offending frame never arrives completely.
+/// A connection error ends the connection and its calls, even if the offending frame never arrives
+/// completely.
 #[tokio::test]
 async fn an_error_of_the_connection_ends_it() {
     let mut client = Client::new().await;
@@ -116,8 +126,8 @@ async fn the_size_of_a_header_block_is_limited() {
     client.send().await;
     client.assert_gone(Reason::EnhanceYourCalm).await;
 
-    // A short block that decodes to very long headers: it adds a table entry of 4000 bytes, and each of its last 50
-    // bytes refers to that entry.
+    // A short block that decodes to very long headers: it adds a table entry of 4000 bytes, and
+    // each of its last 50 bytes refers to that entry.
     let mut client = Client::new().await;
     let mut block = fuzz::request("/Echo");
     block.push(0x40);
@@ -154,14 +164,16 @@ async fn rapid_resets_close_the_connection() {
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
 
-/// When the journal is unavailable for a moment, very many calls reach their deadlines together, and the client cancels
-/// them all. That must not count as a rapid reset attack.
+/// When the journal is unavailable for a moment, very many calls reach their deadlines together,
+/// and the client cancels them all. That must not count as a rapid reset attack.
 #[tokio::test(start_paused = true)]
 async fn cancelling_older_calls_is_not_rate_limited() {
     let mut client = Client::new().await;
     for round in 0..40 {
         let streams = (0..100).map(|call| 2 * (100 * round + call) + 1);
-        streams.clone().for_each(|stream| client.write_call(stream, "/Hold", b"x"));
+        streams
+            .clone()
+            .for_each(|stream| client.write_call(stream, "/Hold", b"x"));
         client.send().await;
         tokio::time::sleep(Duration::from_millis(21)).await;
         streams.for_each(|stream| frame::write_reset(stream, Reason::NoError, &mut client.out));
@@ -172,15 +184,24 @@ async fn cancelling_older_calls_is_not_rate_limited() {
     client.assert_answered(8001, b"x").await;
 }
 
-/// Some clients open a new stream for each lease renewal, and cancel the stream when they have the response.
+/// Some clients open a new stream for each lease renewal, and cancel the stream when they have the
+/// response.
 #[tokio::test(start_paused = true)]
 async fn cancelling_answered_calls_is_not_rate_limited() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
-        client.write(kind::HEADERS, flag::END_HEADERS, stream, &fuzz::request("/Stream"));
+        client.write(
+            kind::HEADERS,
+            flag::END_HEADERS,
+            stream,
+            &fuzz::request("/Stream"),
+        );
         client.write(kind::DATA, 0, stream, b"x");
         client.send().await;
-        assert_eq!([client.receive().await.0.kind, client.receive().await.0.kind], [kind::HEADERS, kind::DATA]);
+        assert_eq!(
+            [client.receive().await.0.kind, client.receive().await.0.kind],
+            [kind::HEADERS, kind::DATA]
+        );
         client.write(kind::DATA, flag::END_STREAM, stream, b"");
         frame::write_reset(stream, Reason::NoError, &mut client.out);
     }
@@ -189,7 +210,8 @@ async fn cancelling_answered_calls_is_not_rate_limited() {
     client.assert_answered(4001, b"x").await;
 }
 
-/// A client that provokes resets with protocol errors is rate limited like a client that cancels its calls.
+/// A client that provokes resets with protocol errors is rate limited like a client that cancels
+/// its calls.
 #[tokio::test]
 async fn rapid_stream_errors_close_the_connection() {
     let mut client = Client::new().await;
@@ -199,13 +221,15 @@ async fn rapid_stream_errors_close_the_connection() {
     }
     // The write may fail, because the server disconnects before it has read everything.
     let _ = client.pipe.write_all(&client.out).await;
-    client.assert_gone_after(kind::RST_STREAM, Reason::EnhanceYourCalm).await;
+    client
+        .assert_gone_after(kind::RST_STREAM, Reason::EnhanceYourCalm)
+        .await;
     assert_eq!(client.echo.in_flight(), 0);
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
 
-/// The server must not send the largest value to mean "no limit", because grpc-java over OkHttp reads 2^32 - 1 as -1
-/// and then never begins a call.
+/// The server must not send the largest value to mean "no limit", because grpc-java over OkHttp
+/// reads 2^32 - 1 as -1 and then never begins a call.
 #[tokio::test]
 async fn settings_omit_the_stream_limit_if_there_is_none() {
     for (limit, expected) in [(None, None), (Some(7), Some((3, 7)))] {
@@ -216,8 +240,8 @@ async fn settings_omit_the_stream_limit_if_there_is_none() {
     }
 }
 
-/// A client that sends calls and reads nothing gets only the responses that fit into the output buffer. Once it reads,
-/// it gets the rest.
+/// A client that sends calls and reads nothing gets only the responses that fit into the output
+/// buffer. Once it reads, it gets the rest.
 #[tokio::test]
 async fn a_client_that_does_not_read_gets_backpressure() {
     const CALLS: u32 = 20_000;
@@ -231,14 +255,20 @@ async fn a_client_that_does_not_read_gets_backpressure() {
     let writing = tokio::spawn(async move { writes.write_all(&all).await });
     tokio::time::sleep(Duration::from_millis(200)).await;
     let answered = client.echo.begun();
-    assert!(answered * 10_000 < OUT_BYTES_MAX + PIPE_BYTES + 100_000, "{answered} calls were answered");
+    assert!(
+        answered * 10_000 < OUT_BYTES_MAX + PIPE_BYTES + 100_000,
+        "{answered} calls were answered"
+    );
     let mut left = CALLS as usize;
     let mut bytes = [0; HEADER_BYTES];
     let mut payload = [0; 16 << 10];
     while left > 0 {
         reads.read_exact(&mut bytes).await.unwrap();
         let header = Header::read(&bytes).unwrap();
-        reads.read_exact(&mut payload[..header.length]).await.unwrap();
+        reads
+            .read_exact(&mut payload[..header.length])
+            .await
+            .unwrap();
         left -= usize::from(header.kind == kind::HEADERS && header.flags & flag::END_STREAM != 0);
     }
     writing.await.unwrap().unwrap();
@@ -250,9 +280,15 @@ async fn a_client_that_pings_without_reading_gets_backpressure() {
     frame::write_ping(0, *b"12345678", &mut client.out);
     let pings = client.out.repeat(1000);
     let mut sent_bytes = 0;
-    while tokio::time::timeout(Duration::from_millis(100), client.pipe.write_all(&pings)).await.is_ok() {
+    while tokio::time::timeout(Duration::from_millis(100), client.pipe.write_all(&pings))
+        .await
+        .is_ok()
+    {
         sent_bytes += pings.len();
-        assert!(sent_bytes < 2 * (REPLY_BYTES_MAX + 2 * PIPE_BYTES), "the server never stops reading pings");
+        assert!(
+            sent_bytes < 2 * (REPLY_BYTES_MAX + 2 * PIPE_BYTES),
+            "the server never stops reading pings"
+        );
     }
 }
 
@@ -260,10 +296,16 @@ async fn a_client_that_pings_without_reading_gets_backpressure() {
 #[tokio::test]
 async fn data_above_the_window_is_a_protocol_error() {
     let mut client = Client::new().await;
-    client.write(kind::HEADERS, flag::END_HEADERS, 1, &fuzz::request("/Stream"));
+    client.write(
+        kind::HEADERS,
+        flag::END_HEADERS,
+        1,
+        &fuzz::request("/Stream"),
+    );
     client.send().await;
-    // The client does not read the echoed response, and the pipe buffers only a little of it. So the server soon stops
-    // consuming the request and growing the window, while the client keeps sending.
+    // The client does not read the echoed response, and the pipe buffers only a little of it. So
+    // the server soon stops consuming the request and growing the window, while the client keeps
+    // sending.
     let piece = [0; 16 << 10];
     let mut sent_bytes = 0;
     let is_read = loop {
@@ -278,7 +320,10 @@ async fn data_above_the_window_is_a_protocol_error() {
             break true;
         }
     };
-    assert!(is_read, "the server stopped reading after {sent_bytes} bytes");
+    assert!(
+        is_read,
+        "the server stopped reading after {sent_bytes} bytes"
+    );
     loop {
         let (header, payload) = client.receive().await;
         if header.kind == kind::RST_STREAM {

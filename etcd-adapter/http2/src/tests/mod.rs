@@ -33,7 +33,13 @@ fn serve<A: Handler>(
     stop: CancellationToken,
 ) -> (DuplexStream, tokio::task::JoinHandle<std::io::Result<()>>) {
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-    let connection = Connection::new(theirs, handler, transport, fuzz::account(fuzz::MEMORY_BYTES), stop);
+    let connection = Connection::new(
+        theirs,
+        handler,
+        transport,
+        fuzz::account(fuzz::MEMORY_BYTES),
+        stop,
+    );
     (ours, tokio::spawn(tokio::task::unconstrained(connection)))
 }
 
@@ -52,7 +58,13 @@ impl Client {
         let echo = Echo::default();
         let stop = CancellationToken::new();
         let (pipe, served) = serve(echo.clone(), transport(concurrent_streams), stop.clone());
-        let mut client = Client { pipe, served, echo, stop, out: Vec::new() };
+        let mut client = Client {
+            pipe,
+            served,
+            echo,
+            stop,
+            out: Vec::new(),
+        };
         frame::write_settings(settings, &mut client.out);
         client.send().await;
         let (header, _) = client.receive().await;
@@ -70,7 +82,10 @@ impl Client {
 
     /// Sends the frames that were written into `out`.
     async fn send(&mut self) {
-        self.pipe.write_all(&std::mem::take(&mut self.out)).await.unwrap();
+        self.pipe
+            .write_all(&std::mem::take(&mut self.out))
+            .await
+            .unwrap();
     }
 
     fn write(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
@@ -90,7 +105,9 @@ impl Client {
             self.pipe.read_exact(&mut payload).await.unwrap();
             (header, payload)
         };
-        tokio::time::timeout(Duration::from_secs(60), read).await.expect("a frame")
+        tokio::time::timeout(Duration::from_secs(60), read)
+            .await
+            .expect("a frame")
     }
 
     /// Asserts that the server sends nothing for now.
@@ -103,18 +120,31 @@ impl Client {
     /// Asserts that a unary call gets a complete response.
     async fn assert_answered(&mut self, stream: u32, message: &[u8]) {
         let (header, _) = self.receive().await;
-        assert_eq!((header.kind, header.stream, header.flags), (kind::HEADERS, stream, flag::END_HEADERS));
+        assert_eq!(
+            (header.kind, header.stream, header.flags),
+            (kind::HEADERS, stream, flag::END_HEADERS)
+        );
         let (header, data) = self.receive().await;
-        assert_eq!((header.kind, header.stream, header.flags), (kind::DATA, stream, 0));
+        assert_eq!(
+            (header.kind, header.stream, header.flags),
+            (kind::DATA, stream, 0)
+        );
         assert_eq!(data, enveloped(message));
         let (header, _) = self.receive().await;
         let end = flag::END_HEADERS | flag::END_STREAM;
-        assert_eq!((header.kind, header.stream, header.flags), (kind::HEADERS, stream, end));
+        assert_eq!(
+            (header.kind, header.stream, header.flags),
+            (kind::HEADERS, stream, end)
+        );
     }
 
     async fn assert_reset(&mut self, stream: u32, reason: Reason) {
         let (header, payload) = self.receive().await;
-        assert_eq!((header.kind, header.stream), (kind::RST_STREAM, stream), "{payload:?}");
+        assert_eq!(
+            (header.kind, header.stream),
+            (kind::RST_STREAM, stream),
+            "{payload:?}"
+        );
         assert_eq!(frame::number(&payload), Some(reason as u32));
     }
 
@@ -123,7 +153,8 @@ impl Client {
         self.assert_end(frame, reason).await;
     }
 
-    /// Asserts that the connection ends for this reason, after any number of frames of the type `skipped`.
+    /// Asserts that the connection ends for this reason, after any number of frames of the type
+    /// `skipped`.
     async fn assert_gone_after(&mut self, skipped: u8, reason: Reason) {
         let mut frame = self.receive().await;
         while frame.0.kind == skipped {
@@ -135,6 +166,10 @@ impl Client {
     async fn assert_end(&mut self, (header, payload): (Header, Vec<u8>), reason: Reason) {
         assert_eq!(header.kind, kind::GOAWAY, "{header:?}");
         assert_eq!(frame::number(&payload[4..]), Some(reason as u32));
-        assert_eq!(self.pipe.read(&mut [0]).await.unwrap(), 0, "the server sent more after GOAWAY");
+        assert_eq!(
+            self.pipe.read(&mut [0]).await.unwrap(),
+            0,
+            "the server sent more after GOAWAY"
+        );
     }
 }

@@ -31,7 +31,12 @@ async fn connect<A: Handler>(handler: A, builder: &Builder) -> SendRequest<Bytes
 
 fn post(path: &str) -> Request<()> {
     let uri = format!("http://echo{path}");
-    Request::builder().method(Method::POST).uri(uri).header("content-type", "application/grpc").body(()).unwrap()
+    Request::builder()
+        .method(Method::POST)
+        .uri(uri)
+        .header("content-type", "application/grpc")
+        .body(())
+        .unwrap()
 }
 
 /// Sends all data, as the flow-control windows allow.
@@ -39,7 +44,9 @@ async fn send(mut stream: SendStream<Bytes>, mut data: Bytes) -> Result<(), h2::
     while !data.is_empty() {
         stream.reserve_capacity(data.len());
         let capacity = std::future::poll_fn(|context| stream.poll_capacity(context)).await;
-        let Some(capacity) = capacity else { return Ok(()) };
+        let Some(capacity) = capacity else {
+            return Ok(());
+        };
         let piece = data.split_to(capacity?.min(data.len()));
         stream.send_data(piece, false)?;
     }
@@ -56,7 +63,11 @@ async fn receive(mut body: RecvStream) -> Result<(Vec<u8>, Option<HeaderMap>), h
     Ok((all, body.trailers().await?))
 }
 
-async fn call(client: SendRequest<Bytes>, path: &str, data: Bytes) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
+async fn call(
+    client: SendRequest<Bytes>,
+    path: &str,
+    data: Bytes,
+) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
     let (response, stream) = client.ready().await?.send_request(post(path), false)?;
     let received = async { receive(response.await?.into_body()).await };
     tokio::try_join!(send(stream, data), received).map(|((), received)| received)
@@ -85,8 +96,10 @@ async fn concurrent_calls_each_get_their_own_response() {
 #[tokio::test]
 async fn large_messages_go_through_small_windows() {
     for window in [100, 16_384, 1 << 20] {
-        let builder =
-            Builder::new().initial_window_size(window).initial_connection_window_size(65_535 + window).clone();
+        let builder = Builder::new()
+            .initial_window_size(window)
+            .initial_connection_window_size(65_535 + window)
+            .clone();
         let client = connect(Echo::default(), &builder).await;
         let length = if window < 1000 { 100_000 } else { 5 << 20 };
         let large = message(7, length);
@@ -99,18 +112,30 @@ async fn large_messages_go_through_small_windows() {
             assert!(answer == enveloped(&large), "{window}");
         }
         // Many small responses do not wait for a large one that the client does not read.
-        let (response, mut unread) = client.clone().ready().await.unwrap().send_request(post("/Large"), false).unwrap();
-        unread.send_data(enveloped(&60_000u32.to_be_bytes()), true).unwrap();
+        let (response, mut unread) = client
+            .clone()
+            .ready()
+            .await
+            .unwrap()
+            .send_request(post("/Large"), false)
+            .unwrap();
+        unread
+            .send_data(enveloped(&60_000u32.to_be_bytes()), true)
+            .unwrap();
         let unread = response.await.unwrap();
         for number in 0..10 {
-            assert!(call(client.clone(), "/Echo", enveloped(&message(number, 100))).await.is_ok());
+            assert!(
+                call(client.clone(), "/Echo", enveloped(&message(number, 100)))
+                    .await
+                    .is_ok()
+            );
         }
         assert_eq!(receive(unread.into_body()).await.unwrap().0.len(), 60_005);
     }
 }
 
-/// Transfers several times as much as the stream window and the connection window allow. That works only if the server
-/// sends WINDOW_UPDATEs for all consumed bytes.
+/// Transfers several times as much as the stream window and the connection window allow. That works
+/// only if the server sends WINDOW_UPDATEs for all consumed bytes.
 #[tokio::test]
 async fn the_window_is_extended_again_and_again() {
     let client = connect(Echo::default(), &Builder::new()).await;
@@ -126,7 +151,13 @@ async fn the_window_is_extended_again_and_again() {
 async fn a_call_is_cancelled_when_its_client_leaves() {
     let echo = Echo::default();
     let client = connect(echo.clone(), &Builder::new()).await;
-    let (response, mut stream) = client.clone().ready().await.unwrap().send_request(post("/Hold"), false).unwrap();
+    let (response, mut stream) = client
+        .clone()
+        .ready()
+        .await
+        .unwrap()
+        .send_request(post("/Hold"), false)
+        .unwrap();
     stream.send_data(enveloped(b"x"), true).unwrap();
     while echo.in_flight() == 0 {
         tokio::task::yield_now().await;
@@ -171,7 +202,9 @@ impl Handler for Teapot {
 #[tokio::test]
 async fn a_call_that_panics_harms_no_other() {
     let client = connect(Teapot, &Builder::new()).await;
-    let error = call(client.clone(), "/Panic", enveloped(b"x")).await.unwrap_err();
+    let error = call(client.clone(), "/Panic", enveloped(b"x"))
+        .await
+        .unwrap_err();
     assert_eq!(error.reason(), Some(h2::Reason::INTERNAL_ERROR));
     assert!(call(client, "/else", Bytes::new()).await.is_ok());
 }
@@ -180,12 +213,25 @@ async fn a_call_that_panics_harms_no_other() {
 async fn pages_are_answered_with_their_length() {
     let client = connect(Teapot, &Builder::new()).await;
     for (method, body) in [(Method::GET, "GET /page?x=1"), (Method::HEAD, "")] {
-        let request = Request::builder().method(method).uri("http://odd/page?x=1").body(()).unwrap();
-        let (response, _) = client.clone().ready().await.unwrap().send_request(request, true).unwrap();
+        let request = Request::builder()
+            .method(method)
+            .uri("http://odd/page?x=1")
+            .body(())
+            .unwrap();
+        let (response, _) = client
+            .clone()
+            .ready()
+            .await
+            .unwrap()
+            .send_request(request, true)
+            .unwrap();
         let response = response.await.unwrap();
         assert_eq!(response.status(), StatusCode::IM_A_TEAPOT);
         assert!(response.headers().contains_key("content-length"));
-        assert_eq!(receive(response.into_body()).await.unwrap().0, body.as_bytes());
+        assert_eq!(
+            receive(response.into_body()).await.unwrap().0,
+            body.as_bytes()
+        );
     }
     // A message that is too long for a unary call goes to the handler, which refuses it.
     let (answer, _) = call(client, "/Panic", enveloped(&[0; 1001])).await.unwrap();

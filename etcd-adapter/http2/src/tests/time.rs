@@ -13,7 +13,11 @@ async fn a_client_that_does_not_answer_a_ping_is_disconnected() {
     client.send().await;
     let (header, _) = client.receive().await;
     assert_eq!(header.kind, kind::PING);
-    assert!((20..=25).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+    assert!(
+        (20..=25).contains(&began.elapsed().as_secs()),
+        "{:?}",
+        began.elapsed()
+    );
     let ended = client.served.await.unwrap().unwrap_err();
     assert_eq!(ended.kind(), std::io::ErrorKind::TimedOut);
     assert!(began.elapsed().as_secs() <= 31, "{:?}", began.elapsed());
@@ -26,7 +30,10 @@ async fn a_bandwidth_ping_is_answered_late_unless_much_is_sent() {
     let answered_after = async |client: &mut Client, expected: [u8; 8]| {
         let began = tokio::time::Instant::now();
         let (header, payload) = client.receive().await;
-        assert_eq!((header.kind, header.flags, &payload[..]), (kind::PING, flag::ACK, &expected[..]));
+        assert_eq!(
+            (header.kind, header.flags, &payload[..]),
+            (kind::PING, flag::ACK, &expected[..])
+        );
         began.elapsed().as_millis()
     };
     client.write(kind::PING, 0, 0, &BANDWIDTH);
@@ -48,14 +55,20 @@ async fn a_bandwidth_ping_is_answered_late_unless_much_is_sent() {
     client.write(kind::PING, 0, 0, &BANDWIDTH);
     client.write(kind::PING, 0, 0, &[0; 8]);
     client.send().await;
-    assert_eq!(answered_after(&mut client, BANDWIDTH).await + answered_after(&mut client, [0; 8]).await, 0);
+    assert_eq!(
+        answered_after(&mut client, BANDWIDTH).await + answered_after(&mut client, [0; 8]).await,
+        0
+    );
 }
 
-/// A silent client with a call in progress is pinged early, whatever the keepalive interval. Otherwise a vanished
-/// client would keep its place in the wait queue of an etcd lock.
+/// A silent client with a call in progress is pinged early, whatever the keepalive interval.
+/// Otherwise a vanished client would keep its place in the wait queue of an etcd lock.
 #[tokio::test(start_paused = true)]
 async fn a_call_of_a_vanished_client_ends_within_a_minute() {
-    let rare_pings = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
+    let rare_pings = Transport {
+        keepalive_interval: Duration::from_secs(7200),
+        ..transport(100)
+    };
     let echo = Echo::default();
     let (mut pipe, served) = serve(echo.clone(), rare_pings, CancellationToken::new());
     let began = tokio::time::Instant::now();
@@ -63,13 +76,20 @@ async fn a_call_of_a_vanished_client_ends_within_a_minute() {
     frame::write_settings(&[], &mut out);
     pipe.write_all(&out).await.unwrap();
     tokio::time::sleep(Duration::from_secs(600)).await;
-    assert!(!served.is_finished(), "a client without calls may be silent for hours");
+    assert!(
+        !served.is_finished(),
+        "a client without calls may be silent for hours"
+    );
     out.clear();
     fuzz::write_call(1, "/Hold", b"x", &mut out);
     pipe.write_all(&out).await.unwrap();
     served.await.unwrap().unwrap_err();
     assert_eq!(echo.in_flight(), 0);
-    assert!(began.elapsed() < Duration::from_secs(660), "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_secs(660),
+        "{:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -80,7 +100,10 @@ async fn a_graceful_close_finishes_the_calls_in_progress() {
     client.assert_silence().await;
     client.stop.cancel();
     let (header, payload) = client.receive().await;
-    assert_eq!((header.kind, frame::number(&payload)), (kind::GOAWAY, Some((1 << 31) - 1)));
+    assert_eq!(
+        (header.kind, frame::number(&payload)),
+        (kind::GOAWAY, Some((1 << 31) - 1))
+    );
     let (header, ping) = client.receive().await;
     assert_eq!(header.kind, kind::PING);
     // A call that is sent before the client has received the GOAWAY is answered.
@@ -89,7 +112,10 @@ async fn a_graceful_close_finishes_the_calls_in_progress() {
     client.send().await;
     client.assert_answered(3, b"y").await;
     let (header, payload) = client.receive().await;
-    assert_eq!((header.kind, frame::number(&payload)), (kind::GOAWAY, Some(3)));
+    assert_eq!(
+        (header.kind, frame::number(&payload)),
+        (kind::GOAWAY, Some(3))
+    );
     // A later call is ignored.
     client.write_call(5, "/Echo", b"z");
     client.send().await;
@@ -101,15 +127,19 @@ async fn a_graceful_close_finishes_the_calls_in_progress() {
     client.served.await.unwrap().unwrap();
 }
 
-/// When the server writes the last bytes, megabytes are still in the kernel's buffers. The server must keep the socket
-/// open until the client has read them, because input to a closed socket makes the kernel discard those buffers.
+/// When the server writes the last bytes, megabytes are still in the kernel's buffers. The server
+/// must keep the socket open until the client has read them, because input to a closed socket makes
+/// the kernel discard those buffers.
 #[tokio::test]
 async fn a_drain_waits_for_clients_that_read_slowly() {
     const BYTES: u32 = 4 << 20;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(64 << 10).unwrap();
-    let (client, accepted) = tokio::join!(socket.connect(listener.local_addr().unwrap()), listener.accept());
+    let (client, accepted) = tokio::join!(
+        socket.connect(listener.local_addr().unwrap()),
+        listener.accept()
+    );
     let mut client = client.unwrap();
     let stop = CancellationToken::new();
     let served = tokio::spawn(Connection::new(
@@ -138,8 +168,9 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
             kind::HEADERS if header.flags & flag::END_STREAM != 0 => ended = true,
             // The response has begun.
             kind::HEADERS => stop.cancel(),
-            // This is the server's ping for the graceful close. Reply, and grant a window for the whole response. No
-            // other stream is open, so the server begins to close as soon as it has written the response.
+            // This is the server's ping for the graceful close. Reply, and grant a window for the
+            // whole response. No other stream is open, so the server begins to close as soon as it
+            // has written the response.
             kind::PING if header.flags == 0 => {
                 frame::write_ping(flag::ACK, payload.try_into().unwrap(), &mut out);
                 frame::write_window_update(1, 1 << 30, &mut out);

@@ -9,7 +9,8 @@ use http::{Request, Response, header};
 use journal_client::transport::Io;
 use serde::{Deserialize, Serialize};
 
-/// How long a question may take. etcd gives up a health check after its request timeout, which is 7 s by default.
+/// How long a question may take. etcd gives up a health check after its request timeout, which is 7
+/// s by default.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on the size of a page, in bytes. The largest is `/metrics`, with a few hundred KiB.
 const PAGE_BYTES_MAX: usize = 32 << 20;
@@ -38,9 +39,16 @@ pub struct Member {
 impl Members {
     /// Reads the page `/members`.
     pub fn of(page: Response<Bytes>) -> anyhow::Result<Members> {
-        let id = page.headers().get("x-etcd-cluster-id").and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
-        let members = serde_json::from_slice(&body_of(page)?).context("etcd's member list is malformed")?;
-        Ok(Members { cluster_id: id.context("etcd names no cluster id")?, members })
+        let id = page
+            .headers()
+            .get("x-etcd-cluster-id")
+            .and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
+        let members =
+            serde_json::from_slice(&body_of(page)?).context("etcd's member list is malformed")?;
+        Ok(Members {
+            cluster_id: id.context("etcd names no cluster id")?,
+            members,
+        })
     }
 }
 
@@ -80,10 +88,12 @@ impl Status {
         let after = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
         let value = |name: &str| {
             let value = after(&format!("{name} ")).and_then(|value| value.parse::<f64>().ok());
-            value.map(|value| value as u64).with_context(|| format!("etcd's metrics lack {name}"))
+            value
+                .map(|value| value as u64)
+                .with_context(|| format!("etcd's metrics lack {name}"))
         };
-        let id =
-            after("etcd_server_id{server_id=\"").and_then(|id| u64::from_str_radix(id.split_once('"')?.0, 16).ok());
+        let id = after("etcd_server_id{server_id=\"")
+            .and_then(|id| u64::from_str_radix(id.split_once('"')?.0, 16).ok());
         let release = after("etcd_server_version{server_version=\"").and_then(Release::of);
         Ok(Status {
             id: id.context("etcd's metrics lack etcd_server_id")?,
@@ -105,9 +115,12 @@ pub struct Hash {
 impl Hash {
     /// Reads the page `/members/hashkv`. It omits fields whose value is 0.
     pub fn of(page: Response<Bytes>) -> anyhow::Result<Hash> {
-        let page: serde_json::Value = serde_json::from_slice(&body_of(page)?).context("etcd's hash is malformed")?;
+        let page: serde_json::Value =
+            serde_json::from_slice(&body_of(page)?).context("etcd's hash is malformed")?;
         Ok(Hash {
-            revision: page["header"]["revision"].as_i64().context("etcd's hash names no revision")?,
+            revision: page["header"]["revision"]
+                .as_i64()
+                .context("etcd's hash names no revision")?,
             compact_revision: page["compact_revision"].as_i64().unwrap_or(0),
             hash: page["hash"].as_u64().unwrap_or(0).try_into()?,
         })
@@ -117,12 +130,22 @@ impl Hash {
 /// The body of a page. Fails unless its status is a success.
 pub fn body_of(page: Response<Bytes>) -> anyhow::Result<Bytes> {
     let status = page.status();
-    ensure!(status.is_success(), "etcd answers {status}: {}", String::from_utf8_lossy(page.body()).trim());
+    ensure!(
+        status.is_success(),
+        "etcd answers {status}: {}",
+        String::from_utf8_lossy(page.body()).trim()
+    );
     Ok(page.into_body())
 }
 
 /// Sends one GET request over this connection. The caller sets the time limit.
-pub async fn get(connection: impl Io, path: &str, body: &'static str) -> anyhow::Result<Response<Bytes>> {
-    let request = Request::get(path).header(header::HOST, "localhost").body(Bytes::from(body))?;
+pub async fn get(
+    connection: impl Io,
+    path: &str,
+    body: &'static str,
+) -> anyhow::Result<Response<Bytes>> {
+    let request = Request::get(path)
+        .header(header::HOST, "localhost")
+        .body(Bytes::from(body))?;
     client::send(connection, request, PAGE_BYTES_MAX).await
 }

@@ -1,4 +1,5 @@
-//! The connections to stock etcd's private sockets: those of clients and peers, and this process's own questions.
+//! The connections to stock etcd's private sockets: those of clients and peers, and this process's
+//! own questions.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +25,8 @@ use super::command::{PAGES, PEERS};
 const BUFFER_BYTES: usize = 32 << 10;
 /// Interval between checks whether etcd has opened a socket.
 const OPEN_CHECK_EVERY: Duration = Duration::from_millis(10);
-/// How long etcd may take to hash its database. It reads some hundred MB per second, and holds at most 8 GiB.
+/// How long etcd may take to hash its database. It reads some hundred MB per second, and holds at
+/// most 8 GiB.
 const HASH_MAX: Duration = Duration::from_secs(300);
 
 /// Access to one process of stock etcd. Cheap to clone.
@@ -36,18 +38,26 @@ struct Inner {
     dir: File,
     /// Cancelled when all connections of clients and peers must end.
     closed: CancellationToken,
-    /// Connection limits. Each connection uses two file descriptors, so clients get half of all, and peers an eighth.
+    /// Connection limits. Each connection uses two file descriptors, so clients get half of all,
+    /// and peers an eighth.
     clients: Arc<Semaphore>,
     peers: Arc<Semaphore>,
 }
 
 impl Handle {
     pub(super) fn new(dir: &Path) -> io::Result<Handle> {
-        let [clients, peers] = [3, 12].map(|share| Arc::new(Semaphore::new(connections_max() / share)));
-        Ok(Handle(Arc::new(Inner { dir: File::open(dir)?, closed: CancellationToken::new(), clients, peers })))
+        let [clients, peers] =
+            [3, 12].map(|share| Arc::new(Semaphore::new(connections_max() / share)));
+        Ok(Handle(Arc::new(Inner {
+            dir: File::open(dir)?,
+            closed: CancellationToken::new(),
+            clients,
+            peers,
+        })))
     }
 
-    /// A path that is short enough for a socket's address, however long the directory's own path is.
+    /// A path that is short enough for a socket's address, however long the directory's own path
+    /// is.
     fn path(&self, socket: &str) -> PathBuf {
         format!("/proc/self/fd/{}/{socket}", self.0.dir.as_raw_fd()).into()
     }
@@ -64,8 +74,9 @@ impl Handle {
         self.0.closed.is_cancelled()
     }
 
-    /// Accepts clients, and copies their bytes unchanged, so etcd does their TLS and sees their certificates. Until
-    /// etcd listens, and at the connection limit, clients wait in the accept queue.
+    /// Accepts clients, and copies their bytes unchanged, so etcd does their TLS and sees their
+    /// certificates. Until etcd listens, and at the connection limit, clients wait in the accept
+    /// queue.
     pub(super) async fn accept_clients(self, listener: Arc<ClientListener>, socket: String) {
         while !self.has_socket(&socket) {
             sleep(OPEN_CHECK_EVERY).await;
@@ -81,7 +92,8 @@ impl Handle {
         }
     }
 
-    /// Passes on the peers that the peer port has admitted. At the connection limit, a peer is closed, and tries again.
+    /// Passes on the peers that the peer port has admitted. At the connection limit, a peer is
+    /// closed, and tries again.
     pub(super) async fn accept_peers(self, mut peers: mpsc::Receiver<Box<dyn Io>>) {
         while let Some(peer) = peers.recv().await {
             let handle = self.clone();
@@ -103,7 +115,14 @@ impl Handle {
 
     async fn copy(&self, mut outside: Box<dyn Io>, socket: &str) -> io::Result<()> {
         let mut etcd = UnixStream::connect(self.path(socket)).await?;
-        tokio::io::copy_bidirectional_with_sizes(&mut outside, &mut etcd, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
+        tokio::io::copy_bidirectional_with_sizes(
+            &mut outside,
+            &mut etcd,
+            BUFFER_BYTES,
+            BUFFER_BYTES,
+        )
+        .await
+        .map(drop)
     }
 
     async fn get(
@@ -113,8 +132,12 @@ impl Handle {
         body: &'static str,
         max: Duration,
     ) -> anyhow::Result<Response<Bytes>> {
-        let connection = UnixStream::connect(self.path(socket)).await.context("etcd does not listen")?;
-        timeout(max, ask::get(connection, path, body)).await.context("etcd does not answer")?
+        let connection = UnixStream::connect(self.path(socket))
+            .await
+            .context("etcd does not listen")?;
+        timeout(max, ask::get(connection, path, body))
+            .await
+            .context("etcd does not answer")?
     }
 
     /// One of etcd's health and metrics pages.

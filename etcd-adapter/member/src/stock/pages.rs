@@ -1,5 +1,5 @@
-//! The pages of `--listen-metrics-urls` while no adapter runs. They are stock etcd's own pages if it serves, and
-//! `/readyz?verbose` also says which engine runs, and what a switch waits for.
+//! The pages of `--listen-metrics-urls` while no adapter runs. They are stock etcd's own pages if
+//! it serves, and `/readyz?verbose` also says which engine runs, and what a switch waits for.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,13 +19,15 @@ use tokio::task::JoinSet;
 use super::handle::Handle;
 use crate::context::Member;
 
-/// Limit on the connections of one listener. The oldest of the address that has most is evicted, so that idle sockets
-/// keep no health check out.
+/// Limit on the connections of one listener. The oldest of the address that has most is evicted, so
+/// that idle sockets keep no health check out.
 const CONNECTIONS_MAX: usize = 64;
-/// Limit on the requests under way on one HTTP/2 connection. Each uses a file descriptor, for its call to stock etcd.
+/// Limit on the requests under way on one HTTP/2 connection. Each uses a file descriptor, for its
+/// call to stock etcd.
 const STREAMS_MAX: u32 = 2;
 
-/// Serves the pages until it is dropped. Drop it before an adapter starts, which accepts on the same listeners.
+/// Serves the pages until it is dropped. Drop it before an adapter starts, which accepts on the
+/// same listeners.
 pub struct Pages {
     _listeners: JoinSet<()>,
 }
@@ -44,12 +46,21 @@ impl Pages {
 
     pub(super) fn of(member: &Member, stock: Option<Handle>) -> anyhow::Result<Pages> {
         let tls = certificates(member.settings.config.tls.as_ref())?;
-        let shown = Shown { stock, notes: member.notes.subscribe() };
+        let shown = Shown {
+            stock,
+            notes: member.notes.subscribe(),
+        };
         let mut listeners = JoinSet::new();
         for listener in &member.ports.metrics {
-            listeners.spawn(listen(listener.clone(), tls.clone().filter(|_| listener.url.tls), shown.clone()));
+            listeners.spawn(listen(
+                listener.clone(),
+                tls.clone().filter(|_| listener.url.tls),
+                shown.clone(),
+            ));
         }
-        Ok(Pages { _listeners: listeners })
+        Ok(Pages {
+            _listeners: listeners,
+        })
     }
 }
 
@@ -64,7 +75,9 @@ async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, s
         let limit = limit.clone();
         let address = stream.address();
         let serve = async move {
-            let Ok((io, _)) = admitted(stream, tls, false).await else { return };
+            let Ok((io, _)) = admitted(stream, tls, false).await else {
+                return;
+            };
             let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
                 let shown = shown.clone();
                 let uri = request.uri().clone();
@@ -83,16 +96,30 @@ impl Shown {
     async fn page(&self, uri: &Uri) -> Response<Bytes> {
         let mut page = match self.stock.as_ref().filter(|stock| !stock.is_closed()) {
             Some(stock) => {
-                let page = stock.page(uri.path_and_query().map_or("/", |path| path.as_str())).await;
-                page.unwrap_or_else(|error| text(StatusCode::SERVICE_UNAVAILABLE, format!("[-]etcd failed: {error}\n")))
+                let page = stock
+                    .page(uri.path_and_query().map_or("/", |path| path.as_str()))
+                    .await;
+                page.unwrap_or_else(|error| {
+                    text(
+                        StatusCode::SERVICE_UNAVAILABLE,
+                        format!("[-]etcd failed: {error}\n"),
+                    )
+                })
             }
-            // A restart would not help a member that waits, and would abort a switch. Older manifests of kubeadm probe
-            // liveness with `/health?serializable=true`.
-            None if uri.path() == "/livez" || has(uri, "serializable=true") => text(StatusCode::OK, "ok\n".into()),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, "[-]serving failed: no engine serves now\n".into()),
+            // A restart would not help a member that waits, and would abort a switch. Older
+            // manifests of kubeadm probe liveness with `/health?serializable=true`.
+            None if uri.path() == "/livez" || has(uri, "serializable=true") => {
+                text(StatusCode::OK, "ok\n".into())
+            }
+            None => text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "[-]serving failed: no engine serves now\n".into(),
+            ),
         };
         if uri.path() == "/readyz" && (has(uri, "verbose") || !page.status().is_success()) {
-            *page.body_mut() = [self.notes.borrow().as_bytes(), &page.body()[..]].concat().into();
+            *page.body_mut() = [self.notes.borrow().as_bytes(), &page.body()[..]]
+                .concat()
+                .into();
         }
         // These headers describe the body as etcd has sent it.
         page.headers_mut().remove(header::CONTENT_LENGTH);
@@ -102,7 +129,10 @@ impl Shown {
 }
 
 fn has(uri: &Uri, parameter: &str) -> bool {
-    uri.query().unwrap_or_default().split('&').any(|given| given.starts_with(parameter))
+    uri.query()
+        .unwrap_or_default()
+        .split('&')
+        .any(|given| given.starts_with(parameter))
 }
 
 fn text(status: StatusCode, body: String) -> Response<Bytes> {

@@ -8,8 +8,8 @@
 //! | a file, the guard file | the adapter |
 //! | a guard file that names an attempt ([`Undecided`]) | neither, until the attempt's verdict has been read |
 //!
-//! That rename is the last step of a commit and of a roll-back. The steps before it may be repeated, so a member that
-//! crashes reads the verdict again, and begins anew.
+//! That rename is the last step of a commit and of a roll-back. The steps before it may be
+//! repeated, so a member that crashes reads the verdict again, and begins anew.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -29,7 +29,8 @@ use crate::settings::{Engine, Settings};
 
 /// The line of a guard file that names an attempt begins with this.
 const UNDECIDED: &str = "undecided: ";
-/// The line of a guard file that commits a takeover begins with this, and continues with the member's record.
+/// The line of a guard file that commits a takeover begins with this, and continues with the
+/// member's record.
 const TAKEN_OVER: &str = "taken over: ";
 /// The plan of a provisional node: one that holds nothing of value, because etcd has the data.
 const PROVISIONAL: &str = "switch-node.json";
@@ -45,7 +46,8 @@ const WORK: &str = "switch-work";
 /// The attempt in which this member may have said `Checked`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undecided {
-    /// The lineage of the journal `switch`. In another journal, the same position would be another attempt.
+    /// The lineage of the journal `switch`. In another journal, the same position would be another
+    /// attempt.
     pub lineage: u64,
     pub attempt: u64,
     pub node: Node,
@@ -70,7 +72,10 @@ pub struct Files<'a> {
 
 impl<'a> Files<'a> {
     pub fn of(settings: &'a Settings) -> Files<'a> {
-        Files { directory: Directory::of(settings), settings }
+        Files {
+            directory: Directory::of(settings),
+            settings,
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -91,10 +96,14 @@ impl<'a> Files<'a> {
 
     /// The log of `etcd-next`. It is on the file system of etcd's log, so that it can be renamed.
     fn next_wal(&self) -> PathBuf {
-        self.settings.wal_dir.as_ref().map_or_else(|| self.path(NEXT).join("wal"), |dir| dir.join(NEXT))
+        self.settings
+            .wal_dir
+            .as_ref()
+            .map_or_else(|| self.path(NEXT).join("wal"), |dir| dir.join(NEXT))
     }
 
-    /// The attempt that the guard file names. Fails if the directory does not show which engine has the data.
+    /// The attempt that the guard file names. Fails if the directory does not show which engine has
+    /// the data.
     pub fn undecided(&self) -> anyhow::Result<Option<Undecided>> {
         let guard_file = self.path("snap");
         let root = self.directory.root.display();
@@ -102,14 +111,20 @@ impl<'a> Files<'a> {
             return self.note(UNDECIDED);
         }
         let state = self.directory.state()?;
-        let names = if matches!(state, State::Journal(_)) { [NEXT, PROVISIONAL] } else { [NEXT, ETCD_SNAP] };
+        let names = if matches!(state, State::Journal(_)) {
+            [NEXT, PROVISIONAL]
+        } else {
+            [NEXT, ETCD_SNAP]
+        };
         ensure!(
             guard_file.try_exists()? || !names.iter().any(|name| self.path(name).exists()),
             "{} was deleted during a switch: remove this member, and add it again",
             guard_file.display()
         );
         ensure!(
-            state != State::Etcd || self.provisional()?.is_some() || self.directory.node_file()?.is_none(),
+            state != State::Etcd
+                || self.provisional()?.is_some()
+                || self.directory.node_file()?.is_none(),
             "{root} holds both etcd's data and a journal that replaced it: move one away (the journal is {})",
             self.directory.node.display()
         );
@@ -131,7 +146,10 @@ impl<'a> Files<'a> {
     /// Deletes the provisional node, which must have stopped, and records the plan of the next one.
     pub fn renew_node(&self, plan: &NodePlan) -> anyhow::Result<()> {
         let is_provisional = self.undecided()?.is_none() && self.directory.state()? == State::Etcd;
-        ensure!(is_provisional, "only a node beside etcd's data may be deleted");
+        ensure!(
+            is_provisional,
+            "only a node beside etcd's data may be deleted"
+        );
         // A node that is half deleted must never start, so the rename comes first.
         let old = self.directory.node.with_extension("old");
         remove(&old)?;
@@ -153,18 +171,26 @@ impl<'a> Files<'a> {
         Ok(self.adapter().record()?.map(|record| record.identity.key))
     }
 
-    /// Deletes the store that the way back has kept. If `member` comes from a backup, `ETCD_STORE_DIR` may hold another
-    /// store, which is set aside.
+    /// Deletes the store that the way back has kept. If `member` comes from a backup,
+    /// `ETCD_STORE_DIR` may hold another store, which is set aside.
     pub fn clear_kept_store(&self, key: Option<u64>) -> io::Result<()> {
-        if self.store_key()? == key { self.adapter().clear() } else { self.clear_adapter() }
+        if self.store_key()? == key {
+            self.adapter().clear()
+        } else {
+            self.clear_adapter()
+        }
     }
 
     /// Keeps this member out of further attempts, until the operator deletes the file.
     pub fn set_tried(&self, why: &str) -> anyhow::Result<()> {
         let text = format!("{why}\n");
         self.directory.write_text(TRIED, &text).or_else(|error| {
-            // A full disk has no room for a second file, but the first block of this one can be overwritten.
-            let file = File::options().write(true).open(self.tried()).map_err(|_| error)?;
+            // A full disk has no room for a second file, but the first block of this one can be
+            // overwritten.
+            let file = File::options()
+                .write(true)
+                .open(self.tried())
+                .map_err(|_| error)?;
             let written = file.write_at(text.as_bytes(), 0)?;
             file.set_len(written as u64)?;
             Ok(file.sync_all()?)
@@ -182,8 +208,9 @@ impl<'a> Files<'a> {
         boot::Directory::below(&self.settings.config.data_dir)
     }
 
-    /// Empties the adapter's directory. A store that has served is set aside, because after `member` was restored from
-    /// a snapshot, a store in `ETCD_STORE_DIR` may be the last copy of later writes.
+    /// Empties the adapter's directory. A store that has served is set aside, because after
+    /// `member` was restored from a snapshot, a store in `ETCD_STORE_DIR` may be the last copy of
+    /// later writes.
     pub fn clear_adapter(&self) -> io::Result<()> {
         if let Some(record) = self.adapter().record()? {
             unless_absent(self.adapter().set_aside(&record).map(drop))?;
@@ -212,9 +239,11 @@ impl<'a> Files<'a> {
         File::open(next)?.sync_all()
     }
 
-    /// From here on, neither engine starts before the attempt's verdict has been read. Call it before saying `Checked`.
+    /// From here on, neither engine starts before the attempt's verdict has been read. Call it
+    /// before saying `Checked`.
     pub fn guard(&self, undecided: &Undecided) -> anyhow::Result<()> {
-        self.directory.set_guard_file(&format!("{UNDECIDED}{}", serde_json::to_string(undecided)?))
+        self.directory
+            .set_guard_file(&format!("{UNDECIDED}{}", serde_json::to_string(undecided)?))
     }
 
     /// Carries out the verdict of the attempt that the guard file names.
@@ -230,7 +259,14 @@ impl<'a> Files<'a> {
                 }
                 unless_absent(rename(&self.path(NEXT).join("snap"), &self.path(ETCD_SNAP)))?;
                 let nodes = undecided.terms.nodes.values().cloned().collect();
-                directory.write(KEPT, &Kept { lineage: undecided.lineage, nodes, store: self.store_key()? })?;
+                directory.write(
+                    KEPT,
+                    &Kept {
+                        lineage: undecided.lineage,
+                        nodes,
+                        store: self.store_key()?,
+                    },
+                )?;
                 directory.write(PROVISIONAL, &undecided.plan)?;
                 directory.remove(TRIED)?;
                 directory.remove_record()?;
@@ -241,8 +277,8 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// Gives a guarded directory to the journal. Can be repeated, until the last step has removed the guard file's
-    /// note.
+    /// Gives a guarded directory to the journal. Can be repeated, until the last step has removed
+    /// the guard file's note.
     fn commit(&self, record: &Record) -> anyhow::Result<()> {
         self.directory.keep_etcd_files()?;
         self.directory.keep_record(record)?;
@@ -253,13 +289,15 @@ impl<'a> Files<'a> {
 
     /// Commits the takeover of a single member, which needs no verdict.
     pub fn take_over(&self, record: &Record) -> anyhow::Result<()> {
-        self.directory.set_guard_file(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
+        self.directory
+            .set_guard_file(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
         self.commit(record)
     }
 
     /// Completes a takeover that was interrupted after it had set the guard file.
     pub fn complete_takeover(&self) -> anyhow::Result<()> {
-        self.note(TAKEN_OVER)?.map_or(Ok(()), |record| self.commit(&record))
+        self.note(TAKEN_OVER)?
+            .map_or(Ok(()), |record| self.commit(&record))
     }
 
     /// The value in the guard file's line that begins with `start`.
@@ -268,33 +306,61 @@ impl<'a> Files<'a> {
             return Ok(None);
         }
         let guard_file = self.path("snap");
-        let text = fs::read_to_string(&guard_file).with_context(|| format!("cannot read {}", guard_file.display()))?;
+        let text = fs::read_to_string(&guard_file)
+            .with_context(|| format!("cannot read {}", guard_file.display()))?;
         let json = text.lines().find_map(|line| line.strip_prefix(start));
-        json.map(serde_json::from_str).transpose().with_context(|| format!("{} is damaged", guard_file.display()))
+        json.map(serde_json::from_str)
+            .transpose()
+            .with_context(|| format!("{} is damaged", guard_file.display()))
     }
 
-    fn record(&self, Undecided { node, plan, terms, .. }: &Undecided) -> Record {
-        let scheme = self.settings.peer_url.text.split_once("://").map_or("http", |(scheme, _)| scheme);
+    fn record(
+        &self,
+        Undecided {
+            node, plan, terms, ..
+        }: &Undecided,
+    ) -> Record {
+        let scheme = self
+            .settings
+            .peer_url
+            .text
+            .split_once("://")
+            .map_or("http", |(scheme, _)| scheme);
         let others = terms.nodes.iter().filter(|(other, _)| *other != node);
-        let peers = others.map(|(_, address)| format!("{scheme}://{address}")).collect();
+        let peers = others
+            .map(|(_, address)| format!("{scheme}://{address}"))
+            .collect();
         // If --force-new-cluster is given, stock etcd has acted on it.
         let was_forced = self.settings.force_new_cluster;
-        Record { node_id: Some(*node), was_forced, ..Record::new(Origin::Joined, Some(plan.clone()), peers) }
+        Record {
+            node_id: Some(*node),
+            was_forced,
+            ..Record::new(Origin::Joined, Some(plan.clone()), peers)
+        }
     }
 
     /// Without its `snap` directory, stock etcd could begin an empty cluster.
     fn remove_guard_file(&self) -> anyhow::Result<()> {
         let snap = self.path(ETCD_SNAP);
-        ensure!(snap.is_dir(), "{} is missing: remove this member, and add it again", snap.display());
+        ensure!(
+            snap.is_dir(),
+            "{} is missing: remove this member, and add it again",
+            snap.display()
+        );
         self.directory.remove_guard_file()
     }
 
     /// Deletes what an attempt has left. The member must not be undecided.
     pub fn tidy(&self) -> anyhow::Result<()> {
-        if self.directory.state()? == State::Etcd && self.provisional()?.is_some() && self.kept()?.is_none() {
+        if self.directory.state()? == State::Etcd
+            && self.provisional()?.is_some()
+            && self.kept()?.is_none()
+        {
             self.clear_adapter()?;
         }
-        Ok([self.next_wal(), self.path(NEXT), self.work()].iter().try_for_each(|dir| remove(dir))?)
+        Ok([self.next_wal(), self.path(NEXT), self.work()]
+            .iter()
+            .try_for_each(|dir| remove(dir))?)
     }
 
     /// Fails unless a guard file can be set. That needs a file system that can exchange two names.
@@ -305,12 +371,23 @@ impl<'a> Files<'a> {
         create_dir(&dir)?;
         File::create(&file)?;
         let exchanged = renameat_with(CWD, &file, CWD, &dir, RenameFlags::EXCHANGE);
-        exchanged.with_context(|| format!("the file system of {} cannot exchange names", self.work().display()))
+        exchanged.with_context(|| {
+            format!(
+                "the file system of {} cannot exchange names",
+                self.work().display()
+            )
+        })
     }
 }
 
 fn unless_absent(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    result.or_else(|error| {
+        if error.kind() == ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 pub fn remove(dir: &Path) -> io::Result<()> {
@@ -330,14 +407,19 @@ mod tests {
     }
 
     fn plan() -> NodePlan {
-        NodePlan { address: "a:1".into(), forms_with: vec!["a:1".into()], token: String::new() }
+        NodePlan {
+            address: "a:1".into(),
+            forms_with: vec!["a:1".into()],
+            token: String::new(),
+        }
     }
 
     /// Calls `test` with the directory of an etcd member, once with and once without `--wal-dir`.
     fn with_etcd(test: impl Fn(&Files<'_>)) {
         for flag in ["", "--wal-dir=DIR/wal"] {
             let dir = tempfile::tempdir().unwrap();
-            let flags = format!("--data-dir=DIR/data {flag}").replace("DIR", dir.path().to_str().unwrap());
+            let flags =
+                format!("--data-dir=DIR/data {flag}").replace("DIR", dir.path().to_str().unwrap());
             let settings = load(&flags, &[]).unwrap();
             let files = Files::of(&settings);
             put(files.database(), "old");
@@ -353,15 +435,24 @@ mod tests {
             put(files.work().join("member/wal/0.wal"), "new");
             files.set_next(&files.work()).unwrap();
         }
-        let terms = Terms { to, nodes: [(3, "a:1".into())].into() };
-        let undecided = Undecided { lineage: 1, attempt: 2, node: 3, plan: plan(), terms };
+        let terms = Terms {
+            to,
+            nodes: [(3, "a:1".into())].into(),
+        };
+        let undecided = Undecided {
+            lineage: 1,
+            attempt: 2,
+            node: 3,
+            plan: plan(),
+            terms,
+        };
         files.guard(&undecided).unwrap();
         assert_eq!(files.undecided().unwrap().as_ref(), Some(&undecided));
         undecided
     }
 
-    /// Returns the texts of etcd's database and log, or `None` if the journal serves. The verdict is carried out twice,
-    /// as after a crash just before the last rename.
+    /// Returns the texts of etcd's database and log, or `None` if the journal serves. The verdict
+    /// is carried out twice, as after a crash just before the last rename.
     fn switch(files: &Files<'_>, to: Engine, verdict: &Verdict) -> Option<[String; 2]> {
         let undecided = guard(files, to);
         files.settle(&undecided, verdict).unwrap();
@@ -373,18 +464,27 @@ mod tests {
         if matches!(files.directory.state().unwrap(), State::Journal(_)) {
             return None;
         }
-        Some([files.database(), files.directory.wal.join("0.wal")].map(|file| fs::read_to_string(file).unwrap()))
+        Some(
+            [files.database(), files.directory.wal.join("0.wal")]
+                .map(|file| fs::read_to_string(file).unwrap()),
+        )
     }
 
     #[test]
     fn each_verdict_leaves_one_engine_with_its_own_files() {
         with_etcd(|files| {
             let aborted = Verdict::Aborted(String::new());
-            assert_eq!(switch(files, Engine::Journal, &aborted).unwrap(), ["old", "old"]);
+            assert_eq!(
+                switch(files, Engine::Journal, &aborted).unwrap(),
+                ["old", "old"]
+            );
             assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
             assert!(files.renew_node(&plan()).is_err());
             assert_eq!(switch(files, Engine::Etcd, &aborted), None);
-            assert_eq!(switch(files, Engine::Etcd, &Verdict::Committed).unwrap(), ["new", "new"]);
+            assert_eq!(
+                switch(files, Engine::Etcd, &Verdict::Committed).unwrap(),
+                ["new", "new"]
+            );
             assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
         });
     }
@@ -396,12 +496,22 @@ mod tests {
                 let store = files.settings.config.data_dir.join("store/CURRENT");
                 let serve = |key| {
                     put(store.clone(), "");
-                    let identity = JournalIdentity { key, lineage: proto::Lineage(1), generation: 0 };
+                    let identity = JournalIdentity {
+                        key,
+                        lineage: proto::Lineage(1),
+                        generation: 0,
+                    };
                     let name = String::new();
                     let cluster_id = String::new();
                     let id = proto::JournalId(1);
-                    let record =
-                        etcd_replica::record::Record { name, cluster_id, id, identity, is_ahead: false, fork: None };
+                    let record = etcd_replica::record::Record {
+                        name,
+                        cluster_id,
+                        id,
+                        identity,
+                        is_ahead: false,
+                        fork: None,
+                    };
                     files.adapter().keep_record(&record).unwrap();
                 };
                 switch(files, Engine::Journal, &Verdict::Committed);
@@ -410,8 +520,15 @@ mod tests {
                 assert!(store.exists());
                 serve(key_now);
                 // Twice, as after a crash.
-                (0..2).for_each(|_| files.clear_kept_store(files.kept().unwrap().unwrap().store).unwrap());
-                assert_eq!((store.exists(), files.adapter().kept().len()), (false, kept_aside));
+                (0..2).for_each(|_| {
+                    files
+                        .clear_kept_store(files.kept().unwrap().unwrap().store)
+                        .unwrap()
+                });
+                assert_eq!(
+                    (store.exists(), files.adapter().kept().len()),
+                    (false, kept_aside)
+                );
             });
         }
     }
@@ -425,7 +542,13 @@ mod tests {
                 }
                 guard(files, to);
                 fs::remove_file(files.path("snap")).unwrap();
-                assert!(files.undecided().unwrap_err().to_string().contains("was deleted during a switch"));
+                assert!(
+                    files
+                        .undecided()
+                        .unwrap_err()
+                        .to_string()
+                        .contains("was deleted during a switch")
+                );
             });
         }
     }

@@ -1,8 +1,10 @@
-//! After the way back has committed, the journal and the store are kept until stock etcd has served.
+//! After the way back has committed, the journal and the store are kept until stock etcd has
+//! served.
 //!
-//! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the journal is closed, so
-//! that no adapter accepts a write that etcd would lack. The file [`Kept`] is written before stock etcd may start, and
-//! is deleted last. So a member that is killed at any point goes on from there.
+//! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the
+//! journal is closed, so that no adapter accepts a write that etcd would lack. The file [`Kept`] is
+//! written before stock etcd may start, and is deleted last. So a member that is killed at any
+//! point goes on from there.
 
 use std::time::Duration;
 
@@ -23,15 +25,21 @@ const DELETE_AGAIN: Duration = Duration::from_millis(500);
 
 /// Closes the adapters' journal. Call it only once the way back has committed.
 pub async fn close(member: &Member, cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.journal(&member.journal_name()?).await?.close().await?;
+    cluster
+        .journal(&member.journal_name()?)
+        .await?
+        .close()
+        .await?;
     Ok(())
 }
 
-/// Waits until stock etcd answers a linearizable read, which shows that a majority of the members run on their new
-/// files. Then deletes what was kept. Returns at once if nothing is kept.
+/// Waits until stock etcd answers a linearizable read, which shows that a majority of the members
+/// run on their new files. Then deletes what was kept. Returns at once if nothing is kept.
 pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
     let files = Files::of(&member.settings);
-    let Some(kept) = files.kept()? else { return Ok(()) };
+    let Some(kept) = files.kept()? else {
+        return Ok(());
+    };
     member.set_switch_status("keeps the journal until etcd has served");
     until_ready(stock).await;
     tracing::info!("switch: releasing");
@@ -45,14 +53,17 @@ pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
             sleep(DELETE_AGAIN).await;
         }
     };
-    timeout(DELETE_MAX, delete).await.context("too few nodes answer to delete the journal")?;
+    timeout(DELETE_MAX, delete)
+        .await
+        .context("too few nodes answer to delete the journal")?;
     files.forget_kept()
 }
 
 async fn delete_journal(member: &Member, kept: &Kept) -> anyhow::Result<()> {
     let cluster = member.cluster(kept.nodes.clone())?;
-    // If this directory comes from a backup, other nodes may be at these addresses, with a journal that is in use.
-    // The nodes that have handed back to etcd never get another one (`check_provisional`).
+    // If this directory comes from a backup, other nodes may be at these addresses, with a journal
+    // that is in use. The nodes that have handed back to etcd never get another one
+    // (`check_provisional`).
     if Reader::open(&cluster).await?.lineage == kept.lineage {
         job::delete(&cluster, member.journal_name()?.as_str()).await?;
     }

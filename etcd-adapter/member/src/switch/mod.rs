@@ -1,20 +1,24 @@
-//! The switch: all members of a running cluster change their engine together, from stock etcd to the journal or back.
+//! The switch: all members of a running cluster change their engine together, from stock etcd to
+//! the journal or back.
 //!
-//! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all are ready, they
-//! stop, move the data ([`job`]), and commit or roll back ([`steps`]). The entries of the small journal `switch` decide
-//! which ([`rule`], [`reader`]). The member's directory survives a crash at any point ([`files`]). A single
-//! member that has no stock etcd needs none of that, and imports its directory at once ([`takeover`]). The journal
-//! needs more disk [`space`] than etcd, and after the way back it is [`kept`] until etcd has served.
+//! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all
+//! are ready, they stop, move the data ([`job`]), and commit or roll back ([`steps`]). The entries
+//! of the small journal `switch` decide which ([`rule`], [`reader`]). The member's directory
+//! survives a crash at any point ([`files`]). A single member that has no stock etcd needs none of
+//! that, and imports its directory at once ([`takeover`]). The journal needs more disk [`space`]
+//! than etcd, and after the way back it is [`kept`] until etcd has served.
 //!
 //! There are never two histories:
 //!
-//! 1. A member says `Checked` only after its guard file names the attempt, and only if its engine has not run since it
-//!    said `Stopped`. A process that starts takes no part in an attempt that its predecessor had joined.
-//! 2. An attempt commits only if every member has said `Checked`. So then every old engine is guarded, and the new data
-//!    has every acknowledged write.
-//! 3. A member with such a guard file starts an engine only after it has read the verdict. Stock etcd exits at the
-//!    guard file.
-//! 4. A member without such a guard file may restart its old engine at any time. The attempt then lacks its `Checked`.
+//! 1. A member says `Checked` only after its guard file names the attempt, and only if its engine
+//!    has not run since it said `Stopped`. A process that starts takes no part in an attempt that
+//!    its predecessor had joined.
+//! 2. An attempt commits only if every member has said `Checked`. So then every old engine is
+//!    guarded, and the new data has every acknowledged write.
+//! 3. A member with such a guard file starts an engine only after it has read the verdict. Stock
+//!    etcd exits at the guard file.
+//! 4. A member without such a guard file may restart its old engine at any time. The attempt then
+//!    lacks its `Checked`.
 
 pub mod files;
 mod job;
@@ -41,7 +45,8 @@ use super::stock::{Pages, Stock};
 use files::Files;
 use steps::UNDER_WAY;
 
-/// Call this before any engine starts. If the guard file names an attempt, waits for its verdict, and carries it out.
+/// Call this before any engine starts. If the guard file names an attempt, waits for its verdict,
+/// and carries it out.
 pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
     let files = Files::of(&member.settings);
     files.complete_takeover()?;

@@ -1,6 +1,6 @@
-//! A model of three members that switch back and forth, under the real [`Rule`]. At any step a member may crash, give
-//! up, or be reverted to stock etcd, and any entry may be lost, delayed or repeated. After the way back, a member
-//! keeps the journal, and deletes it once etcd has served.
+//! A model of three members that switch back and forth, under the real [`Rule`]. At any step a
+//! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
+//! repeated. After the way back, a member keeps the journal, and deletes it once etcd has served.
 
 use std::collections::BTreeSet;
 
@@ -61,12 +61,19 @@ struct World {
 }
 
 fn other(engine: Engine) -> Engine {
-    if engine == Engine::Etcd { Engine::Journal } else { Engine::Etcd }
+    if engine == Engine::Etcd {
+        Engine::Journal
+    } else {
+        Engine::Etcd
+    }
 }
 
 impl World {
     fn below(&mut self, bound: usize) -> usize {
-        self.random = self.random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        self.random = self
+            .random
+            .wrapping_mul(6364136223846793005)
+            .wrapping_add(1442695040888963407);
         (self.random >> 33) as usize % bound
     }
 
@@ -79,14 +86,23 @@ impl World {
             70..=109 => self.members[node].read = self.journal.len() - 1,
             _ => self.act(node)?,
         }
-        let eras: BTreeSet<_> = self.members.iter().filter(|member| member.serves).map(|member| member.era).collect();
+        let eras: BTreeSet<_> = self
+            .members
+            .iter()
+            .filter(|member| member.serves)
+            .map(|member| member.era)
+            .collect();
         if eras.len() > 1 {
             return Err("two engines serve");
         }
         if self.has_majority() {
             self.served.extend(&eras);
         }
-        if self.deleted.iter().any(|era| !self.served.contains(&(era + 1))) {
+        if self
+            .deleted
+            .iter()
+            .any(|era| !self.served.contains(&(era + 1)))
+        {
             return Err("a journal is deleted before etcd has served");
         }
         for era in eras {
@@ -116,11 +132,15 @@ impl World {
     }
 
     fn say(&mut self, node: usize, attempt: u64, step: Step) {
-        self.in_flight.push(Entry::Step { attempt, node: node as u64, step });
+        self.in_flight.push(Entry::Step {
+            attempt,
+            node: node as u64,
+            step,
+        });
     }
 
-    /// The member is killed. It comes back as this program, or as stock etcd, which serves unless it meets a guard
-    /// file.
+    /// The member is killed. It comes back as this program, or as stock etcd, which serves unless
+    /// it meets a guard file.
     fn crash(&mut self, node: usize) {
         let is_reverted = self.below(2) == 0;
         let last = self.journal.len() - 1;
@@ -140,7 +160,13 @@ impl World {
         let goes_on = self.defect == Some(Defect::GoesOnAfterACrash);
         let part = member.part.filter(|_| goes_on);
         let serves = is_reverted && disk == Disk::Of(Engine::Etcd);
-        *member = Member { part, serves, is_checking: false, read: last, ..*member };
+        *member = Member {
+            part,
+            serves,
+            is_checking: false,
+            read: last,
+            ..*member
+        };
         if let (Disk::Undecided { to, .. }, Some(Defect::UnguardsAtAStart)) = (disk, self.defect) {
             member.disk = Disk::Of(other(to));
         }
@@ -154,16 +180,32 @@ impl World {
     }
 
     fn act(&mut self, node: usize) -> Result<(), &'static str> {
-        let Member { disk, part, read, era, is_checking, .. } = self.members[node];
+        let Member {
+            disk,
+            part,
+            read,
+            era,
+            is_checking,
+            ..
+        } = self.members[node];
         let rule = self.journal[read].clone();
-        let Some((id, done)) = part else { return self.act_alone(node, &rule) };
+        let Some((id, done)) = part else {
+            return self.act_alone(node, &rule);
+        };
         let Some(attempt) = rule.attempt(id) else {
             self.members[node].part = None;
             return Ok(());
         };
-        let guard_file = Disk::Undecided { attempt: id, to: attempt.terms.to };
+        let guard_file = Disk::Undecided {
+            attempt: id,
+            to: attempt.terms.to,
+        };
         let checked = Step::Checked { hash: "".into() };
-        let action = if is_checking { Some(Action::Check) } else { attempt.next(node as u64, done) };
+        let action = if is_checking {
+            Some(Action::Check)
+        } else {
+            attempt.next(node as u64, done)
+        };
         let written = self.writes.get(era).copied().unwrap_or(0);
         let member = &mut self.members[node];
         match action {
@@ -204,7 +246,9 @@ impl World {
         let engine = match member.disk {
             Disk::Of(engine) => engine,
             Disk::Undecided { attempt, to } => {
-                let attempt = rule.attempt(attempt).ok_or("the rule has forgotten a guarded member's attempt")?;
+                let attempt = rule
+                    .attempt(attempt)
+                    .ok_or("the rule has forgotten a guarded member's attempt")?;
                 match attempt.verdict {
                     None => self.say(node, attempt.id, Step::Abort { why: String::new() }),
                     Some(Verdict::Aborted(_)) => {
@@ -212,7 +256,8 @@ impl World {
                         self.seen.insert(format!("guard file for {to:?} removed"));
                     }
                     Some(Verdict::Committed) => {
-                        if attempt.stopped[&attempt.importer().unwrap()] != self.writes[member.era] {
+                        if attempt.stopped[&attempt.importer().unwrap()] != self.writes[member.era]
+                        {
                             return Err("an acknowledged write is lost");
                         }
                         member.kept = (to == Engine::Etcd).then_some(member.era);
@@ -230,14 +275,20 @@ impl World {
             return Ok(());
         }
         if let Some(era) = member.kept {
-            // Deleting the journal and forgetting it are two steps, so that a crash can come between them.
+            // Deleting the journal and forgetting it are two steps, so that a crash can come
+            // between them.
             if has_majority && !self.deleted.insert(era) {
                 member.kept = None;
                 self.seen.insert("the journal is released".into());
             }
             return Ok(());
         }
-        let terms = Terms { to: other(engine), nodes: (0..MEMBERS as u64).map(|node| (node, String::new())).collect() };
+        let terms = Terms {
+            to: other(engine),
+            nodes: (0..MEMBERS as u64)
+                .map(|node| (node, String::new()))
+                .collect(),
+        };
         match rule.open() {
             Some(open) if open.terms == terms && !open.joined.contains(&(node as u64)) => {
                 member.part = Some((open.id, Done::Joined));
@@ -245,7 +296,10 @@ impl World {
             }
             Some(open) => self.say(node, open.id, Step::Abort { why: String::new() }),
             None if rule.not_ready(&terms).contains(&(node as u64)) => {
-                self.in_flight.push(Entry::Ready { node: node as u64, terms });
+                self.in_flight.push(Entry::Ready {
+                    node: node as u64,
+                    terms,
+                });
             }
             None => {}
         }
@@ -256,7 +310,15 @@ impl World {
 /// Returns the situations that the runs have reached.
 fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String> {
     let disk = Disk::Of(Engine::Etcd);
-    let member = Member { disk, era: 0, serves: true, part: None, is_checking: false, kept: None, read: 0 };
+    let member = Member {
+        disk,
+        era: 0,
+        serves: true,
+        part: None,
+        is_checking: false,
+        kept: None,
+        read: 0,
+    };
     let mut seen = BTreeSet::new();
     for seed in 0..runs {
         let members = [member; MEMBERS];
@@ -264,9 +326,20 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
         let in_flight = Default::default();
         let served = Default::default();
         let deleted = Default::default();
-        let mut world =
-            World { defect, random: seed, members, journal, in_flight, writes: vec![0], served, deleted, seen };
-        (0..STEPS).try_for_each(|_| world.step()).map_err(|why| format!("seed {seed}: {why}"))?;
+        let mut world = World {
+            defect,
+            random: seed,
+            members,
+            journal,
+            in_flight,
+            writes: vec![0],
+            served,
+            deleted,
+            seen,
+        };
+        (0..STEPS)
+            .try_for_each(|_| world.step())
+            .map_err(|why| format!("seed {seed}: {why}"))?;
         seen = world.seen;
     }
     Ok(seen)
@@ -275,10 +348,17 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
 #[test]
 fn at_most_one_engine_ever_accepts_writes() {
     let seen = explore(None, RUNS).unwrap();
-    let others = ["crash on Etcd after Some(Imported)", "crash while the journal is kept", "the journal is released"];
+    let others = [
+        "crash on Etcd after Some(Imported)",
+        "crash while the journal is kept",
+        "the journal is released",
+    ];
     let mut expected = others.map(String::from).to_vec();
     for engine in ["Etcd", "Journal"] {
-        expected.extend([format!("committed to {engine}"), format!("guard file for {engine} removed")]);
+        expected.extend([
+            format!("committed to {engine}"),
+            format!("guard file for {engine} removed"),
+        ]);
         let unguarded = ["None", "Some(Joined)", "Some(Stopped)"];
         expected.extend(unguarded.map(|done| format!("crash on {engine} after {done}")));
         let guarded = ["None", "Some(Stopped)", "Some(Checked)"];
@@ -291,8 +371,16 @@ fn at_most_one_engine_ever_accepts_writes() {
 #[test]
 fn the_model_finds_each_planted_defect() {
     use Defect::*;
-    for defect in [ChecksBeforeGuarding, UnguardsAtAStart, GoesOnAfterACrash, ReleasesAtTheCommit, ReleasesAfterACrash]
-    {
-        assert!(explore(Some(defect), 10 * RUNS).is_err(), "{defect:?} was not found");
+    for defect in [
+        ChecksBeforeGuarding,
+        UnguardsAtAStart,
+        GoesOnAfterACrash,
+        ReleasesAtTheCommit,
+        ReleasesAfterACrash,
+    ] {
+        assert!(
+            explore(Some(defect), 10 * RUNS).is_err(),
+            "{defect:?} was not found"
+        );
     }
 }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::rule::{Entry, Node, Rule};
 
-/// The journal's name. It is never trimmed, because it gets entries only while all members are ready to switch.
+/// The journal's name. It is never trimmed, because it gets entries only while all members are
+/// ready to switch.
 pub const NAME: &str = "switch";
 /// Pause before a failed append or read is repeated.
 const RETRY: Duration = Duration::from_millis(100);
@@ -37,18 +38,32 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens the journal, which is created if necessary. Returns once every earlier entry has been read, so a process
-    /// that has just started sees all that its predecessor has acted on.
+    /// Opens the journal, which is created if necessary. Returns once every earlier entry has been
+    /// read, so a process that has just started sees all that its predecessor has acted on.
     pub async fn open(cluster: &Cluster) -> anyhow::Result<Reader> {
         // With this policy and no checkpoint, the nodes refuse every trim.
-        let journal = cluster.journal_or_create(&NAME.parse()?, TrimPolicy::Checkpointed, 0).await?;
+        let journal = cluster
+            .journal_or_create(&NAME.parse()?, TrimPolicy::Checkpointed, 0)
+            .await?;
         let tail = journal.check_tail().await?.tail;
         let lineage = journal.describe().await?.lineage.0;
-        let (sender, seen) = watch::channel(Seen { next: Position::NONE.next(), ..Seen::default() });
+        let (sender, seen) = watch::channel(Seen {
+            next: Position::NONE.next(),
+            ..Seen::default()
+        });
         let mut task = JoinSet::new();
         task.spawn(follow(cluster.journal_with_id(journal.id()), sender));
-        let reader = Reader { journal, lineage, seen, _task: task };
-        let read = timeout(OPEN_MAX, reader.until(|seen| (seen.next >= tail).then_some(()))).await;
+        let reader = Reader {
+            journal,
+            lineage,
+            seen,
+            _task: task,
+        };
+        let read = timeout(
+            OPEN_MAX,
+            reader.until(|seen| (seen.next >= tail).then_some(())),
+        )
+        .await;
         read.context("the journal `switch` is not delivered")??;
         Ok(reader)
     }
@@ -61,7 +76,9 @@ impl Reader {
                 return Ok(found);
             }
             if seen.changed().await.is_err() {
-                bail!("the journal `switch` has an entry that this program does not know: upgrade this member");
+                bail!(
+                    "the journal `switch` has an entry that this program does not know: upgrade this member"
+                );
             }
         }
     }
@@ -70,7 +87,11 @@ impl Reader {
     pub async fn say_once(&self, entry: &Entry) -> anyhow::Result<()> {
         // Urgent, because a full disk must not keep a guarded member from aborting.
         let entry = journal_client::Entry::urgent(serde_json::to_vec(entry)?);
-        self.journal.append(entry).await.map(drop).map_err(|error| anyhow!("cannot append to `switch`: {error}"))
+        self.journal
+            .append(entry)
+            .await
+            .map(drop)
+            .map_err(|error| anyhow!("cannot append to `switch`: {error}"))
     }
 
     /// Repeats the append until it is acknowledged.
@@ -82,14 +103,17 @@ impl Reader {
     }
 }
 
-/// Ends at an entry that cannot be decoded. Skipping it could lead to another verdict than that of the other members.
+/// Ends at an entry that cannot be decoded. Skipping it could lead to another verdict than that of
+/// the other members.
 async fn follow(journal: RemoteJournal, seen: watch::Sender<Seen>) {
     loop {
         let from = seen.borrow().next;
         if let Ok(mut runs) = journal.tail(from).await {
             while let Some(Ok(run)) = runs.next().await {
                 for entry in run.entries {
-                    let Ok(decoded) = serde_json::from_slice::<Entry>(&entry.payload) else { return };
+                    let Ok(decoded) = serde_json::from_slice::<Entry>(&entry.payload) else {
+                        return;
+                    };
                     seen.send_modify(|seen| {
                         let (Entry::Ready { node, .. } | Entry::Step { node, .. }) = &decoded;
                         seen.heard.insert(*node, Instant::now());

@@ -1,12 +1,13 @@
 //! The rule that decides a switch: a pure function of the entries of the journal `switch`.
 //!
-//! An *attempt* begins when every member has said `Ready` on equal terms. Its id is the position of the last of these
-//! entries. It commits when all members have said `Checked` with equal hashes, and is aborted by any `Abort` before
-//! that. All members read the same entries in the same order, so they reach the same verdict. A verdict never changes.
+//! An *attempt* begins when every member has said `Ready` on equal terms. Its id is the position of
+//! the last of these entries. It commits when all members have said `Checked` with equal hashes,
+//! and is aborted by any `Abort` before that. All members read the same entries in the same order,
+//! so they reach the same verdict. A verdict never changes.
 //!
-//! Any entry may arrive twice or late, because a member repeats an append whose outcome is unknown. A late step names
-//! an attempt that has ended, and is ignored. A late `Ready` may begin an attempt, but no engine stops before every
-//! member has joined that attempt.
+//! Any entry may arrive twice or late, because a member repeats an append whose outcome is unknown.
+//! A late step names an attempt that has ended, and is ignored. A late `Ready` may begin an
+//! attempt, but no engine stops before every member has joined that attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +28,15 @@ pub struct Terms {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    Ready { node: Node, terms: Terms },
-    Step { attempt: u64, node: Node, step: Step },
+    Ready {
+        node: Node,
+        terms: Terms,
+    },
+    Step {
+        attempt: u64,
+        node: Node,
+        step: Step,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +45,8 @@ pub enum Step {
     Joined,
     /// A heartbeat.
     Alive,
-    /// The member's engine has stopped cleanly. `index` is the last Raft entry in etcd's database; 0 on the way back.
+    /// The member's engine has stopped cleanly. `index` is the last Raft entry in etcd's database;
+    /// 0 on the way back.
     Stopped {
         index: u64,
     },
@@ -60,7 +69,8 @@ pub enum Verdict {
     Aborted(String),
 }
 
-/// The last step that a member's process has taken in an attempt. A process that starts has no part in any attempt.
+/// The last step that a member's process has taken in an attempt. A process that starts has no part
+/// in any attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Done {
     Joined,
@@ -106,10 +116,13 @@ impl Attempt {
         }
     }
 
-    /// The member with the highest index. Its database has every acknowledged write, because etcd answers only after
-    /// it has applied a write, and a clean stop writes all that was applied.
+    /// The member with the highest index. Its database has every acknowledged write, because etcd
+    /// answers only after it has applied a write, and a clean stop writes all that was applied.
     pub fn importer(&self) -> Option<Node> {
-        self.stopped.iter().max_by_key(|(node, index)| (**index, **node)).map(|(node, _)| *node)
+        self.stopped
+            .iter()
+            .max_by_key(|(node, index)| (**index, **node))
+            .map(|(node, _)| *node)
     }
 
     fn have_all_joined(&self) -> bool {
@@ -122,7 +135,10 @@ impl Attempt {
             _ if self.verdict.is_some() => {}
             // Any node may abort, because the members of an old attempt may all have been replaced.
             Step::Abort { why } => {
-                self.verdict = Some(Verdict::Aborted(format!("{}: {why}", address.map_or("a new member", |it| it))));
+                self.verdict = Some(Verdict::Aborted(format!(
+                    "{}: {why}",
+                    address.map_or("a new member", |it| it)
+                )));
             }
             _ if address.is_none() => {}
             Step::Joined => drop(self.joined.insert(node)),
@@ -135,9 +151,18 @@ impl Attempt {
             Step::Checked { hash } => {
                 self.checked.insert(node, hash);
                 if self.checked.len() == self.terms.nodes.len() {
-                    // The arms above keep other nodes and other hashes out of `checked`, whatever the entries are.
-                    assert!(self.checked.keys().eq(self.terms.nodes.keys()), "a member has not said `Checked`");
-                    assert!(self.checked.values().all(|other| *other == self.checked[&node]), "the hashes differ");
+                    // The arms above keep other nodes and other hashes out of `checked`, whatever
+                    // the entries are.
+                    assert!(
+                        self.checked.keys().eq(self.terms.nodes.keys()),
+                        "a member has not said `Checked`"
+                    );
+                    assert!(
+                        self.checked
+                            .values()
+                            .all(|other| *other == self.checked[&node]),
+                        "the hashes differ"
+                    );
                     self.verdict = Some(Verdict::Committed);
                 }
             }
@@ -150,7 +175,8 @@ impl Attempt {
 pub struct Rule {
     /// The members that have said `Ready` since the last attempt.
     ready: BTreeMap<Node, Terms>,
-    /// The last attempt, and the earlier ones that paused the cluster. A guarded member may ask for those at any time.
+    /// The last attempt, and the earlier ones that paused the cluster. A guarded member may ask for
+    /// those at any time.
     attempts: BTreeMap<u64, Attempt>,
 }
 
@@ -164,12 +190,19 @@ impl Rule {
                     self.begin(position, terms);
                 }
             }
-            Entry::Step { attempt, node, step } => {
+            Entry::Step {
+                attempt,
+                node,
+                step,
+            } => {
                 if let Some(attempt) = self.attempts.get_mut(&attempt) {
                     let before = attempt.verdict.clone();
                     attempt.apply(node, step);
                     // An attempt with a verdict ignores every step, so no entry can make this fail.
-                    assert!(before.is_none() || before == attempt.verdict, "the verdict {before:?} has changed");
+                    assert!(
+                        before.is_none() || before == attempt.verdict,
+                        "the verdict {before:?} has changed"
+                    );
                 }
             }
         }
@@ -177,23 +210,45 @@ impl Rule {
 
     fn begin(&mut self, id: u64, terms: Terms) {
         // `apply` ignores every `Ready` while an attempt is open.
-        assert!(self.open().is_none(), "the attempt {id} begins while another has no verdict");
+        assert!(
+            self.open().is_none(),
+            "the attempt {id} begins while another has no verdict"
+        );
         self.ready.clear();
         self.attempts.retain(|_, attempt| attempt.have_all_joined());
         let joined = Default::default();
         let stopped = Default::default();
         let checked = Default::default();
-        self.attempts.insert(id, Attempt { id, terms, joined, stopped, imported: None, checked, verdict: None });
+        self.attempts.insert(
+            id,
+            Attempt {
+                id,
+                terms,
+                joined,
+                stopped,
+                imported: None,
+                checked,
+                verdict: None,
+            },
+        );
     }
 
     /// The members that have not said `Ready` on these terms.
     pub fn not_ready(&self, terms: &Terms) -> Vec<Node> {
-        terms.nodes.keys().copied().filter(|node| self.ready.get(node) != Some(terms)).collect()
+        terms
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| self.ready.get(node) != Some(terms))
+            .collect()
     }
 
     /// The attempt that has no verdict yet. There is at most one.
     pub fn open(&self) -> Option<&Attempt> {
-        self.attempts.values().next_back().filter(|attempt| attempt.verdict.is_none())
+        self.attempts
+            .values()
+            .next_back()
+            .filter(|attempt| attempt.verdict.is_none())
     }
 
     /// `None` if the attempt has not begun, or was aborted before all members had joined it.
@@ -203,7 +258,9 @@ impl Rule {
 
     /// Whether these nodes have ever taken over from etcd, or handed back to it.
     pub fn has_committed(&self) -> bool {
-        self.attempts.values().any(|attempt| attempt.verdict == Some(Verdict::Committed))
+        self.attempts
+            .values()
+            .any(|attempt| attempt.verdict == Some(Verdict::Committed))
     }
 }
 
@@ -212,15 +269,25 @@ mod tests {
     use super::*;
 
     fn terms(to: Engine) -> Terms {
-        Terms { to, nodes: (1..=3).map(|node| (node, format!("m{node}"))).collect() }
+        Terms {
+            to,
+            nodes: (1..=3).map(|node| (node, format!("m{node}"))).collect(),
+        }
     }
 
     fn step(attempt: u64, node: Node, step: Step) -> Entry {
-        Entry::Step { attempt, node, step }
+        Entry::Step {
+            attempt,
+            node,
+            step,
+        }
     }
 
     fn ready(node: Node) -> Entry {
-        Entry::Ready { node, terms: terms(Engine::Journal) }
+        Entry::Ready {
+            node,
+            terms: terms(Engine::Journal),
+        }
     }
 
     fn checked(attempt: u64, node: Node, hash: &str) -> Entry {
@@ -237,8 +304,14 @@ mod tests {
         (1..=3).for_each(|node| rule.apply(id + node, step(id, node, Step::Joined)));
     }
 
-    /// Applies the entries in every order. `check` gets each prefix of each order, with the rule before and after it.
-    fn in_all_orders(rule: &Rule, done: &mut Vec<Entry>, left: &[Entry], check: &dyn Fn(&[Entry], &Rule, &Rule)) {
+    /// Applies the entries in every order. `check` gets each prefix of each order, with the rule
+    /// before and after it.
+    fn in_all_orders(
+        rule: &Rule,
+        done: &mut Vec<Entry>,
+        left: &[Entry],
+        check: &dyn Fn(&[Entry], &Rule, &Rule),
+    ) {
         for next in 0..left.len() {
             let mut after = rule.clone();
             let mut left = left.to_vec();
@@ -255,35 +328,60 @@ mod tests {
         rule.attempt(id).unwrap().verdict.clone()
     }
 
-    /// One `Checked` is repeated after an unknown outcome, and two entries of an aborted attempt arrive late.
+    /// One `Checked` is repeated after an unknown outcome, and two entries of an aborted attempt
+    /// arrive late.
     #[test]
     fn only_all_checks_before_any_abort_commit_in_all_orders() {
         let mut rule = Rule::default();
         begin(&mut rule, 10);
-        [checked(10, 1, "a"), checked(10, 2, "a"), abort(10, 1)].into_iter().for_each(|entry| rule.apply(15, entry));
+        [checked(10, 1, "a"), checked(10, 2, "a"), abort(10, 1)]
+            .into_iter()
+            .for_each(|entry| rule.apply(15, entry));
         begin(&mut rule, 20);
-        let all = [checked(20, 1, "a"), checked(20, 2, "a"), checked(20, 3, "a")];
-        let others = [checked(20, 1, "a"), abort(20, 3), checked(10, 3, "a"), abort(10, 2)];
-        in_all_orders(&rule, &mut Vec::new(), &[&all[..], &others].concat(), &|done, before, after| {
-            let in_time = done.split(|entry| *entry == abort(20, 3)).next().unwrap();
-            let expected = if all.iter().all(|entry| in_time.contains(entry)) {
-                Some(Verdict::Committed)
-            } else {
-                (in_time.len() < done.len()).then(|| Verdict::Aborted("m3: no".into()))
-            };
-            assert_eq!(verdict(after, 20), expected, "{done:?}");
-            assert_eq!(after.attempt(10), before.attempt(10), "{done:?}");
-        });
+        let all = [
+            checked(20, 1, "a"),
+            checked(20, 2, "a"),
+            checked(20, 3, "a"),
+        ];
+        let others = [
+            checked(20, 1, "a"),
+            abort(20, 3),
+            checked(10, 3, "a"),
+            abort(10, 2),
+        ];
+        in_all_orders(
+            &rule,
+            &mut Vec::new(),
+            &[&all[..], &others].concat(),
+            &|done, before, after| {
+                let in_time = done.split(|entry| *entry == abort(20, 3)).next().unwrap();
+                let expected = if all.iter().all(|entry| in_time.contains(entry)) {
+                    Some(Verdict::Committed)
+                } else {
+                    (in_time.len() < done.len()).then(|| Verdict::Aborted("m3: no".into()))
+                };
+                assert_eq!(verdict(after, 20), expected, "{done:?}");
+                assert_eq!(after.attempt(10), before.attempt(10), "{done:?}");
+            },
+        );
     }
 
     #[test]
     fn differing_hashes_and_strangers_commit_in_no_order() {
         let mut rule = Rule::default();
         begin(&mut rule, 10);
-        let entries = [checked(10, 1, "a"), checked(10, 2, "a"), checked(10, 3, "b"), checked(10, 4, "a")];
+        let entries = [
+            checked(10, 1, "a"),
+            checked(10, 2, "a"),
+            checked(10, 3, "b"),
+            checked(10, 4, "a"),
+        ];
         in_all_orders(&rule, &mut Vec::new(), &entries, &|done, _, after| {
             assert!(!after.has_committed(), "{done:?}");
-            assert!(done.len() < entries.len() || after.open().is_none(), "{done:?}");
+            assert!(
+                done.len() < entries.len() || after.open().is_none(),
+                "{done:?}"
+            );
         });
     }
 
@@ -292,11 +390,24 @@ mod tests {
         let mut rule = Rule::default();
         begin(&mut rule, 10);
         (1..=2).for_each(|node| rule.apply(15, checked(10, node, "a")));
-        let entries = [checked(10, 3, "a"), abort(10, 1), ready(1), ready(2), ready(3), ready(3)];
+        let entries = [
+            checked(10, 3, "a"),
+            abort(10, 1),
+            ready(1),
+            ready(2),
+            ready(3),
+            ready(3),
+        ];
         in_all_orders(&rule, &mut Vec::new(), &entries, &|done, before, after| {
-            assert!(verdict(before, 10).is_none() || verdict(before, 10) == verdict(after, 10), "{done:?}");
+            assert!(
+                verdict(before, 10).is_none() || verdict(before, 10) == verdict(after, 10),
+                "{done:?}"
+            );
             let later = after.open().filter(|attempt| attempt.id != 10);
-            assert!(later.is_none_or(|attempt| attempt.next(1, Done::Joined).is_none()), "{done:?}");
+            assert!(
+                later.is_none_or(|attempt| attempt.next(1, Done::Joined).is_none()),
+                "{done:?}"
+            );
         });
     }
 
@@ -305,9 +416,18 @@ mod tests {
         let mut rule = Rule::default();
         rule.apply(1, ready(1));
         rule.apply(2, ready(2));
-        rule.apply(3, Entry::Ready { node: 3, terms: terms(Engine::Etcd) });
+        rule.apply(
+            3,
+            Entry::Ready {
+                node: 3,
+                terms: terms(Engine::Etcd),
+            },
+        );
         rule.apply(4, ready(4));
-        assert_eq!((rule.open(), rule.not_ready(&terms(Engine::Journal))), (None, vec![3]));
+        assert_eq!(
+            (rule.open(), rule.not_ready(&terms(Engine::Journal))),
+            (None, vec![3])
+        );
         rule.apply(5, ready(3));
         assert_eq!(rule.open().map(|attempt| attempt.id), Some(5));
     }
@@ -316,10 +436,15 @@ mod tests {
     fn the_furthest_member_imports_once_all_have_stopped() {
         let mut rule = Rule::default();
         begin(&mut rule, 10);
-        let stops = [(1, 670), (2, 672), (3, 670)].map(|(node, index)| step(10, node, Step::Stopped { index }));
+        let stops = [(1, 670), (2, 672), (3, 670)]
+            .map(|(node, index)| step(10, node, Step::Stopped { index }));
         in_all_orders(&rule, &mut Vec::new(), &stops, &|done, _, after| {
-            let actions = [1, 2, 3].map(|node| after.attempt(10).unwrap().next(node, Done::Stopped));
-            assert_eq!(actions, [None, (done.len() == 3).then_some(Action::Import), None]);
+            let actions =
+                [1, 2, 3].map(|node| after.attempt(10).unwrap().next(node, Done::Stopped));
+            assert_eq!(
+                actions,
+                [None, (done.len() == 3).then_some(Action::Import), None]
+            );
         });
     }
 }

@@ -1,7 +1,7 @@
 //! The disk space that a switch needs: for its own steps, and for the engine that runs afterwards.
 //!
-//! etcd accepts writes until its disk is full, but a node and an adapter each keep a reserve, and refuse writes long
-//! before. So a disk on which etcd works may be too full for the journal.
+//! etcd accepts writes until its disk is full, but a node and an adapter each keep a reserve, and
+//! refuse writes long before. So a disk on which etcd works may be too full for the journal.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -14,12 +14,14 @@ use journal_server::process::disk::SpaceThresholds;
 use crate::directory::{Directory, space_low};
 use crate::settings::Settings;
 
-/// Bytes for the segments that a node preallocates for new journals, and for the writes of the first minutes.
+/// Bytes for the segments that a node preallocates for new journals, and for the writes of the
+/// first minutes.
 const SEGMENTS_BYTES: u64 = 256 << 20;
 /// Bytes of the two files that stock etcd preallocates for its log.
 const ETCD_LOG_BYTES: u64 = 128 << 20;
 
-/// What the member writes below one directory, and what must stay free on that directory's file system afterwards.
+/// What the member writes below one directory, and what must stay free on that directory's file
+/// system afterwards.
 struct Need<'a> {
     dir: &'a Path,
     space: Space,
@@ -40,7 +42,11 @@ pub fn check_way_in(settings: &Settings, bytes: u64) -> anyhow::Result<()> {
 
 /// Fails unless the journal accepts writes, now that the node and the store hold the data.
 pub fn check_imported(settings: &Settings) -> anyhow::Result<()> {
-    check(&for_journal(settings, &Directory::of(settings), store_bytes(settings)?)?)
+    check(&for_journal(
+        settings,
+        &Directory::of(settings),
+        store_bytes(settings)?,
+    )?)
 }
 
 /// Fails unless a second store fits below `dir`, and the journal accepts writes meanwhile.
@@ -48,19 +54,29 @@ pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
     let directory = Directory::of(settings);
     let bytes = store_bytes(settings)?;
     // Twice the size, because RocksDB writes merged files before it deletes their inputs.
-    let mut needs = vec![Need { writes: 2 * bytes, ..Need::at(settings, dir)? }];
+    let mut needs = vec![Need {
+        writes: 2 * bytes,
+        ..Need::at(settings, dir)?
+    }];
     needs.extend(for_journal(settings, &directory, bytes)?);
     let device = needs[0].device;
     needs.retain(|need| need.device == device);
     check(&needs)
 }
 
-/// Fails unless the way back has room for a second store, etcd's snapshot, and etcd's new files. The adapter's reserve
-/// does not count, because a cluster that has reached it must be able to leave.
+/// Fails unless the way back has room for a second store, etcd's snapshot, and etcd's new files.
+/// The adapter's reserve does not count, because a cluster that has reached it must be able to
+/// leave.
 pub fn check_way_back(settings: &Settings) -> anyhow::Result<()> {
     let directory = Directory::of(settings);
     let writes = 3 * store_bytes(settings)? + ETCD_LOG_BYTES;
-    check(&[Need { writes, ..Need::at(settings, &directory.member)? }, for_steps(settings, &directory)?])
+    check(&[
+        Need {
+            writes,
+            ..Need::at(settings, &directory.member)?
+        },
+        for_steps(settings, &directory)?,
+    ])
 }
 
 /// Fails if the node is too short of space for the entries of the journal `switch`.
@@ -68,43 +84,75 @@ pub fn check_steps(settings: &Settings) -> anyhow::Result<()> {
     check(&[for_steps(settings, &Directory::of(settings))?])
 }
 
-/// The needs of the member's directory, its node and its adapter, while they hold data of this size in bytes.
-fn for_journal<'a>(settings: &'a Settings, directory: &'a Directory, bytes: u64) -> anyhow::Result<[Need<'a>; 3]> {
+/// The needs of the member's directory, its node and its adapter, while they hold data of this size
+/// in bytes.
+fn for_journal<'a>(
+    settings: &'a Settings,
+    directory: &'a Directory,
+    bytes: u64,
+) -> anyhow::Result<[Need<'a>; 3]> {
     let node = Need::at(settings, &directory.node)?;
     let adapter = Need::at(settings, &settings.config.data_dir)?;
     Ok([
         Need::at(settings, &directory.member)?,
         // A node also keeps room for the next checkpoint.
-        Need { stays_free: node.thresholds()?.low() + bytes, ..node },
-        Need { writes: adapter.space.ballast(), stays_free: adapter.space.full_reserve(), ..adapter },
+        Need {
+            stays_free: node.thresholds()?.low() + bytes,
+            ..node
+        },
+        Need {
+            writes: adapter.space.ballast(),
+            stays_free: adapter.space.full_reserve(),
+            ..adapter
+        },
     ])
 }
 
 fn for_steps<'a>(settings: &Settings, directory: &'a Directory) -> anyhow::Result<Need<'a>> {
     let node = Need::at(settings, &directory.node)?;
-    Ok(Need { stays_free: node.thresholds()?.urgent(), ..node })
+    Ok(Need {
+        stays_free: node.thresholds()?.urgent(),
+        ..node
+    })
 }
 
 fn store_bytes(settings: &Settings) -> anyhow::Result<u64> {
-    Ok(file_sizes(&settings.config.data_dir).context("cannot measure the store")?.iter().sum())
+    Ok(file_sizes(&settings.config.data_dir)
+        .context("cannot measure the store")?
+        .iter()
+        .sum())
 }
 
 impl<'a> Need<'a> {
     /// Needs nothing yet. `dir` need not exist.
     fn at(settings: &Settings, dir: &'a Path) -> anyhow::Result<Need<'a>> {
-        let measure = |dir: &Path| Some((dir.metadata().ok()?.dev(), (settings.config.space)(dir).ok()?));
+        let measure = |dir: &Path| {
+            Some((
+                dir.metadata().ok()?.dev(),
+                (settings.config.space)(dir).ok()?,
+            ))
+        };
         let found = std::path::absolute(dir)?.ancestors().find_map(measure);
-        let (device, space) = found.with_context(|| format!("cannot measure the free space of {}", dir.display()))?;
-        Ok(Need { dir, space, device, writes: 0, stays_free: 0 })
+        let (device, space) =
+            found.with_context(|| format!("cannot measure the free space of {}", dir.display()))?;
+        Ok(Need {
+            dir,
+            space,
+            device,
+            writes: 0,
+            stays_free: 0,
+        })
     }
 
     /// The thresholds of a node on this file system.
     fn thresholds(&self) -> anyhow::Result<SpaceThresholds> {
-        SpaceThresholds::of(space_low(self.space.total), self.space.total).map_err(anyhow::Error::msg)
+        SpaceThresholds::of(space_low(self.space.total), self.space.total)
+            .map_err(anyhow::Error::msg)
     }
 }
 
-/// On one file system the writes add up, but the reserves do not, because all of them look at the same free space.
+/// On one file system the writes add up, but the reserves do not, because all of them look at the
+/// same free space.
 fn check(needs: &[Need<'_>]) -> anyhow::Result<()> {
     let mut sums = BTreeMap::new();
     for need in needs {
@@ -115,14 +163,21 @@ fn check(needs: &[Need<'_>]) -> anyhow::Result<()> {
         let bytes = writes + stays_free;
         // The message has rounded numbers only, because each new text is logged.
         let mebibytes = bytes.div_ceil(16 << 20) * 16;
-        ensure!(space.free >= bytes, "{} needs {mebibytes} MiB of free space: free some, or enlarge it", dir.display());
+        ensure!(
+            space.free >= bytes,
+            "{} needs {mebibytes} MiB of free space: free some, or enlarge it",
+            dir.display()
+        );
     }
     Ok(())
 }
 
 /// Fails unless this many bytes are free below `dir`.
 pub fn check_free(settings: &Settings, dir: &Path, writes: u64) -> anyhow::Result<()> {
-    check(&[Need { writes, ..Need::at(settings, dir)? }])
+    check(&[Need {
+        writes,
+        ..Need::at(settings, dir)?
+    }])
 }
 
 #[cfg(test)]
@@ -133,7 +188,12 @@ mod tests {
     /// A member whose directories share a disk with this many MiB in all, and free.
     fn on_disk<const TOTAL: u64, const FREE: u64>() -> Settings {
         let mut settings = load("--data-dir=/nonexistent/data", &[]).unwrap();
-        settings.config.space = |_| Ok(Space { total: TOTAL << 20, free: FREE << 20 });
+        settings.config.space = |_| {
+            Ok(Space {
+                total: TOTAL << 20,
+                free: FREE << 20,
+            })
+        };
         settings
     }
 
@@ -141,10 +201,16 @@ mod tests {
     fn a_disk_below_the_adapters_reserve_allows_only_the_way_back() {
         let short = on_disk::<5120, 750>();
         let why = check_way_in(&short, 0).unwrap_err().to_string();
-        assert!(why.starts_with("/nonexistent/data/member needs 1088 MiB of free space"), "{why}");
+        assert!(
+            why.starts_with("/nonexistent/data/member needs 1088 MiB of free space"),
+            "{why}"
+        );
         assert!(check_imported(&short).is_err() && check_way_back(&short).is_ok());
         assert!(check_way_in(&on_disk::<5120, 1088>(), 0).is_ok());
-        assert!(check_way_back(&on_disk::<5120, 400>()).is_err(), "the node would refuse the steps of the switch");
+        assert!(
+            check_way_back(&on_disk::<5120, 400>()).is_err(),
+            "the node would refuse the steps of the switch"
+        );
     }
 
     #[test]
@@ -153,10 +219,16 @@ mod tests {
         assert!(check_copy(&on_disk::<5120, 1088>(), Path::new("/nonexistent/tmp")).is_ok());
     }
 
-    /// Three copies, the segments, the ballast, and the node's 1 GiB with the next checkpoint, which exceed 15 %.
+    /// Three copies, the segments, the ballast, and the node's 1 GiB with the next checkpoint,
+    /// which exceed 15 %.
     #[test]
     fn the_nodes_reserve_counts_if_it_is_the_larger_one() {
-        let why = check_way_in(&on_disk::<10240, 5000>(), 1 << 30).unwrap_err().to_string();
-        assert!(why.contains(&format!("needs {} MiB", 3 * 1024 + 256 + 64 + 2 * 1024)), "{why}");
+        let why = check_way_in(&on_disk::<10240, 5000>(), 1 << 30)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            why.contains(&format!("needs {} MiB", 3 * 1024 + 256 + 64 + 2 * 1024)),
+            "{why}"
+        );
     }
 }

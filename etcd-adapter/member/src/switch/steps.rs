@@ -1,4 +1,5 @@
-//! One member's part in an attempt: join, stop, import, check, set the guard file, and carry out the verdict.
+//! One member's part in an attempt: join, stop, import, check, set the guard file, and carry out
+//! the verdict.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -26,8 +27,8 @@ pub const UNDER_WAY: &str = "an attempt is under way";
 const ALIVE_EVERY: Duration = Duration::from_secs(1);
 /// An attempt is aborted if a member has been silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How long etcd's leader waits for its followers to stop. If one still runs, the leader first tries to hand over to
-/// it, which takes 7 s.
+/// How long etcd's leader waits for its followers to stop. If one still runs, the leader first
+/// tries to hand over to it, which takes 7 s.
 const FOLLOWERS_MAX: Duration = Duration::from_secs(3);
 /// Time limit for a call to the nodes that the member can do without.
 const OPTIONAL_MAX: Duration = Duration::from_secs(2);
@@ -58,7 +59,8 @@ fn reached(step: &str, attempt: u64) {
 }
 
 impl Part<'_> {
-    /// Returns once all members have joined. The engine serves meanwhile, so a failure costs no pause.
+    /// Returns once all members have joined. The engine serves meanwhile, so a failure costs no
+    /// pause.
     pub async fn join(&self, stock: Option<&Handle>) -> anyhow::Result<LastSeen> {
         let join = async {
             reached("joining", self.attempt);
@@ -67,12 +69,17 @@ impl Part<'_> {
                 last.hash = stock.hash().await.context("etcd does not hash its data")?;
             }
             self.say(Step::Joined).await;
-            ensure!(self.next(Done::Joined).await? == Action::Stop, "the attempt has ended");
+            ensure!(
+                self.next(Done::Joined).await? == Action::Stop,
+                "the attempt has ended"
+            );
             if let Some(stock) = stock {
                 last.is_leader = stock.status().await?.is_leader;
                 last.members = stock.members().await?.members;
             }
-            self.files.set_tried(UNDER_WAY).context("cannot write switch-tried")?;
+            self.files
+                .set_tried(UNDER_WAY)
+                .context("cannot write switch-tried")?;
             Ok(last)
         };
         let joined = self.with_heartbeats(join).await;
@@ -87,7 +94,8 @@ impl Part<'_> {
         let member = self.member;
         let began = Instant::now();
         member.set_switch_status(&format!("to {} is under way", self.terms.to));
-        // Nothing interrupts the stop, because a roll-back must not start the engine while it still runs.
+        // Nothing interrupts the stop, because a roll-back must not start the engine while it still
+        // runs.
         let stopped = tokio::select! {
             stopped = self.stop(stock, last.is_leader) => stopped,
             never = self.beat() => match never {},
@@ -108,14 +116,22 @@ impl Part<'_> {
             () = member.stop.cancelled() => Err(anyhow!("the member was stopped")),
         };
         let error = match ended {
-            Ok(undecided) => return settle(member, &self.cluster, &undecided, &Verdict::Committed).await,
+            Ok(undecided) => {
+                return settle(member, &self.cluster, &undecided, &Verdict::Committed).await;
+            }
             Err(error) => error,
         };
-        // If the nodes refuse the heartbeats for lack of space, the error says only that a member is silent.
+        // If the nodes refuse the heartbeats for lack of space, the error says only that a member
+        // is silent.
         let is_short = space::check_steps(&member.settings).err();
-        let error = if let Some(short) = &is_short { error.context(short.to_string()) } else { error };
-        // A member without a guard file restarts its engine now, and tells the others afterwards. It never says
-        // `Checked` for this attempt, so the attempt cannot commit. A guarded member must first read the verdict.
+        let error = if let Some(short) = &is_short {
+            error.context(short.to_string())
+        } else {
+            error
+        };
+        // A member without a guard file restarts its engine now, and tells the others afterwards.
+        // It never says `Checked` for this attempt, so the attempt cannot commit. A guarded member
+        // must first read the verdict.
         give_up(&self.files, &format!("{error:#}"));
         // There may be no afterwards, because stock etcd exits on a full disk.
         if member.stop.is_cancelled() || is_short.is_some() {
@@ -132,7 +148,8 @@ impl Part<'_> {
     ) -> anyhow::Result<(u64, Option<etcd_file::Reader<File>>)> {
         reached("stopping", self.attempt);
         let Some(mut stock) = stock else {
-            // The stop need not be clean, because the journal has every write that the adapter has acknowledged.
+            // The stop need not be clean, because the journal has every write that the adapter has
+            // acknowledged.
             self.member.adapter.stop().await;
             return Ok((0, None));
         };
@@ -146,7 +163,8 @@ impl Part<'_> {
             let _ = timeout(FOLLOWERS_MAX, stopped).await;
         }
         stock.stop().await?;
-        let database = etcd_file::Reader::open(&self.files.database()).context("cannot read etcd's database")?;
+        let database = etcd_file::Reader::open(&self.files.database())
+            .context("cannot read etcd's database")?;
         Ok((database.index, Some(database)))
     }
 
@@ -156,26 +174,43 @@ impl Part<'_> {
         let attempt = self.attempt;
         let node = self.node;
         let plan = self.files.plan()?.context("this member has no node")?;
-        let undecided = Undecided { lineage, attempt, node, plan, terms: self.terms.clone() };
+        let undecided = Undecided {
+            lineage,
+            attempt,
+            node,
+            plan,
+            terms: self.terms.clone(),
+        };
         let mut done = Done::Stopped;
         loop {
             let before = done;
             done = match self.next(done).await? {
                 Action::Import => self.import(&last.members).await.map(|()| Done::Imported)?,
-                Action::Check => self.check(last.hash, &undecided).await.map(|()| Done::Checked)?,
+                Action::Check => self
+                    .check(last.hash, &undecided)
+                    .await
+                    .map(|()| Done::Checked)?,
                 Action::End(Verdict::Committed) if done == Done::Checked => return Ok(undecided),
                 Action::End(Verdict::Aborted(why)) => bail!(why),
                 action => bail!("the rule has asked for {action:?} after {done:?}"),
             };
             // For any entries, `Attempt::next` asks only for a step after `done`.
-            assert!(done > before, "the member has taken the step {done:?} after {before:?}");
+            assert!(
+                done > before,
+                "the member has taken the step {done:?} after {before:?}"
+            );
         }
     }
 
     async fn import(&self, listed: &[Listed]) -> anyhow::Result<()> {
         reached("importing", self.attempt);
         check_provisional(&self.reader)?;
-        let journal = self.job(Job::Import { listed: listed.to_vec() }).await.context("the import has failed")?;
+        let journal = self
+            .job(Job::Import {
+                listed: listed.to_vec(),
+            })
+            .await
+            .context("the import has failed")?;
         self.say(Step::Imported { journal }).await;
         reached("imported", self.attempt);
         Ok(())
@@ -183,33 +218,57 @@ impl Part<'_> {
 
     async fn check(&self, etcd: Hash, undecided: &Undecided) -> anyhow::Result<()> {
         reached("checking", self.attempt);
-        let Undecided { lineage, attempt, .. } = *undecided;
+        let Undecided {
+            lineage, attempt, ..
+        } = *undecided;
         let job = match self.terms.to {
-            Engine::Etcd => Job::Export { etcdutl: etcdutl()?, token: format!("switch-{lineage:x}-{attempt}") },
+            Engine::Etcd => Job::Export {
+                etcdutl: etcdutl()?,
+                token: format!("switch-{lineage:x}-{attempt}"),
+            },
             Engine::Journal => {
-                let journal = self.reader.until(|seen| seen.rule.attempt(attempt)?.imported).await?;
+                let journal = self
+                    .reader
+                    .until(|seen| seen.rule.attempt(attempt)?.imported)
+                    .await?;
                 Job::Check { journal, etcd }
             }
         };
         let hash = self.job(job).await.context("the check has failed")?;
         if self.terms.to == Engine::Journal {
-            // Other programs may have filled the disk since the validation, and the data's size was an estimate.
+            // Other programs may have filled the disk since the validation, and the data's size was
+            // an estimate.
             space::check_imported(&self.member.settings)?;
         }
         reached("guarding", attempt);
-        // The guard file comes first. So when the attempt commits, no member can start the old engine any more.
-        self.files.guard(undecided).context("cannot set the guard file")?;
+        // The guard file comes first. So when the attempt commits, no member can start the old
+        // engine any more.
+        self.files
+            .guard(undecided)
+            .context("cannot set the guard file")?;
         self.say(Step::Checked { hash }).await;
         reached("checked", attempt);
         Ok(())
     }
 
     async fn job<T: DeserializeOwned>(&self, job: Job) -> anyhow::Result<T> {
-        job::run(self.member, Order { job, node: self.node, nodes: self.terms.nodes.clone() }).await
+        job::run(
+            self.member,
+            Order {
+                job,
+                node: self.node,
+                nodes: self.terms.nodes.clone(),
+            },
+        )
+        .await
     }
 
     fn entry(&self, step: Step) -> Entry {
-        Entry::Step { attempt: self.attempt, node: self.node, step }
+        Entry::Step {
+            attempt: self.attempt,
+            node: self.node,
+            step,
+        }
     }
 
     async fn say(&self, step: Step) {
@@ -218,20 +277,34 @@ impl Part<'_> {
 
     /// If this fails, the others abort after `SILENCE_MAX`.
     async fn try_to_abort(&self, error: &anyhow::Error) {
-        let _ = timeout(OPTIONAL_MAX, self.say(Step::Abort { why: format!("{error:#}") })).await;
+        let _ = timeout(
+            OPTIONAL_MAX,
+            self.say(Step::Abort {
+                why: format!("{error:#}"),
+            }),
+        )
+        .await;
     }
 
     async fn next(&self, done: Done) -> anyhow::Result<Action> {
-        self.reader.until(|seen| seen.rule.attempt(self.attempt)?.next(self.node, done)).await
+        self.reader
+            .until(|seen| seen.rule.attempt(self.attempt)?.next(self.node, done))
+            .await
     }
 
     /// Runs steps with heartbeats. Cancels them when the attempt is aborted, or a member is silent.
-    async fn with_heartbeats<T>(&self, steps: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-        let aborted = self.reader.until(|seen| match seen.rule.attempt(self.attempt).map(|it| &it.verdict) {
-            None => Some("another attempt has begun".to_owned()),
-            Some(Some(Verdict::Aborted(why))) => Some(why.clone()),
-            Some(_) => None,
-        });
+    async fn with_heartbeats<T>(
+        &self,
+        steps: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let aborted =
+            self.reader.until(
+                |seen| match seen.rule.attempt(self.attempt).map(|it| &it.verdict) {
+                    None => Some("another attempt has begun".to_owned()),
+                    Some(Some(Verdict::Aborted(why))) => Some(why.clone()),
+                    Some(_) => None,
+                },
+            );
         tokio::select! {
             biased;
             why = aborted => Err(anyhow!(why?)),
@@ -253,7 +326,8 @@ impl Part<'_> {
         sleep(SILENCE_MAX).await;
         loop {
             let heard = self.reader.seen.borrow().heard.clone();
-            let is_silent = |node: &Node| heard.get(node).is_none_or(|at| at.elapsed() >= SILENCE_MAX);
+            let is_silent =
+                |node: &Node| heard.get(node).is_none_or(|at| at.elapsed() >= SILENCE_MAX);
             if let Some((_, address)) = self.terms.nodes.iter().find(|(node, _)| is_silent(node)) {
                 return address;
             }
@@ -263,7 +337,8 @@ impl Part<'_> {
 }
 
 pub fn etcdutl() -> anyhow::Result<PathBuf> {
-    beside("etcdutl").context("there is no etcdutl beside this program: install the one of stock etcd's release")
+    beside("etcdutl")
+        .context("there is no etcdutl beside this program: install the one of stock etcd's release")
 }
 
 /// Records why this member ends its part in an attempt.
@@ -273,35 +348,59 @@ pub fn give_up(files: &Files<'_>, why: &str) {
     let _ = files.set_tried(why);
 }
 
-/// Fails unless the nodes hold at most the import of an aborted attempt, which may be deleted. That this member's
-/// directory is etcd's does not prove it, because the directory may come from a backup.
+/// Fails unless the nodes hold at most the import of an aborted attempt, which may be deleted. That
+/// this member's directory is etcd's does not prove it, because the directory may come from a
+/// backup.
 pub fn check_provisional(reader: &Reader) -> anyhow::Result<()> {
-    ensure!(!reader.seen.borrow().rule.has_committed(), "these nodes have already taken part in a switch");
+    ensure!(
+        !reader.seen.borrow().rule.has_committed(),
+        "these nodes have already taken part in a switch"
+    );
     Ok(())
 }
 
-/// Gets the verdict of the attempt that the guard file names, and carries it out. Waits for as long as that takes.
+/// Gets the verdict of the attempt that the guard file names, and carries it out. Waits for as long
+/// as that takes.
 pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()> {
-    let Undecided { lineage, attempt, node, ref terms, .. } = *undecided;
-    let waits_for = |why: &str| member.set_switch_status(&format!("to {} waits for the verdict{why}", terms.to));
-    let why = Files::of(&member.settings).why_tried().filter(|why| why != UNDER_WAY);
-    let step = Step::Abort { why: why.unwrap_or_else(|| "the member was restarted".into()) };
-    let abort = Entry::Step { attempt, node, step };
+    let Undecided {
+        lineage,
+        attempt,
+        node,
+        ref terms,
+        ..
+    } = *undecided;
+    let waits_for = |why: &str| {
+        member.set_switch_status(&format!("to {} waits for the verdict{why}", terms.to))
+    };
+    let why = Files::of(&member.settings)
+        .why_tried()
+        .filter(|why| why != UNDER_WAY);
+    let step = Step::Abort {
+        why: why.unwrap_or_else(|| "the member was restarted".into()),
+    };
+    let abort = Entry::Step {
+        attempt,
+        node,
+        step,
+    };
     waits_for("");
     loop {
         let cluster = member.cluster(terms.nodes.values().cloned().collect())?;
         let read = async {
             let reader = Reader::open(&cluster).await;
-            let reader =
-                reader.context("a majority of the members must run this program; if it is lost, see drop-in.md")?;
+            let reader = reader.context(
+                "a majority of the members must run this program; if it is lost, see drop-in.md",
+            )?;
             ensure!(
                 reader.lineage == lineage,
                 "the other members have forgotten it: remove this member, and add it again"
             );
-            // The member's own `Checked` may have been lost, so nothing else might end the attempt. An `Abort` that
-            // comes too late is ignored.
+            // The member's own `Checked` may have been lost, so nothing else might end the attempt.
+            // An `Abort` that comes too late is ignored.
             reader.say_once(&abort).await?;
-            reader.until(|seen| seen.rule.attempt(attempt)?.verdict.clone()).await
+            reader
+                .until(|seen| seen.rule.attempt(attempt)?.verdict.clone())
+                .await
         };
         match read.await {
             Ok(verdict) => return settle(member, &cluster, undecided, &verdict).await,
@@ -311,7 +410,12 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
     }
 }
 
-async fn settle(member: &Member, cluster: &Cluster, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
+async fn settle(
+    member: &Member,
+    cluster: &Cluster,
+    undecided: &Undecided,
+    verdict: &Verdict,
+) -> anyhow::Result<()> {
     let files = Files::of(&member.settings);
     let attempt = undecided.attempt;
     match verdict {
@@ -322,7 +426,9 @@ async fn settle(member: &Member, cluster: &Cluster, undecided: &Undecided, verdi
         // So that no adapter that is started later serves it. Every member tries this.
         let _ = timeout(OPTIONAL_MAX, kept::close(member, cluster)).await;
     }
-    files.settle(undecided, verdict).context("cannot move the member's files after the switch")?;
+    files
+        .settle(undecided, verdict)
+        .context("cannot move the member's files after the switch")?;
     reached("settled", attempt);
     Ok(())
 }

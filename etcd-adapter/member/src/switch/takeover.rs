@@ -1,8 +1,8 @@
 //! Takes over the directory of a single etcd member without stock etcd. No engine serves meanwhile.
 //!
-//! The journal is filled on a provisional node, while etcd's files stay as they are. So a takeover that is interrupted
-//! begins anew, and stock etcd may serve in between. The guard file commits it, and a later start completes what
-//! follows.
+//! The journal is filled on a provisional node, while etcd's files stay as they are. So a takeover
+//! that is interrupted begins anew, and stock etcd may serve in between. The guard file commits it,
+//! and a later start completes what follows.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -32,33 +32,63 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     let files = Files::of(&member.settings);
     let _pages = Pages::open(member)?;
     let stock = member.program.with_file_name(PROGRAM);
-    let advice = format!("put the etcd that ran here at {}. Nothing was changed", stock.display());
+    let advice = format!(
+        "put the etcd that ran here at {}. Nothing was changed",
+        stock.display()
+    );
     check_v2(&member.settings).map_err(|why| anyhow::anyhow!("{why}. Until then, {advice}"))?;
     // The new node would replace the one that keeps the journal.
-    ensure!(files.kept()?.is_none(), "stock etcd has not served since the way back: {advice}");
+    ensure!(
+        files.kept()?.is_none(),
+        "stock etcd has not served since the way back: {advice}"
+    );
     let unreadable = |error: Unreadable| match error {
-        Unreadable::AuthInLog => anyhow::anyhow!("only etcd can apply the last requests in its log: {advice}"),
-        error => anyhow::anyhow!("cannot read etcd's files in {}: {error}", member.directory.root.display()),
+        Unreadable::AuthInLog => {
+            anyhow::anyhow!("only etcd can apply the last requests in its log: {advice}")
+        }
+        error => anyhow::anyhow!(
+            "cannot read etcd's files in {}: {error}",
+            member.directory.root.display()
+        ),
     };
     // The reader locks the database until the guard file is set, so no etcd writes to it meanwhile.
     let mut reader = Reader::open(&files.database()).map_err(unreadable)?;
     let members = reader.members().map_err(unreadable)?;
     let count = members.len();
-    ensure!(count <= 1, "this directory belongs to an etcd cluster of {count} members: {advice}");
-    let log = |reader: &Reader<File>| Tail::<BufReader<File>>::open(&member.directory.wal, reader).map_err(unreadable);
+    ensure!(
+        count <= 1,
+        "this directory belongs to an etcd cluster of {count} members: {advice}"
+    );
+    let log = |reader: &Reader<File>| {
+        Tail::<BufReader<File>>::open(&member.directory.wal, reader).map_err(unreadable)
+    };
     let mut newer = log(&reader)?;
-    newer.try_for_each(|command| command.map(drop)).map_err(unreadable)?;
-    // With a second member, the cluster could go on without this one, and there would be two histories.
+    newer
+        .try_for_each(|command| command.map(drop))
+        .map_err(unreadable)?;
+    // With a second member, the cluster could go on without this one, and there would be two
+    // histories.
     let ([only], false) = (&members[..], newer.changes_members) else {
         bail!("this directory belongs to an etcd cluster whose members were changing: {advice}");
     };
-    // A member that was removed from a cluster of two lists only the other one, which goes on serving.
-    ensure!(newer.member == Some(only.id), "this member is not in its etcd cluster's member list. Nothing was changed");
+    // A member that was removed from a cluster of two lists only the other one, which goes on
+    // serving.
+    ensure!(
+        newer.member == Some(only.id),
+        "this member is not in its etcd cluster's member list. Nothing was changed"
+    );
 
     tracing::info!(engine = "none", "taking over etcd's data");
     member.set_switch_status("imports etcd's data");
-    let address = only.address().unwrap_or(&member.settings.address).to_owned();
-    let plan = NodePlan { forms_with: vec![address.clone()], address, token: "takeover".into() };
+    let address = only
+        .address()
+        .unwrap_or(&member.settings.address)
+        .to_owned();
+    let plan = NodePlan {
+        forms_with: vec![address.clone()],
+        address,
+        token: "takeover".into(),
+    };
     files.check_exchange()?;
     member.node.stop().await;
     files.renew_node(&plan)?;
@@ -74,9 +104,16 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         checked.map_err(|why| anyhow::anyhow!("{why}. Until then, {advice}"))?;
         let formed = timeout(FORMED_MAX, wait_for_cluster(member)).await;
         let cluster = formed.context("the node does not start: see its errors above")??;
-        let node = member.directory.node_file()?.context("the node's file is gone")?.node_id.0;
+        let node = member
+            .directory
+            .node_file()?
+            .context("the node's file is gone")?
+            .node_id
+            .0;
         let destination = Destination::new(cluster, member.journal_name()?, FillingKind::Import);
-        destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
+        destination
+            .publish(&mut content, now_ms(), &mut |_, _| ())
+            .await?;
         anyhow::Ok((node, content.summary()))
     };
     let filled = tokio::select! {
@@ -87,7 +124,9 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     // Also after an error, because stock etcd may run next, and needs the space.
     super::warn_if_left(files::remove(&files.work()).map_err(Into::into));
     let (node, summary) = filled?;
-    files.clear_adapter().context("cannot empty the adapter's directory")?;
+    files
+        .clear_adapter()
+        .context("cannot empty the adapter's directory")?;
     // With one member, --force-new-cluster has nothing to do, now or after members have been added.
     let was_forced = member.settings.force_new_cluster;
     files.take_over(&Record {

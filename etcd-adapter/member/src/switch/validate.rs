@@ -31,23 +31,37 @@ use crate::stock::{self, Handle, Release};
 /// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
 const ROUND_MIN: Duration = Duration::from_millis(250);
 const ROUND_MAX: Duration = Duration::from_secs(2);
-/// A provisional node is renewed once another member's node has been outside its cluster for this long. Forming takes a
-/// fraction of it.
+/// A provisional node is renewed once another member's node has been outside its cluster for this
+/// long. Forming takes a fraction of it.
 const APART_MAX: Duration = Duration::from_secs(5);
 /// An estimate that allows the switch counts for this long.
 const ESTIMATE_LASTS: Duration = Duration::from_secs(600);
-/// The next rehearsal waits at least this many times as long as the last one took, to leave the machine to the clients.
+/// The next rehearsal waits at least this many times as long as the last one took, to leave the
+/// machine to the clients.
 const REHEARSAL_REST: u32 = 4;
 /// The oldest etcd that can be switched. Older ones have no `etcdutl`, and so no way back.
 const RELEASE_MIN: Release = Release(3, 5);
 /// Time limit for `etcdutl version`.
 const VERSION_MAX: Duration = Duration::from_secs(30);
 
-/// Returns when all members have joined an attempt. Never returns while the member has the engine that it wants.
-pub async fn until_all_have_joined(member: &Arc<Member>, stock: Option<Handle>) -> (Part<'_>, LastSeen) {
-    let from = if stock.is_some() { Engine::Etcd } else { Engine::Journal };
-    let mut validation =
-        Validation { member, files: Files::of(&member.settings), from, stock, known: Known::default() };
+/// Returns when all members have joined an attempt. Never returns while the member has the engine
+/// that it wants.
+pub async fn until_all_have_joined(
+    member: &Arc<Member>,
+    stock: Option<Handle>,
+) -> (Part<'_>, LastSeen) {
+    let from = if stock.is_some() {
+        Engine::Etcd
+    } else {
+        Engine::Journal
+    };
+    let mut validation = Validation {
+        member,
+        files: Files::of(&member.settings),
+        from,
+        stock,
+        known: Known::default(),
+    };
     let pause = (member.settings.switch_after / 10).clamp(ROUND_MIN, ROUND_MAX);
     member.set_switch_status("");
     validation.end_attempt(pause).await;
@@ -99,8 +113,9 @@ struct Healthy {
 }
 
 impl<'a> Validation<'a> {
-    /// Tells the others that this member has rolled back without a guard file, or was restarted. Gives up if the
-    /// operator deletes `switch-tried`, because the nodes may never find a majority again.
+    /// Tells the others that this member has rolled back without a guard file, or was restarted.
+    /// Gives up if the operator deletes `switch-tried`, because the nodes may never find a majority
+    /// again.
     async fn end_attempt(&self, pause: Duration) {
         while let Some(why) = self.files.why_tried() {
             if self.member.settings.engine != self.from {
@@ -119,8 +134,21 @@ impl<'a> Validation<'a> {
         let reader = Reader::open(&cluster).await?;
         let open = reader.seen.borrow().rule.open().map(|attempt| attempt.id);
         if let Some(attempt) = open {
-            reader.say_once(&Entry::Step { attempt, node, step: Step::Abort { why } }).await?;
-            reader.until(|seen| seen.rule.open().is_none_or(|open| open.id != attempt).then_some(())).await?;
+            reader
+                .say_once(&Entry::Step {
+                    attempt,
+                    node,
+                    step: Step::Abort { why },
+                })
+                .await?;
+            reader
+                .until(|seen| {
+                    seen.rule
+                        .open()
+                        .is_none_or(|open| open.id != attempt)
+                        .then_some(())
+                })
+                .await?;
         }
         if self.from == Engine::Etcd && steps::check_provisional(&reader).is_ok() {
             // Only to free the space. The next import deletes that journal too.
@@ -131,19 +159,32 @@ impl<'a> Validation<'a> {
 
     /// The id of this member's node, and a client that begins with that node.
     fn own_node(&self) -> anyhow::Result<(Node, Cluster)> {
-        let file = self.member.directory.node_file()?.context("this member has no node: remove it first")?;
-        Ok((file.node_id.0, self.member.cluster(vec![self.member.settings.address.clone()])?))
+        let file = self
+            .member
+            .directory
+            .node_file()?
+            .context("this member has no node: remove it first")?;
+        Ok((
+            file.node_id.0,
+            self.member
+                .cluster(vec![self.member.settings.address.clone()])?,
+        ))
     }
 
     fn waits(&self, why: &str) {
-        self.member.set_switch_status(&format!("to {} waits: {why}", self.member.settings.engine));
+        self.member
+            .set_switch_status(&format!("to {} waits: {why}", self.member.settings.engine));
     }
 
     fn tried(&self, why: &str) -> String {
-        format!("the last attempt has failed ({why}): delete {} to try again", self.files.tried().display())
+        format!(
+            "the last attempt has failed ({why}): delete {} to try again",
+            self.files.tried().display()
+        )
     }
 
-    /// Returns `None` if this member is ready, and the others are not. It has then waited for `pause`.
+    /// Returns `None` if this member is ready, and the others are not. It has then waited for
+    /// `pause`.
     async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<Part<'a>>> {
         let member = self.member;
         let healthy = match self.stable().await {
@@ -151,11 +192,20 @@ impl<'a> Validation<'a> {
             Err(why) => return Err(self.left_behind().await.unwrap_or(why)),
         };
         let statuses = self.nodes(&healthy).await?;
-        let own = statuses.get(&healthy.own).context("this member's node is not listed")?;
-        let nodes: BTreeMap<Node, String> = statuses.iter().map(|(at, status)| (status.node_id, at.clone())).collect();
+        let own = statuses
+            .get(&healthy.own)
+            .context("this member's node is not listed")?;
+        let nodes: BTreeMap<Node, String> = statuses
+            .iter()
+            .map(|(at, status)| (status.node_id, at.clone()))
+            .collect();
         let node = own.node_id;
-        let terms = Terms { to: member.settings.engine, nodes };
-        // In each round, unlike the rehearsal, so that these conditions still hold just before the pause.
+        let terms = Terms {
+            to: member.settings.engine,
+            nodes,
+        };
+        // In each round, unlike the rehearsal, so that these conditions still hold just before the
+        // pause.
         if let Some(stock) = &self.stock {
             check_v2(&member.settings)?;
             space::check_way_in(&member.settings, stock.status().await?.bytes_in_use)?;
@@ -172,21 +222,48 @@ impl<'a> Validation<'a> {
         let Some(open) = rule.open() else {
             let missing = rule.not_ready(&terms);
             if missing.contains(&node) {
-                reader.say_once(&Entry::Ready { node, terms: terms.clone() }).await?;
+                reader
+                    .say_once(&Entry::Ready {
+                        node,
+                        terms: terms.clone(),
+                    })
+                    .await?;
             } else if let Some(address) = missing.first().and_then(|node| terms.nodes.get(node)) {
                 self.waits(&format!("{address} is not ready for it"));
             }
             let _ = timeout(pause, reader.until(|seen| seen.rule.open().map(drop))).await;
             return Ok(None);
         };
-        // An earlier process of this member may have stopped its engine for this attempt, and the engine has run since.
+        // An earlier process of this member may have stopped its engine for this attempt, and the
+        // engine has run since.
         if open.terms != terms || open.joined.contains(&node) {
-            let step = Step::Abort { why: "the member was restarted, or the cluster has changed".into() };
-            reader.say_once(&Entry::Step { attempt: open.id, node, step }).await?;
+            let step = Step::Abort {
+                why: "the member was restarted, or the cluster has changed".into(),
+            };
+            reader
+                .say_once(&Entry::Step {
+                    attempt: open.id,
+                    node,
+                    step,
+                })
+                .await?;
             bail!("an outdated attempt was aborted");
         }
-        tracing::info!(attempt = open.id, estimate_s = seconds, "all members are ready to switch to {}", terms.to);
-        Ok(Some(Part { member, files: Files::of(&member.settings), cluster, reader, attempt: open.id, node, terms }))
+        tracing::info!(
+            attempt = open.id,
+            estimate_s = seconds,
+            "all members are ready to switch to {}",
+            terms.to
+        );
+        Ok(Some(Part {
+            member,
+            files: Files::of(&member.settings),
+            cluster,
+            reader,
+            attempt: open.id,
+            node,
+            terms,
+        }))
     }
 
     /// Fails unless the cluster has been healthy and unchanged for `ETCD_SWITCH_AFTER`.
@@ -196,7 +273,9 @@ impl<'a> Validation<'a> {
             Some(stock) => etcd_is_healthy(stock, &self.member.settings).await?,
             None => self.journal_is_healthy().await?,
         };
-        let since = before.filter(|(before, _)| *before == healthy).map(|(_, since)| since);
+        let since = before
+            .filter(|(before, _)| *before == healthy)
+            .map(|(_, since)| since);
         if since.is_none() {
             self.known.forming = None;
         }
@@ -206,7 +285,10 @@ impl<'a> Validation<'a> {
             bail!(self.tried(&why));
         }
         // At a restart, stock etcd would make a cluster of its own out of each member.
-        ensure!(!self.member.settings.force_new_cluster || healthy.addresses.len() == 1, "remove --force-new-cluster");
+        ensure!(
+            !self.member.settings.force_new_cluster || healthy.addresses.len() == 1,
+            "remove --force-new-cluster"
+        );
         let after = self.member.settings.switch_after;
         ensure!(
             since.elapsed() >= after,
@@ -215,11 +297,18 @@ impl<'a> Validation<'a> {
         Ok(healthy)
     }
 
-    /// The reason why this member's etcd is not healthy, if the reason is that the others have switched.
+    /// The reason why this member's etcd is not healthy, if the reason is that the others have
+    /// switched.
     async fn left_behind(&self) -> Option<anyhow::Error> {
-        let stock = self.stock.as_ref().filter(|_| self.known.healthy.is_none())?;
+        let stock = self
+            .stock
+            .as_ref()
+            .filter(|_| self.known.healthy.is_none())?;
         let members = stock.members().await.ok()?.members;
-        let urls: Vec<_> = members.iter().filter_map(|it| config::url(it.peer_urls.first()?).ok()).collect();
+        let urls: Vec<_> = members
+            .iter()
+            .filter_map(|it| config::url(it.peer_urls.first()?).ok())
+            .collect();
         let pages = join_all(urls.iter().map(|url| members_page(self.member, url))).await;
         pages.contains(&Some(StatusCode::NOT_FOUND)).then(|| {
             anyhow!("the others run on the journal, and this directory is older: remove this member, and add it again")
@@ -227,25 +316,48 @@ impl<'a> Validation<'a> {
     }
 
     async fn journal_is_healthy(&self) -> anyhow::Result<Healthy> {
-        ensure!(stock::beside(stock::PROGRAM).is_some(), "there is no {} beside this program", stock::PROGRAM);
+        ensure!(
+            stock::beside(stock::PROGRAM).is_some(),
+            "there is no {} beside this program",
+            stock::PROGRAM
+        );
         steps::etcdutl()?;
-        ensure!(*self.member.ports.adapter_serves.borrow(), "this member is not ready");
+        ensure!(
+            *self.member.ports.adapter_serves.borrow(),
+            "this member is not ready"
+        );
         let (node, cluster) = self.own_node()?;
         let statuses = cluster.admin().status_of_all().await;
-        let status = statuses.into_values().flatten().find(|status| status.node_id == node && !status.removed);
+        let status = statuses
+            .into_values()
+            .flatten()
+            .find(|status| status.node_id == node && !status.removed);
         let status = status.context("this member's node does not answer, or was removed")?;
         ensure!(status.change.is_empty(), "the members are being changed");
         if let Some(member) = status.members.iter().find(|member| member.role != "voter") {
             bail!("the node of {} does not vote", member.address);
         }
-        let own = status.members.iter().find(|member| member.node_id == node).context("this member has no node")?;
+        let own = status
+            .members
+            .iter()
+            .find(|member| member.node_id == node)
+            .context("this member has no node")?;
         let ids: Vec<_> = status.members.iter().map(|member| member.node_id).collect();
-        let addresses = status.members.iter().map(|member| member.address.clone()).collect();
-        Ok(Healthy { basis: format!("{} {ids:x?}", status.cluster_id), addresses, own: own.address.clone() })
+        let addresses = status
+            .members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect();
+        Ok(Healthy {
+            basis: format!("{} {ids:x?}", status.cluster_id),
+            addresses,
+            own: own.address.clone(),
+        })
     }
 
-    /// The status of each member's node, once they are one cluster. Beside etcd, this forms that cluster. Forming needs
-    /// every member, which shows that all run this program and reach each other.
+    /// The status of each member's node, once they are one cluster. Beside etcd, this forms that
+    /// cluster. Forming needs every member, which shows that all run this program and reach each
+    /// other.
     async fn nodes(&mut self, healthy: &Healthy) -> anyhow::Result<BTreeMap<String, NodeStatus>> {
         let member = self.member;
         let known = &mut self.known;
@@ -255,22 +367,39 @@ impl<'a> Validation<'a> {
                 if self.from == Engine::Etcd {
                     form(member, healthy, false).await?;
                 }
-                known.forming.insert(member.cluster(healthy.addresses.clone())?).clone()
+                known
+                    .forming
+                    .insert(member.cluster(healthy.addresses.clone())?)
+                    .clone()
             }
         };
         let admin = cluster.admin();
-        let answers = join_all(healthy.addresses.iter().map(|address| admin.status(address))).await;
+        let answers = join_all(
+            healthy
+                .addresses
+                .iter()
+                .map(|address| admin.status(address)),
+        )
+        .await;
         let apart_since = known.apart_since.take().unwrap_or_else(Instant::now);
         let mut statuses = BTreeMap::new();
         for (address, answer) in healthy.addresses.iter().zip(answers) {
             tracing::debug!(address, error = ?answer.as_ref().err(), "asked a member's node");
-            let status =
-                answer.map_err(|_| anyhow!("the node of {address} does not answer: does it run this program?"))?;
+            let status = answer.map_err(|_| {
+                anyhow!("the node of {address} does not answer: does it run this program?")
+            })?;
             statuses.insert(address.clone(), status);
         }
-        let own = statuses.get(&healthy.own).map(|own| own.cluster_id.as_str()).unwrap_or_default();
-        ensure!(!own.is_empty(), "the members' nodes have not formed a cluster yet");
-        let Some((address, _)) = statuses.iter().find(|(_, status)| status.cluster_id != own) else {
+        let own = statuses
+            .get(&healthy.own)
+            .map(|own| own.cluster_id.as_str())
+            .unwrap_or_default();
+        ensure!(
+            !own.is_empty(),
+            "the members' nodes have not formed a cluster yet"
+        );
+        let Some((address, _)) = statuses.iter().find(|(_, status)| status.cluster_id != own)
+        else {
             return Ok(statuses);
         };
         if self.from == Engine::Etcd && apart_since.elapsed() >= APART_MAX {
@@ -282,22 +411,46 @@ impl<'a> Validation<'a> {
         bail!("the node of {address} is not in the cluster of this member's node")
     }
 
-    async fn open(&mut self, id: &str, healthy: &Healthy) -> anyhow::Result<(Cluster, Arc<Reader>)> {
-        if let Some((_, cluster, reader)) = self.known.opened.as_ref().filter(|(opened, ..)| opened == id) {
+    async fn open(
+        &mut self,
+        id: &str,
+        healthy: &Healthy,
+    ) -> anyhow::Result<(Cluster, Arc<Reader>)> {
+        if let Some((_, cluster, reader)) = self
+            .known
+            .opened
+            .as_ref()
+            .filter(|(opened, ..)| opened == id)
+        {
             return Ok((cluster.clone(), reader.clone()));
         }
         let cluster = self.member.cluster(healthy.addresses.clone())?;
-        let reader = Arc::new(Reader::open(&cluster).await.context("cannot open the journal `switch`")?);
+        let reader = Arc::new(
+            Reader::open(&cluster)
+                .await
+                .context("cannot open the journal `switch`")?,
+        );
         self.known.opened = Some((id.to_owned(), cluster.clone(), reader.clone()));
         Ok((cluster, reader))
     }
 
-    /// The seconds that the pause will take, by a rehearsal on this machine. Fails if that is too long.
-    async fn estimate(&mut self, node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<f64> {
+    /// The seconds that the pause will take, by a rehearsal on this machine. Fails if that is too
+    /// long.
+    async fn estimate(
+        &mut self,
+        node: Node,
+        terms: &Terms,
+        reader: &Reader,
+    ) -> anyhow::Result<f64> {
         let member = self.member;
         let began = Instant::now();
         let allows = |seconds: &f64| *seconds <= member.settings.switch_pause_max.as_secs_f64();
-        let estimate = match self.known.estimate.clone().filter(|(_, until)| began < *until) {
+        let estimate = match self
+            .known
+            .estimate
+            .clone()
+            .filter(|(_, until)| began < *until)
+        {
             Some((estimate, _)) => estimate,
             None => {
                 if let Some(stock) = &self.stock {
@@ -306,17 +459,33 @@ impl<'a> Validation<'a> {
                 }
                 let job = self.check_machine().await?;
                 self.waits("a rehearsal measures the pause");
-                let estimate = job::run::<f64>(member, Order { job, node, nodes: terms.nodes.clone() }).await;
-                let estimate = estimate.map_err(|error| format!("the rehearsal has failed: {error:#}"));
-                let lasts =
-                    if estimate.as_ref().is_ok_and(allows) { ESTIMATE_LASTS } else { member.settings.switch_after };
+                let estimate = job::run::<f64>(
+                    member,
+                    Order {
+                        job,
+                        node,
+                        nodes: terms.nodes.clone(),
+                    },
+                )
+                .await;
+                let estimate =
+                    estimate.map_err(|error| format!("the rehearsal has failed: {error:#}"));
+                let lasts = if estimate.as_ref().is_ok_and(allows) {
+                    ESTIMATE_LASTS
+                } else {
+                    member.settings.switch_after
+                };
                 let until = Instant::now() + lasts.max(began.elapsed() * REHEARSAL_REST);
                 self.known.estimate = Some((estimate.clone(), until));
                 estimate
             }
         };
         let seconds = estimate.map_err(anyhow::Error::msg)?;
-        ensure!(allows(&seconds), "the switch would take about {} s: raise ETCD_SWITCH_PAUSE_MAX", seconds.ceil());
+        ensure!(
+            allows(&seconds),
+            "the switch would take about {} s: raise ETCD_SWITCH_PAUSE_MAX",
+            seconds.ceil()
+        );
         Ok(seconds)
     }
 
@@ -331,16 +500,23 @@ impl<'a> Validation<'a> {
             }
             None => {
                 let stock = stock::beside(stock::PROGRAM).context("stock etcd is gone")?;
-                Job::RehearseExport { etcdutl: steps::etcdutl()?, stock }
+                Job::RehearseExport {
+                    etcdutl: steps::etcdutl()?,
+                    stock,
+                }
             }
         })
     }
 }
 
-/// Fails while the v2 API is enabled. Its keys are not in etcd's database, so an import would drop them.
+/// Fails while the v2 API is enabled. Its keys are not in etcd's database, so an import would drop
+/// them.
 pub fn check_v2(settings: &Settings) -> anyhow::Result<()> {
     ensure!(
-        settings.given.text("enable-v2").is_none_or(|text| boolean(text) == Ok(false)),
+        settings
+            .given
+            .text("enable-v2")
+            .is_none_or(|text| boolean(text) == Ok(false)),
         "the journal has no v2 API, and would drop its keys: move them and their clients to v3, and remove --enable-v2"
     );
     Ok(())
@@ -351,16 +527,34 @@ async fn check_way_back_exists(
     etcd: Release,
     etcdutl: impl Future<Output = anyhow::Result<Release>>,
 ) -> anyhow::Result<()> {
-    ensure!(etcd >= RELEASE_MIN, "there is no way back to etcd {etcd}: upgrade {} to {RELEASE_MIN}", stock::PROGRAM);
+    ensure!(
+        etcd >= RELEASE_MIN,
+        "there is no way back to etcd {etcd}: upgrade {} to {RELEASE_MIN}",
+        stock::PROGRAM
+    );
     let etcdutl = etcdutl.await.context("there would be no way back")?;
-    ensure!(etcdutl == etcd, "there would be no way back: etcdutl is of etcd {etcdutl}: install the one of {etcd}");
+    ensure!(
+        etcdutl == etcd,
+        "there would be no way back: etcdutl is of etcd {etcdutl}: install the one of {etcd}"
+    );
     Ok(())
 }
 
 async fn etcdutl_release() -> anyhow::Result<Release> {
     let mut command = Command::new(steps::etcdutl()?);
-    let output = timeout(VERSION_MAX, command.arg("version").stdin(Stdio::null()).kill_on_drop(true).output()).await;
-    let text = output.ok().and_then(Result::ok).and_then(|output| String::from_utf8(output.stdout).ok());
+    let output = timeout(
+        VERSION_MAX,
+        command
+            .arg("version")
+            .stdin(Stdio::null())
+            .kill_on_drop(true)
+            .output(),
+    )
+    .await;
+    let text = output
+        .ok()
+        .and_then(Result::ok)
+        .and_then(|output| String::from_utf8(output.stdout).ok());
     let release = text.and_then(|text| Release::of(text.strip_prefix("etcdutl version: ")?));
     release.context("`etcdutl version` fails: install the etcdutl of stock etcd's release")
 }
@@ -371,10 +565,23 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
     let id = stock.status().await?.id;
     let mut addresses = BTreeMap::new();
     for member in &list.members {
-        ensure!(!member.name.is_empty(), "member {:x} has not started", member.id);
+        ensure!(
+            !member.name.is_empty(),
+            "member {:x} has not started",
+            member.id
+        );
         ensure!(!member.is_learner, "{} is a learner", member.name);
-        let record = etcd_state::mvcc::Member { peer_urls: member.peer_urls.clone(), ..Default::default() };
-        addresses.insert(member.id, record.address().context("a member has no peer URL")?.to_owned());
+        let record = etcd_state::mvcc::Member {
+            peer_urls: member.peer_urls.clone(),
+            ..Default::default()
+        };
+        addresses.insert(
+            member.id,
+            record
+                .address()
+                .context("a member has no peer URL")?
+                .to_owned(),
+        );
     }
     // A member whose etcd is down may be guarded, and still need the old nodes for its verdict.
     let metrics = stock.page("/metrics").await?;
@@ -386,41 +593,68 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
     if let Some(member) = list.members.iter().find(|member| !is_active(member.id)) {
         bail!("the etcd of {} is not connected", member.name);
     }
-    let own = addresses.get(&id).context("this member is not listed")?.clone();
+    let own = addresses
+        .get(&id)
+        .context("this member is not listed")?
+        .clone();
     let configured = &settings.address;
     ensure!(
         own == *configured,
         "etcd lists this member at {own}, not at {configured}: correct --initial-advertise-peer-urls, or run \
          `etcdctl member update` if the member has moved"
     );
-    // Until the journal has a member list, the flag decides whether the node's connections need TLS.
-    let mut urls = list.members.iter().filter(|member| member.id == id).flat_map(|member| &member.peer_urls);
+    // Until the journal has a member list, the flag decides whether the node's connections need
+    // TLS.
+    let mut urls = list
+        .members
+        .iter()
+        .filter(|member| member.id == id)
+        .flat_map(|member| &member.peer_urls);
     ensure!(
         settings.peer_url.tls || urls.any(|url| !url.starts_with("https:")),
         "etcd lists this member with https: correct --initial-advertise-peer-urls"
     );
     let basis = format!("{:x} {addresses:x?}", list.cluster_id);
-    Ok(Healthy { basis, addresses: addresses.into_values().collect(), own })
+    Ok(Healthy {
+        basis,
+        addresses: addresses.into_values().collect(),
+        own,
+    })
 }
 
-/// Starts the provisional node with etcd's member list. The old node is deleted if it was formed for another
-/// cluster or list, or with `anew`.
+/// Starts the provisional node with etcd's member list. The old node is deleted if it was formed
+/// for another cluster or list, or with `anew`.
 async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<()> {
-    let Healthy { basis: token, addresses: forms_with, own: address } = healthy.clone();
-    let plan = NodePlan { address, forms_with, token };
+    let Healthy {
+        basis: token,
+        addresses: forms_with,
+        own: address,
+    } = healthy.clone();
+    let plan = NodePlan {
+        address,
+        forms_with,
+        token,
+    };
     let files = Files::of(&member.settings);
     if anew || files.provisional()?.as_ref() != Some(&plan) {
         member.node.stop().await;
-        files.renew_node(&plan).context("cannot renew the provisional node")?;
+        files
+            .renew_node(&plan)
+            .context("cannot renew the provisional node")?;
     }
     Ok(member.node.start(&plan)?)
 }
 
-/// The members rehearse an import in the order of their addresses, because in a switch only one of them fills a journal.
+/// The members rehearse an import in the order of their addresses, because in a switch only one of
+/// them fills a journal.
 fn check_turn(node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<()> {
     let rule = &reader.seen.borrow().rule;
     let missing = rule.not_ready(terms);
-    match missing.iter().filter_map(|other| terms.nodes.get(other)).min() {
+    match missing
+        .iter()
+        .filter_map(|other| terms.nodes.get(other))
+        .min()
+    {
         Some(first) if rule.open().is_none() && Some(first) < terms.nodes.get(&node) => {
             bail!("{first} is not ready for it")
         }
@@ -428,12 +662,21 @@ fn check_turn(node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<()> 
     }
 }
 
-/// After the way back, the nodes are provisional and may be deleted. So they must hold no other user's journal.
+/// After the way back, the nodes are provisional and may be deleted. So they must hold no other
+/// user's journal.
 async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
     let journals = cluster.admin().list().await?;
-    let is_ours = |name: &str| name == own || name.starts_with(&format!("{own}.")) || name.starts_with(reader::NAME);
-    match journals.iter().find(|journal| journal.parent.is_none() && !is_ours(&journal.name)) {
-        Some(other) => bail!("the nodes also hold the journal `{}`: move or delete it first", other.name),
+    let is_ours = |name: &str| {
+        name == own || name.starts_with(&format!("{own}.")) || name.starts_with(reader::NAME)
+    };
+    match journals
+        .iter()
+        .find(|journal| journal.parent.is_none() && !is_ours(&journal.name))
+    {
+        Some(other) => bail!(
+            "the nodes also hold the journal `{}`: move or delete it first",
+            other.name
+        ),
         None => Ok(()),
     }
 }
@@ -448,7 +691,13 @@ mod tests {
             let release = Release::of(version).unwrap();
             check_way_back_exists(release, async move { Ok(release) })
         };
-        assert!(check("3.4.23").await.unwrap_err().to_string().contains("upgrade etcd.stock to 3.5"));
+        assert!(
+            check("3.4.23")
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("upgrade etcd.stock to 3.5")
+        );
         check("3.5.16").await.unwrap();
     }
 }

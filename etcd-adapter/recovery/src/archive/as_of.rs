@@ -1,15 +1,16 @@
 //! A journal as it was at an earlier position, continued by a separate journal in memory.
 //!
-//! An adapter on such a journal serves the cluster as it was then. Writes are accepted, because a Kubernetes API server
-//! must write in order to start. These writes are kept only in this process's memory.
+//! An adapter on such a journal serves the cluster as it was then. Writes are accepted, because a
+//! Kubernetes API server must write in order to start. These writes are kept only in this process's
+//! memory.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason, Refusal, Registered,
-    Tail, TailStream,
+    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason,
+    Refusal, Registered, Tail, TailStream,
 };
 use proto::{JournalId, Position};
 
@@ -28,19 +29,33 @@ impl AsOf {
     /// Cuts `past` off before the position `until`, which must not be beyond the tail of `past`.
     pub async fn new(past: Arc<dyn ReadJournal>, until: Position) -> Result<AsOf, Error> {
         let entry_bytes_max = past.describe().await?.entry_bytes_max;
-        let future = MemoryJournal::with_entry_bytes_max("future", entry_bytes_max.try_into().unwrap_or(usize::MAX));
+        let future = MemoryJournal::with_entry_bytes_max(
+            "future",
+            entry_bytes_max.try_into().unwrap_or(usize::MAX),
+        );
         future.begin_at(until);
-        Ok(AsOf { past, until, future, checkpoints_until: until })
+        Ok(AsOf {
+            past,
+            until,
+            future,
+            checkpoints_until: until,
+        })
     }
 
     /// Hides the checkpoints after `base`, so that a replay begins there.
     pub fn with_base(self, base: Position) -> AsOf {
-        AsOf { checkpoints_until: self.until.min(base.next()), ..self }
+        AsOf {
+            checkpoints_until: self.until.min(base.next()),
+            ..self
+        }
     }
 }
 
 fn read_only() -> Refusal {
-    Refusal::new(Reason::Forbidden, "a journal of an earlier moment is read-only")
+    Refusal::new(
+        Reason::Forbidden,
+        "a journal of an earlier moment is read-only",
+    )
 }
 
 #[async_trait]
@@ -57,14 +72,23 @@ impl ReadJournal for AsOf {
 
     async fn check_tail(&self) -> Result<Tail, Error> {
         let start = bounds(&*self.past).await?.start;
-        Ok(Tail { start, ..self.future.check_tail().await? })
+        Ok(Tail {
+            start,
+            ..self.future.check_tail().await?
+        })
     }
 
     async fn describe(&self) -> Result<Description, Error> {
         let mut past = self.past.describe().await?;
-        past.checkpoints
-            .retain(|it| it.registered.is_some_and(|checkpoint| checkpoint.position < self.checkpoints_until));
-        Ok(Description { tail: self.future.check_tail().await?.tail, closed: false, ..past })
+        past.checkpoints.retain(|it| {
+            it.registered
+                .is_some_and(|checkpoint| checkpoint.position < self.checkpoints_until)
+        });
+        Ok(Description {
+            tail: self.future.check_tail().await?.tail,
+            closed: false,
+            ..past
+        })
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {

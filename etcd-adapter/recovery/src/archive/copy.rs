@@ -1,16 +1,18 @@
 //! Continuously copies a journal and its checkpoints to an archive.
 //!
-//! The copier keeps no state of its own: after an interruption it lists the archive and continues where the archive
-//! ends. If the journal was trimmed beyond that point meanwhile, the archive has a gap, and restores are possible again
-//! from the next checkpoint that is copied. The journal keeps its two newest checkpoints and all entries after the
-//! older one. So a gap arises only if the adapters make two more checkpoints while the copier is down.
+//! The copier keeps no state of its own: after an interruption it lists the archive and continues
+//! where the archive ends. If the journal was trimmed beyond that point meanwhile, the archive has
+//! a gap, and restores are possible again from the next checkpoint that is copied. The journal
+//! keeps its two newest checkpoints and all entries after the older one. So a gap arises only if
+//! the adapters make two more checkpoints while the copier is down.
 //!
-//! The copier follows the rule of the adapters: it goes on only with the journal that the archive holds, or with a
-//! later replacement of it, which becomes a new timeline. A journal that was merely created under the same name is
-//! refused, because its empty cluster would become the newest moment, and hide the last copy of the real one.
+//! The copier follows the rule of the adapters: it goes on only with the journal that the archive
+//! holds, or with a later replacement of it, which becomes a new timeline. A journal that was
+//! merely created under the same name is refused, because its empty cluster would become the newest
+//! moment, and hide the last copy of the real one.
 //!
-//! The journal must also hold the history of the archive's last run (ADR 40). Otherwise nothing more is written to that
-//! timeline, and nothing is deleted from it.
+//! The journal must also hold the history of the archive's last run (ADR 40). Otherwise nothing
+//! more is written to that timeline, and nothing is deleted from it.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -22,7 +24,9 @@ use etcd_replica::env::OwnCluster;
 use etcd_replica::record::Forked;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use journal_client::{Admin, Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError};
+use journal_client::{
+    Admin, Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError,
+};
 use object_store::path::Path;
 use proto::{JournalId, JournalName, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -40,30 +44,41 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits on the pause after a failure. Between them, the pause is [`Copier::every`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// Limits on the attempts to archive the rest of a replaced journal, and on the time for each. They exist because the
-/// replacement is not archived meanwhile.
+/// Limits on the attempts to archive the rest of a replaced journal, and on the time for each. They
+/// exist because the replacement is not archived meanwhile.
 const DRAIN_TRIES: u32 = 3;
 const DRAIN_MAX: Duration = Duration::from_secs(120);
-/// Number of parts, from the end of the archive, in which the copier looks for an undamaged run to compare.
+/// Number of parts, from the end of the archive, in which the copier looks for an undamaged run to
+/// compare.
 const PARTS_COMPARED: usize = 8;
-/// Time limit for the last write after a stop. It is below the 30 s after which Kubernetes kills a process.
+/// Time limit for the last write after a stop. It is below the 30 s after which Kubernetes kills a
+/// process.
 pub const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 
-/// Finds the journal that has the name now. The argument is the journal that the archive holds, if it holds one.
-pub type Open =
-    Arc<dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, CopyError>> + Send + Sync>;
+/// Finds the journal that has the name now. The argument is the journal that the archive holds, if
+/// it holds one.
+pub type Open = Arc<
+    dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, CopyError>>
+        + Send
+        + Sync,
+>;
 
 pub struct Found {
     pub journal: Arc<dyn ReadJournal>,
     pub description: Description,
-    /// The journal on the same nodes that has the id of the archived journal. It may not exist, or be another journal.
+    /// The journal on the same nodes that has the id of the archived journal. It may not exist, or
+    /// be another journal.
     pub earlier: Option<Arc<dyn ReadJournal>>,
 }
 
 impl Found {
     /// A journal that has no earlier one beside it.
     pub async fn of(journal: impl ReadJournal) -> Result<Found, CopyError> {
-        Ok(Found { description: journal.describe().await?, journal: Arc::new(journal), earlier: None })
+        Ok(Found {
+            description: journal.describe().await?,
+            journal: Arc::new(journal),
+            earlier: None,
+        })
     }
 }
 
@@ -73,15 +88,17 @@ pub struct Copier {
     pub archive: Archive,
     /// Longest time that an entry waits to be archived, provided that the archive is reachable.
     pub every: Duration,
-    /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint.
+    /// Time between two archived checkpoints. A restore replays the entries after the last
+    /// checkpoint.
     pub checkpoint_every: Duration,
-    /// The retention period: how far back in time a restore can go. With `None`, nothing is deleted.
+    /// The retention period: how far back in time a restore can go. With `None`, nothing is
+    /// deleted.
     pub keep: Option<Duration>,
     pub metrics: Arc<Metrics>,
 }
 
-/// The runs that were received but are not archived yet. They outlive the stream that delivered them, because the
-/// journal may be gone when that stream fails.
+/// The runs that were received but are not archived yet. They outlive the stream that delivered
+/// them, because the journal may be gone when that stream fails.
 #[derive(Default)]
 struct Received {
     directory: Path,
@@ -147,26 +164,43 @@ impl Copier {
             let own_cluster = own_cluster.as_ref().and_then(|id| id());
             async move {
                 let own = archived.map(|(timeline, _)| timeline.identity());
-                let (journal, description) = cluster.latest_in(own_cluster.as_deref(), &name, own.as_ref()).await?;
-                // Once the archive holds a journal, `follow` accepts only that journal and its replacements.
+                let (journal, description) = cluster
+                    .latest_in(own_cluster.as_deref(), &name, own.as_ref())
+                    .await?;
+                // Once the archive holds a journal, `follow` accepts only that journal and its
+                // replacements.
                 if archived.is_none() {
                     let checked = foreign::check(&journal, &description).await;
                     checked.map_err(|other| CopyError::Unsuitable(other.into()))?;
                 }
                 let earlier = archived.filter(|_| own != Some(description.identity()));
-                let earlier =
-                    earlier.map(|(_, id)| Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn ReadJournal>);
-                Ok(Found { journal: Arc::new(journal), description, earlier })
+                let earlier = earlier.map(|(_, id)| {
+                    Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn ReadJournal>
+                });
+                Ok(Found {
+                    journal: Arc::new(journal),
+                    description,
+                    earlier,
+                })
             }
             .boxed()
         });
         let every = Duration::from_secs(30);
         let checkpoint_every = Duration::from_secs(6 * 3600);
-        Copier { open, name, archive, every, checkpoint_every, keep: None, metrics: Arc::default() }
+        Copier {
+            open,
+            name,
+            archive,
+            every,
+            checkpoint_every,
+            keep: None,
+            metrics: Arc::default(),
+        }
     }
 
-    /// Copies until `stop` completes, then archives the entries that it has received. Returns the output of `stop`.
-    /// Fails at once if the archive has another key, or if the journal belongs to another program.
+    /// Copies until `stop` completes, then archives the entries that it has received. Returns the
+    /// output of `stop`. Fails at once if the archive has another key, or if the journal belongs to
+    /// another program.
     pub async fn run<T>(&self, stop: impl Future<Output = T>) -> anyhow::Result<T> {
         let mut received = Received::default();
         let following = async {
@@ -183,15 +217,22 @@ impl Copier {
             error = following => return Err(error),
         };
         let written = timeout(LAST_WRITE_MAX, self.write_received(&mut received)).await;
-        written.unwrap_or_else(|elapsed| Err(elapsed.into())).context("the last entries are not archived")?;
+        written
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .context("the last entries are not archived")?;
         Ok(stopped)
     }
 
-    /// Tells the nodes again and again how far the archive reaches, because `status` shows the archive's age without
-    /// access to the archive. Never returns.
+    /// Tells the nodes again and again how far the archive reaches, because `status` shows the
+    /// archive's age without access to the archive. Never returns.
     pub async fn keep_reporting(&self, nodes: Admin) {
         loop {
-            nodes.report_archived(&self.name, self.metrics.last_entry.load(Ordering::Relaxed) * 1000).await;
+            nodes
+                .report_archived(
+                    &self.name,
+                    self.metrics.last_entry.load(Ordering::Relaxed) * 1000,
+                )
+                .await;
             sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
         }
     }
@@ -227,14 +268,20 @@ impl Copier {
 
     /// The latest timeline of this name in the archive, with the id of its journal.
     async fn archived(&self) -> Result<Option<(Timeline, JournalId)>, CopyError> {
-        let timelines = self.archive.timelines().await.map_err(|error| match error {
-            ReadError::WrongKey { .. } => CopyError::Unsuitable(error.into()),
-            ReadError::Missing(error) | ReadError::Unavailable(error) | ReadError::Damaged(error) => {
-                CopyError::Failed(error)
-            }
-        })?;
+        let timelines = self
+            .archive
+            .timelines()
+            .await
+            .map_err(|error| match error {
+                ReadError::WrongKey { .. } => CopyError::Unsuitable(error.into()),
+                ReadError::Missing(error)
+                | ReadError::Unavailable(error)
+                | ReadError::Damaged(error) => CopyError::Failed(error),
+            })?;
         let named = timelines.into_iter().filter_map(|(timeline, record)| {
-            record.filter(|record| record.name == self.name.as_str()).map(|record| (timeline, JournalId(record.id)))
+            record
+                .filter(|record| record.name == self.name.as_str())
+                .map(|record| (timeline, JournalId(record.id)))
         });
         Ok(named.max_by_key(|(timeline, _)| timeline.generation))
     }
@@ -243,8 +290,14 @@ impl Copier {
     async fn follow(&self, received: &mut Received) -> Result<(), CopyError> {
         self.write_received(received).await?;
         let archived = self.archived().await?;
-        let Found { journal, description, earlier } = match (self.open)(archived).await {
-            Err(CopyError::Failed(error)) => return Err(CopyError::Failed(error.context("cannot open the journal"))),
+        let Found {
+            journal,
+            description,
+            earlier,
+        } = match (self.open)(archived).await {
+            Err(CopyError::Failed(error)) => {
+                return Err(CopyError::Failed(error.context("cannot open the journal")));
+            }
             opened => opened?,
         };
         if let Some((old, _)) = archived.filter(|(old, _)| *old != Timeline::of(&description)) {
@@ -259,11 +312,21 @@ impl Copier {
         }
         // Record the name in use, because a journal is renamed when it is replaced.
         let id = description.id;
-        let timeline = self.archive.begin(&Description { name: self.name.to_string(), ..description }).await?;
+        let timeline = self
+            .archive
+            .begin(&Description {
+                name: self.name.to_string(),
+                ..description
+            })
+            .await?;
         let entries = async {
             loop {
                 let copied = self.copy_entries(timeline, &*journal, received).await;
-                let copied = copied.and(self.write_received(received).await.map_err(CopyError::Failed));
+                let copied = copied.and(
+                    self.write_received(received)
+                        .await
+                        .map_err(CopyError::Failed),
+                );
                 if copied.is_ok() {
                     tracing::info!(%timeline, "the journal is closed, and archived to its end");
                     return std::future::pending().await;
@@ -273,10 +336,15 @@ impl Copier {
         };
         let checkpoints = async {
             loop {
-                self.pause_after("checkpoints", self.copy_checkpoints(timeline, &*journal, true).await).await;
+                self.pause_after(
+                    "checkpoints",
+                    self.copy_checkpoints(timeline, &*journal, true).await,
+                )
+                .await;
             }
         };
-        // Keep asking, because the streams of lost nodes never say that new nodes have a replacement.
+        // Keep asking, because the streams of lost nodes never say that new nodes have a
+        // replacement.
         let replaced = async {
             loop {
                 sleep(self.every.clamp(RETRY_MIN, POLL_INTERVAL)).await;
@@ -307,22 +375,34 @@ impl Copier {
                 self.copy_entries(timeline, earlier, received).await?;
                 self.copy_checkpoints(timeline, earlier, false).await
             });
-            match drained.await.unwrap_or_else(|elapsed| Err(CopyError::Failed(elapsed.into()))) {
+            match drained
+                .await
+                .unwrap_or_else(|elapsed| Err(CopyError::Failed(elapsed.into())))
+            {
                 Ok(()) | Err(CopyError::Forked(_)) => return,
-                failed @ Err(CopyError::Foreign(_) | CopyError::Unsuitable(_) | CopyError::Failed(_)) => {
+                failed @ Err(
+                    CopyError::Foreign(_) | CopyError::Unsuitable(_) | CopyError::Failed(_),
+                ) => {
                     self.pause_after("replaced journal", failed).await;
                 }
             }
         }
     }
 
-    /// Fails unless the journal continues the archived parts. The timeline alone does not prove this, because all of
-    /// the nodes' disks may have been reset to an earlier state.
-    async fn compare(&self, parts: &[Part], journal: &dyn ReadJournal, bounds: Tail) -> Result<(), CopyError> {
+    /// Fails unless the journal continues the archived parts. The timeline alone does not prove
+    /// this, because all of the nodes' disks may have been reset to an earlier state.
+    async fn compare(
+        &self,
+        parts: &[Part],
+        journal: &dyn ReadJournal,
+        bounds: Tail,
+    ) -> Result<(), CopyError> {
         let end = parts.iter().map(|part| part.to).max().unwrap_or_default();
         let tail = bounds.tail;
         if end > tail {
-            return Err(CopyError::Forked(Forked(format!("it ends at {tail}, and the archive at {end}"))));
+            return Err(CopyError::Forked(Forked(format!(
+                "it ends at {tail}, and the archive at {end}"
+            ))));
         }
         let mut latest: Vec<&Part> = parts.iter().collect();
         latest.sort_by_key(|part| part.to);
@@ -330,8 +410,11 @@ impl Copier {
         for part in latest.into_iter().rev().take(PARTS_COMPARED) {
             archived = match self.archive.read(part).await {
                 Ok(runs) => runs,
-                Err(ReadError::Missing(error) | ReadError::Unavailable(error)) => return Err(CopyError::Failed(error)),
-                // A damaged part proves nothing, and must not stop the archiving. A trial restore reports the damage.
+                Err(ReadError::Missing(error) | ReadError::Unavailable(error)) => {
+                    return Err(CopyError::Failed(error));
+                }
+                // A damaged part proves nothing, and must not stop the archiving. A trial restore
+                // reports the damage.
                 Err(ReadError::WrongKey { .. } | ReadError::Damaged(_)) => Vec::new(),
             };
             if let Some(mark) = archived.last().and_then(|run| run.mark) {
@@ -348,13 +431,21 @@ impl Copier {
         }
         // Without a mark, only an entry that the journal still has can be compared.
         let last = archived.into_iter().flat_map(|run| run.entries).next_back();
-        let Some(last) = last.filter(|last| last.position >= bounds.start) else { return Ok(()) };
+        let Some(last) = last.filter(|last| last.position >= bounds.start) else {
+            return Ok(());
+        };
         let mut runs = journal.tail(last.position).await?;
         loop {
-            let run = runs.next().await.context("the stream of the journal's entries ended early")??;
+            let run = runs
+                .next()
+                .await
+                .context("the stream of the journal's entries ended early")??;
             if run.to > last.position {
                 if run.entries.first() != Some(&last) {
-                    let differs = format!("its entry at {} differs from the archived one", last.position);
+                    let differs = format!(
+                        "its entry at {} differs from the archived one",
+                        last.position
+                    );
                     return Err(CopyError::Forked(Forked(differs)));
                 }
                 return Ok(());
@@ -396,7 +487,9 @@ impl Copier {
             };
             if let Ok(run) = next {
                 let run = match run.context("the stream of the journal's entries ended early")? {
-                    Err(TailError::Failed(Error::Refused(refusal))) if refusal.reason == Reason::Closed => {
+                    Err(TailError::Failed(Error::Refused(refusal)))
+                        if refusal.reason == Reason::Closed =>
+                    {
                         return Ok(self.write_received(received).await?);
                     }
                     run => run?,
@@ -421,12 +514,17 @@ impl Copier {
         if received.runs.is_empty() {
             return Ok(());
         }
-        let time_ms = self.write(&received.directory, received.runs.clone()).await?;
+        let time_ms = self
+            .write(&received.directory, received.runs.clone())
+            .await?;
         (received.runs, received.bytes) = (Vec::new(), 0);
         if time_ms > 0 {
-            // An entry's time comes from the clock of the journal's leader. Store it even if it is below the metric's
-            // present value, because that value may come from an earlier leader with a fast clock.
-            self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
+            // An entry's time comes from the clock of the journal's leader. Store it even if it is
+            // below the metric's present value, because that value may come from an earlier leader
+            // with a fast clock.
+            self.metrics
+                .last_entry
+                .store(time_ms / 1000, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -446,32 +544,42 @@ impl Copier {
     ) -> Result<(), CopyError> {
         let contents = self.archive.contents(timeline).await?;
         let start = bounds(journal).await?.start;
-        // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that checkpoint, because
-        // a replay cannot cross a gap to reach newer entries. With `None`, a checkpoint is due at once. A gap that
-        // appears later raises `metrics.gaps`, which also makes a checkpoint due.
-        let reaches_end =
-            |it: &Registered| contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start);
+        // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that
+        // checkpoint, because a replay cannot cross a gap to reach newer entries. With `None`, a
+        // checkpoint is due at once. A gap that appears later raises `metrics.gaps`, which also
+        // makes a checkpoint due.
+        let reaches_end = |it: &Registered| {
+            contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start)
+        };
         let mut last = contents.checkpoints.last().copied().filter(reaches_end);
         let mut gaps = self.metrics.gaps.load(Ordering::Relaxed);
         loop {
             let described = journal.describe().await?.checkpoints;
-            let newest = described.into_iter().filter_map(|it| Some((it.id, it.registered?))).next_back();
+            let newest = described
+                .into_iter()
+                .filter_map(|it| Some((it.id, it.registered?)))
+                .next_back();
             let every = self.checkpoint_every.as_millis() as u64;
             let new_gaps = self.metrics.gaps.load(Ordering::Relaxed);
             let is_due = |newest: &Registered| {
                 last.is_none_or(|last| {
                     newest.position > last.position
-                        // Use the absolute difference, because different nodes may have stamped the two checkpoints, so
-                        // the newer checkpoint may have the earlier time.
+                        // Use the absolute difference, because different nodes may have stamped the
+                        // two checkpoints, so the newer checkpoint may have the earlier time.
                         && (new_gaps > gaps || newest.registered_ms.abs_diff(last.registered_ms) >= every)
                 })
             };
             if let Some((id, newest)) = newest.filter(|(_, newest)| is_due(newest)) {
-                // Do not put another history's checkpoint into this timeline, nor delete anything because of it.
-                self.compare(&contents.parts, journal, bounds(journal).await?).await?;
-                self.copy_checkpoint(timeline, &*journal.read_checkpoint(id), newest).await?;
+                // Do not put another history's checkpoint into this timeline, nor delete anything
+                // because of it.
+                self.compare(&contents.parts, journal, bounds(journal).await?)
+                    .await?;
+                self.copy_checkpoint(timeline, &*journal.read_checkpoint(id), newest)
+                    .await?;
                 (last, gaps) = (Some(newest), new_gaps);
-                self.metrics.last_checkpoint.store(newest.registered_ms / 1000, Ordering::Relaxed);
+                self.metrics
+                    .last_checkpoint
+                    .store(newest.registered_ms / 1000, Ordering::Relaxed);
                 if let Some(keep) = self.keep {
                     delete_old(&self.archive, timeline, keep).await?;
                 }
@@ -495,7 +603,10 @@ impl Copier {
         let mut part_bytes = 0;
         let mut next = Position::NONE;
         while next < it.end {
-            let run = runs.next().await.context("the stream of the checkpoint's pieces ended early")??;
+            let run = runs
+                .next()
+                .await
+                .context("the stream of the checkpoint's pieces ended early")??;
             next = run.to;
             part_bytes += bytes_of(&run);
             part.push(run);
@@ -513,15 +624,27 @@ impl Copier {
 /// Deletes old objects, but keeps enough to restore every moment of the retention period `keep`.
 async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> anyhow::Result<()> {
     let contents = archive.contents(timeline).await?;
-    // The period counts back from now. As "now", use the time of the newest archived entry or the local time, whichever
-    // is earlier, so that one fast clock cannot cause early deletion.
-    let newest_ms = contents.timed_parts().next_back().map_or(0, |part| part.time_ms);
-    let oldest = Moment::Time(newest_ms.min(now_ms()).saturating_sub(keep.as_millis() as u64));
-    // Find the last part before the period, and keep everything from the last checkpoint before that part. `last_part`
-    // weighs the timestamps of all parts, so a few wrong timestamps cannot mislead it. The checkpoint is chosen by its
-    // position, because its timestamp comes from a single clock, which may be wrong.
-    let Some(needed) = last_part(&contents, oldest)? else { return Ok(()) };
-    let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else { return Ok(()) };
+    // The period counts back from now. As "now", use the time of the newest archived entry or the
+    // local time, whichever is earlier, so that one fast clock cannot cause early deletion.
+    let newest_ms = contents
+        .timed_parts()
+        .next_back()
+        .map_or(0, |part| part.time_ms);
+    let oldest = Moment::Time(
+        newest_ms
+            .min(now_ms())
+            .saturating_sub(keep.as_millis() as u64),
+    );
+    // Find the last part before the period, and keep everything from the last checkpoint before
+    // that part. `last_part` weighs the timestamps of all parts, so a few wrong timestamps cannot
+    // mislead it. The checkpoint is chosen by its position, because its timestamp comes from a
+    // single clock, which may be wrong.
+    let Some(needed) = last_part(&contents, oldest)? else {
+        return Ok(());
+    };
+    let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else {
+        return Ok(());
+    };
     let deleted = archive.delete_before(timeline, base.position).await?;
     if deleted > 0 {
         tracing::info!(deleted, before = %base.position, "old objects are deleted from the archive");
@@ -548,18 +671,31 @@ mod tests {
             journal.append(Entry::new(payload)).await.unwrap();
         }
         let timeline = Timeline::of(&journal.describe().await.unwrap());
-        // The journal can be opened only at the start, so the copier cannot read the entries a second time.
+        // The journal can be opened only at the start, so the copier cannot read the entries a
+        // second time.
         let opened = journal.clone();
         let began = Instant::now();
         let open: Open = Arc::new(move |_| {
             let opened = began.elapsed().is_zero().then(|| opened.clone());
-            async { Found::of(opened.ok_or_else(|| Error::Unavailable("the journal is gone".into()))?).await }.boxed()
+            async {
+                Found::of(opened.ok_or_else(|| Error::Unavailable("the journal is gone".into()))?)
+                    .await
+            }
+            .boxed()
         });
         let archive = Archive::open("memory:///copied").unwrap();
         let every = Duration::from_secs(3600);
         let name = "copied".parse().unwrap();
         let metrics = Arc::default();
-        let copier = Copier { open, name, archive, every, checkpoint_every: every, keep: None, metrics };
+        let copier = Copier {
+            open,
+            name,
+            archive,
+            every,
+            checkpoint_every: every,
+            keep: None,
+            metrics,
+        };
         (journal, copier, timeline)
     }
 
@@ -567,7 +703,10 @@ mod tests {
     async fn received_entries_are_archived_at_a_stop() {
         let (_journal, copier, timeline) = slow_copier().await;
         copier.run(sleep(Duration::from_secs(1))).await.unwrap();
-        assert_eq!(copier.archive.contents(timeline).await.unwrap().end(), Some(Position(3)));
+        assert_eq!(
+            copier.archive.contents(timeline).await.unwrap().end(),
+            Some(Position(3))
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -576,7 +715,11 @@ mod tests {
         let archived = copier.run(async {
             sleep(Duration::from_secs(1)).await;
             // The copier does not run between these two calls, so its stream fails with a gap.
-            journal.append(Entry::new("three")).now_or_never().unwrap().unwrap();
+            journal
+                .append(Entry::new("three"))
+                .now_or_never()
+                .unwrap()
+                .unwrap();
             journal.trim(Position(4)).now_or_never().unwrap().unwrap();
             sleep(Duration::from_secs(1)).await;
             copier.archive.contents(timeline).await.unwrap().end()
@@ -584,7 +727,8 @@ mod tests {
         assert_eq!(archived.await.unwrap(), Some(Position(3)));
     }
 
-    /// The second journal has the identity of the first, as if the disks of all nodes had been reset.
+    /// The second journal has the identity of the first, as if the disks of all nodes had been
+    /// reset.
     #[tokio::test(start_paused = true)]
     async fn another_history_is_not_appended_to_a_timeline() {
         for other in [&["one"][..], &["one", "other", "three"]] {
@@ -595,15 +739,25 @@ mod tests {
                 reset.append(Entry::new(*payload)).await.unwrap();
             }
             assert_eq!(Timeline::of(&reset.describe().await.unwrap()), timeline);
-            let copier = Copier { open: Arc::new(move |_| Found::of(reset.clone()).boxed()), ..copier };
+            let copier = Copier {
+                open: Arc::new(move |_| Found::of(reset.clone()).boxed()),
+                ..copier
+            };
             copier.run(sleep(Duration::from_secs(1))).await.unwrap();
-            assert_eq!(copier.metrics.forked.load(Ordering::Relaxed), 1, "{other:?}");
-            assert_eq!(copier.archive.contents(timeline).await.unwrap().end(), Some(Position(3)));
+            assert_eq!(
+                copier.metrics.forked.load(Ordering::Relaxed),
+                1,
+                "{other:?}"
+            );
+            assert_eq!(
+                copier.archive.contents(timeline).await.unwrap().end(),
+                Some(Position(3))
+            );
         }
     }
 
-    /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the local clock. So all
-    /// entries would be too old to keep if retention used only the local clock.
+    /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the
+    /// local clock. So all entries would be too old to keep if retention used only the local clock.
     #[tokio::test]
     async fn retention_keeps_every_moment_of_its_period() {
         const HOUR_MS: u64 = 3_600_000;
@@ -615,20 +769,38 @@ mod tests {
             let position = Position(hour);
             let registered_ms = hour * HOUR_MS;
             let hash = ContentHash(0);
-            let checkpoint = Registered { position, end: Position(1), bytes: 0, hash, registered_ms, tail_bytes: 0 };
+            let checkpoint = Registered {
+                position,
+                end: Position(1),
+                bytes: 0,
+                hash,
+                registered_ms,
+                tail_bytes: 0,
+            };
             archive.register(timeline, checkpoint).await.unwrap();
         }
-        delete_old(&archive, timeline, Duration::from_millis(KEPT * HOUR_MS)).await.unwrap();
+        delete_old(&archive, timeline, Duration::from_millis(KEPT * HOUR_MS))
+            .await
+            .unwrap();
 
         let contents = archive.contents(timeline).await.unwrap();
         for hour in HOURS - KEPT..=HOURS {
-            let end = end_in_archive(&archive, &contents, Moment::Time(hour * HOUR_MS)).await.unwrap();
+            let end = end_in_archive(&archive, &contents, Moment::Time(hour * HOUR_MS))
+                .await
+                .unwrap();
             assert_eq!(end.until, Position(hour + 1));
-            assert!(contents.bases_before(end.until).next().is_some(), "hour {hour} cannot be restored");
+            assert!(
+                contents.bases_before(end.until).next().is_some(),
+                "hour {hour} cannot be restored"
+            );
         }
-        // The entry of hour N is at position N, and each part holds ten entries. Hour 624 is the oldest hour to keep.
-        // The last part that lies entirely before that hour begins at position 611. The last checkpoint before that
-        // part is at position 606. The entries after that checkpoint start in the part that begins at 601.
-        assert_eq!((contents.checkpoints[0].position, contents.parts[0].from), (Position(606), Position(601)));
+        // The entry of hour N is at position N, and each part holds ten entries. Hour 624 is the
+        // oldest hour to keep. The last part that lies entirely before that hour begins at
+        // position 611. The last checkpoint before that part is at position 606. The entries after
+        // that checkpoint start in the part that begins at 601.
+        assert_eq!(
+            (contents.checkpoints[0].position, contents.parts[0].from),
+            (Position(606), Position(601))
+        );
     }
 }

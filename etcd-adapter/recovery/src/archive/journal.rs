@@ -8,7 +8,8 @@ use anyhow::Context;
 use async_trait::async_trait;
 use futures::{StreamExt, future, stream};
 use journal_client::{
-    Checkpoint, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError, TailStream, TrimPolicy,
+    Checkpoint, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError,
+    TailStream, TrimPolicy,
 };
 use object_store::path::Path;
 use proto::{JournalId, Lineage, Position};
@@ -16,12 +17,13 @@ use tokio::time::sleep;
 
 use crate::archive::store::{Archive, Timeline};
 
-/// How often a closed journal is asked for its end, and the pause between attempts. Together they allow a follower to
-/// lag by five seconds.
+/// How often a closed journal is asked for its end, and the pause between attempts. Together they
+/// allow a follower to lag by five seconds.
 const DESCRIBE_TRIES: u32 = 50;
 const DESCRIBE_RETRY: Duration = Duration::from_millis(100);
 
-/// A read-only journal that reads from an archive. Its first entry is the one after its oldest checkpoint.
+/// A read-only journal that reads from an archive. Its first entry is the one after its oldest
+/// checkpoint.
 #[derive(Clone)]
 pub struct ArchivedJournal {
     archive: Archive,
@@ -32,10 +34,11 @@ pub struct ArchivedJournal {
 }
 
 impl ArchivedJournal {
-    /// Opens a timeline for a replay up to `until`. The returned journal has the checkpoints from which a replay can
-    /// reach `until`, and all entries after the oldest of these checkpoints. The replay begins with the newest
-    /// checkpoint that is not damaged. The returned `Description` lists all archived checkpoints, even those that the
-    /// returned journal lacks. With that list, the replay can compare its state with each checkpoint that it passes.
+    /// Opens a timeline for a replay up to `until`. The returned journal has the checkpoints from
+    /// which a replay can reach `until`, and all entries after the oldest of these checkpoints. The
+    /// replay begins with the newest checkpoint that is not damaged. The returned `Description`
+    /// lists all archived checkpoints, even those that the returned journal lacks. With that list,
+    /// the replay can compare its state with each checkpoint that it passes.
     pub async fn open(
         archive: &Archive,
         timeline: Timeline,
@@ -48,8 +51,9 @@ impl ArchivedJournal {
         ArchivedJournal::after(archive, timeline, oldest..until, until).await
     }
 
-    /// Like `open`, but the returned journal has only the checkpoints whose positions are in `bases`. The range must
-    /// start at a position from [`Contents::bases_before`](crate::archive::store::Contents::bases_before).
+    /// Like `open`, but the returned journal has only the checkpoints whose positions are in
+    /// `bases`. The range must start at a position from
+    /// [`Contents::bases_before`](crate::archive::store::Contents::bases_before).
     pub async fn after(
         archive: &Archive,
         timeline: Timeline,
@@ -78,13 +82,24 @@ impl ArchivedJournal {
             checkpoints: contents.checkpoints.iter().map(described).collect(),
         };
         let mut description = history.clone();
-        description.checkpoints.retain(|checkpoint| bases.contains(&Position(checkpoint.id.0)));
+        description
+            .checkpoints
+            .retain(|checkpoint| bases.contains(&Position(checkpoint.id.0)));
         let entries = archive.entries(timeline);
-        Ok((ArchivedJournal { archive: archive.clone(), timeline, entries, description }, history))
+        Ok((
+            ArchivedJournal {
+                archive: archive.clone(),
+                timeline,
+                entries,
+                description,
+            },
+            history,
+        ))
     }
 }
 
-/// Describes an archived checkpoint. The archive stores no checkpoint ids, so the position serves as the id.
+/// Describes an archived checkpoint. The archive stores no checkpoint ids, so the position serves
+/// as the id.
 fn described(registered: &Registered) -> Checkpoint {
     Checkpoint {
         id: JournalId(registered.position.0),
@@ -100,41 +115,61 @@ pub(crate) async fn bounds(journal: &dyn ReadJournal) -> Result<Tail, Error> {
         Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => {}
         other => return other,
     }
-    // Any node may answer `describe`, and only one that has applied the closing entry knows the final tail.
+    // Any node may answer `describe`, and only one that has applied the closing entry knows the
+    // final tail.
     for _ in 0..DESCRIBE_TRIES {
-        let Description { start, tail, term, closed, .. } = journal.describe().await?;
+        let Description {
+            start,
+            tail,
+            term,
+            closed,
+            ..
+        } = journal.describe().await?;
         if closed {
             return Ok(Tail { start, tail, term });
         }
         sleep(DESCRIBE_RETRY).await;
     }
-    Err(Error::Unavailable("the journal is closed, but no node has reported its end".into()))
+    Err(Error::Unavailable(
+        "the journal is closed, but no node has reported its end".into(),
+    ))
 }
 
 /// Cuts a tail stream off before the position `until`.
 pub(crate) fn up_to(tail: TailStream, until: Position) -> TailStream {
     let cut = move |ended: &mut bool, run: Result<Run, TailError>| {
         run.map(|mut run| {
-            // End the stream after the run that reaches `until`, because a running journal would send more runs.
+            // End the stream after the run that reaches `until`, because a running journal would
+            // send more runs.
             *ended = run.to >= until;
             run.entries.retain(|entry| entry.position < until);
             (run.to, run.watermark) = (run.to.min(until), run.watermark.min(until));
             run
         })
     };
-    tail.scan(false, move |ended, run| future::ready((!*ended).then(|| cut(ended, run)))).boxed()
+    tail.scan(false, move |ended, run| {
+        future::ready((!*ended).then(|| cut(ended, run)))
+    })
+    .boxed()
 }
 
 #[async_trait]
 impl ReadJournal for ArchivedJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        // After the last entry the stream stays pending instead of ending, because readers expect a tail stream to wait
-        // for more entries, as it does on a running journal.
-        Ok(up_to(self.archive.runs(self.entries.clone(), from), self.description.tail).chain(stream::pending()).boxed())
+        // After the last entry the stream stays pending instead of ending, because readers expect a
+        // tail stream to wait for more entries, as it does on a running journal.
+        Ok(up_to(
+            self.archive.runs(self.entries.clone(), from),
+            self.description.tail,
+        )
+        .chain(stream::pending())
+        .boxed())
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
-        let Description { start, tail, term, .. } = self.description;
+        let Description {
+            start, tail, term, ..
+        } = self.description;
         Ok(Tail { start, tail, term })
     }
 
@@ -144,9 +179,17 @@ impl ReadJournal for ArchivedJournal {
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
         let entries = self.archive.checkpoint(self.timeline, Position(id.0));
-        // A checkpoint is a journal of its own, whose entries (pieces) begin at position 1. Its tail is left unbounded,
-        // because the reader knows the end from the checkpoint's metadata.
-        let description = Description { start: Position(1), tail: Position(u64::MAX), ..self.description.clone() };
-        Arc::new(ArchivedJournal { entries, description, ..self.clone() })
+        // A checkpoint is a journal of its own, whose entries (pieces) begin at position 1. Its
+        // tail is left unbounded, because the reader knows the end from the checkpoint's metadata.
+        let description = Description {
+            start: Position(1),
+            tail: Position(u64::MAX),
+            ..self.description.clone()
+        };
+        Arc::new(ArchivedJournal {
+            entries,
+            description,
+            ..self.clone()
+        })
     }
 }

@@ -4,12 +4,12 @@
 //! MARK (8 bytes) | the key's id (8) | a random nonce (12) | the ciphertext | its tag (16)
 //! ```
 //!
-//! Each object is one message, so the tag shows any change or cut. The object's name within the archive is the
-//! associated data, so an object cannot stand in for another. A reader with a key accepts no object without
-//! encryption, because the owner of the storage could have written that.
+//! Each object is one message, so the tag shows any change or cut. The object's name within the
+//! archive is the associated data, so an object cannot stand in for another. A reader with a key
+//! accepts no object without encryption, because the owner of the storage could have written that.
 //!
-//! Random nonces are safe for 2^32 messages under one key (NIST SP 800-38D, 8.3). An archiver that writes ten objects a
-//! second needs 13 years for that; by default it writes one in 30 seconds.
+//! Random nonces are safe for 2^32 messages under one key (NIST SP 800-38D, 8.3). An archiver that
+//! writes ten objects a second needs 13 years for that; by default it writes one in 30 seconds.
 
 use std::fmt;
 use std::fs::File;
@@ -22,7 +22,8 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 
-/// Names the key file. It is a variable like the storage's credentials, so that every command takes it in the same way.
+/// Names the key file. It is a variable like the storage's credentials, so that every command takes
+/// it in the same way.
 pub const VARIABLE: &str = "ETCD_ARCHIVE_KEY_FILE";
 /// No object without encryption begins like this: those are JSON or zstd.
 const MARK: &[u8; 8] = b"\0aesgcm1";
@@ -47,8 +48,14 @@ pub enum WrongKey {
 impl fmt::Display for WrongKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            WrongKey::Missing => write!(f, "it is encrypted: set {VARIABLE} to the archive's key file"),
-            WrongKey::Other => write!(f, "it is encrypted with another key than the one that {VARIABLE} names"),
+            WrongKey::Missing => write!(
+                f,
+                "it is encrypted: set {VARIABLE} to the archive's key file"
+            ),
+            WrongKey::Other => write!(
+                f,
+                "it is encrypted with another key than the one that {VARIABLE} names"
+            ),
             WrongKey::Unused => write!(
                 f,
                 "it is not encrypted, although {VARIABLE} is set. Unset that only if this archive never had a key; to \
@@ -70,9 +77,13 @@ pub enum DecryptError {
 impl Key {
     pub fn read(path: &str) -> anyhow::Result<Key> {
         let mut text = Vec::new();
-        let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
+        let read =
+            File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
         read.with_context(|| format!("{VARIABLE}: cannot read {path}"))?;
-        let key = BASE64_STANDARD.decode(text.trim_ascii()).ok().and_then(|secret| Key::new(&secret));
+        let key = BASE64_STANDARD
+            .decode(text.trim_ascii())
+            .ok()
+            .and_then(|secret| Key::new(&secret));
         key.with_context(|| {
             format!("{VARIABLE}: {path} holds no key, which is the output of `head -c 32 /dev/urandom | base64`")
         })
@@ -80,20 +91,30 @@ impl Key {
 
     fn new(secret: &[u8]) -> Option<Key> {
         let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, secret).ok()?);
-        Some(Key { cipher, id: *digest(&SHA256, secret).as_ref().first_chunk()? })
+        Some(Key {
+            cipher,
+            id: *digest(&SHA256, secret).as_ref().first_chunk()?,
+        })
     }
 }
 
 /// The bytes to store for the object `name`.
 pub fn encrypt(key: Option<&Key>, name: &str, mut content: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     let Some(key) = key else { return Ok(content) };
-    let nonce: [u8; NONCE_LEN] = generate(&SystemRandom::new()).map_err(|_| anyhow!("no random numbers"))?.expose();
-    let tag = key.cipher.seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut content);
+    let nonce: [u8; NONCE_LEN] = generate(&SystemRandom::new())
+        .map_err(|_| anyhow!("no random numbers"))?
+        .expose();
+    let tag = key.cipher.seal_in_place_separate_tag(
+        Nonce::assume_unique_for_key(nonce),
+        Aad::from(name),
+        &mut content,
+    );
     let tag = tag.map_err(|_| anyhow!("it is too large to encrypt"))?;
     Ok([MARK, &key.id[..], &nonce, &content, tag.as_ref()].concat())
 }
 
-/// The content of the object `name`. Returns no byte of an encrypted object unless all of it is authentic.
+/// The content of the object `name`. Returns no byte of an encrypted object unless all of it is
+/// authentic.
 pub fn decrypt(key: Option<&Key>, name: &str, stored: Bytes) -> Result<Bytes, DecryptError> {
     let (key, rest) = match (key, stored.strip_prefix(MARK)) {
         (None, None) => return Ok(stored),
@@ -108,7 +129,11 @@ pub fn decrypt(key: Option<&Key>, name: &str, stored: Bytes) -> Result<Bytes, De
     }
     let (nonce, rest) = rest.split_first_chunk().ok_or(DecryptError::Changed)?;
     let mut content = rest.to_vec();
-    let opened = key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut content);
+    let opened = key.cipher.open_in_place(
+        Nonce::assume_unique_for_key(*nonce),
+        Aad::from(name),
+        &mut content,
+    );
     let length = opened.ok().ok_or(DecryptError::Changed)?.len();
     content.truncate(length);
     Ok(content.into())
@@ -130,9 +155,20 @@ mod tests {
         let whole = stored(&key);
         let read = |name, bytes: &[u8]| decrypt(Some(&key), name, bytes.to_vec().into());
         assert_eq!(read("entries/1", &whole).unwrap(), SECRET);
-        assert!(read("entries/2", &whole).unwrap_err().to_string().contains("exchanged"));
+        assert!(
+            read("entries/2", &whole)
+                .unwrap_err()
+                .to_string()
+                .contains("exchanged")
+        );
         for at in 0..whole.len() {
-            assert!(read("entries/1", &whole[..at]).unwrap_err().to_string().contains("cut"), "cut at {at}");
+            assert!(
+                read("entries/1", &whole[..at])
+                    .unwrap_err()
+                    .to_string()
+                    .contains("cut"),
+                "cut at {at}"
+            );
             let mut changed = whole.clone();
             changed[at] ^= 1;
             assert!(read("entries/1", &changed).is_err(), "byte {at}");
@@ -154,9 +190,15 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             Key::read(file.path().to_str().unwrap()).map(|key| key.id)
         };
-        assert_eq!(read(&(BASE64_STANDARD.encode([1; 32]) + "\n")).unwrap(), Key::new(&[1; 32]).unwrap().id);
+        assert_eq!(
+            read(&(BASE64_STANDARD.encode([1; 32]) + "\n")).unwrap(),
+            Key::new(&[1; 32]).unwrap().id
+        );
         for text in ["", "a passphrase", &BASE64_STANDARD.encode([1; 16])] {
-            assert!(read(text).unwrap_err().to_string().contains("holds no key"), "{text}");
+            assert!(
+                read(text).unwrap_err().to_string().contains("holds no key"),
+                "{text}"
+            );
         }
         assert!(Key::read("/dev/zero").is_err());
     }

@@ -1,10 +1,12 @@
-//! The archive: continuous copies of a journal and its checkpoints in object storage or a directory, from which the
-//! state at any point in time (a [`moment`]) can be restored (point-in-time recovery).
+//! The archive: continuous copies of a journal and its checkpoints in object storage or a
+//! directory, from which the state at any point in time (a [`moment`]) can be restored
+//! (point-in-time recovery).
 //!
-//! [`copy`] follows a journal and writes objects in the layout that [`store`] defines. [`journal`] presents these
-//! objects as a journal again, so a restore, an adapter or a verification can start from an archive just as from a
-//! running journal. [`as_of`] cuts a journal off at an earlier position and keeps new entries in memory. It works on
-//! archives and on running journals alike. [`key`] encrypts the objects.
+//! [`copy`] follows a journal and writes objects in the layout that [`store`] defines. [`journal`]
+//! presents these objects as a journal again, so a restore, an adapter or a verification can start
+//! from an archive just as from a running journal. [`as_of`] cuts a journal off at an earlier
+//! position and keeps new entries in memory. It works on archives and on running journals alike.
+//! [`key`] encrypts the objects.
 
 pub mod as_of;
 pub mod copy;

@@ -1,11 +1,12 @@
-//! Maps a moment (a point in time) to a position of the journal. Entries carry the time at which a leader admitted
-//! them, by that leader's clock.
+//! Maps a moment (a point in time) to a position of the journal. Entries carry the time at which a
+//! leader admitted them, by that leader's clock.
 //!
-//! Clocks may be wrong in both directions. An entry stamped by a fast clock must not make restores of later moments
-//! stop too early, and an entry stamped by a slow clock must not pull later writes into a restore. So a restore ends at
-//! the position that leaves the fewest entries on the wrong side. An entry is on the wrong side if it is included but
-//! stamped after the moment, or if it is left out but stamped at or before the moment. The correct timestamps thus
-//! outvote the wrong ones. Wrong timestamps affect only a restore that ends near their entries, and N wrongly stamped
+//! Clocks may be wrong in both directions. An entry stamped by a fast clock must not make restores
+//! of later moments stop too early, and an entry stamped by a slow clock must not pull later writes
+//! into a restore. So a restore ends at the position that leaves the fewest entries on the wrong
+//! side. An entry is on the wrong side if it is included but stamped after the moment, or if it is
+//! left out but stamped at or before the moment. The correct timestamps thus outvote the wrong
+//! ones. Wrong timestamps affect only a restore that ends near their entries, and N wrongly stamped
 //! entries shift that end by at most 2N entries.
 
 use std::fmt;
@@ -21,13 +22,15 @@ use proto::Position;
 use crate::archive::journal::bounds;
 use crate::archive::store::{Archive, Contents};
 
-/// Number of parts (objects in the archive) that are read to find the position for a moment. Reading starts at the last
-/// part that lies entirely before the moment. Later parts must be read too: the time of a part is the time of its
-/// latest entry, so a part with a time after the moment may still begin before the moment. The number is large enough
-/// even if two archivers copy the same journal, and so write twice as many parts.
+/// Number of parts (objects in the archive) that are read to find the position for a moment.
+/// Reading starts at the last part that lies entirely before the moment. Later parts must be read
+/// too: the time of a part is the time of its latest entry, so a part with a time after the moment
+/// may still begin before the moment. The number is large enough even if two archivers copy the
+/// same journal, and so write twice as many parts.
 const PARTS_READ: usize = 10;
-/// Number of positions that are read to find the last entry before a position. One position is not enough, because some
-/// positions hold Raft's own records instead of an entry. This number is enough, because such positions are rare.
+/// Number of positions that are read to find the last entry before a position. One position is not
+/// enough, because some positions hold Raft's own records instead of an entry. This number is
+/// enough, because such positions are rare.
 const POSITIONS_READ: u64 = 100;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -45,13 +48,16 @@ pub enum Moment {
 impl FromStr for Moment {
     type Err = String;
 
-    /// `yesterday 14:03` or `2026-12-24 14:03:00` (both UTC), `2 hours ago`, or the number of a position.
+    /// `yesterday 14:03` or `2026-12-24 14:03:00` (both UTC), `2 hours ago`, or the number of a
+    /// position.
     fn from_str(text: &str) -> Result<Moment, String> {
         if let Ok(position) = text.parse() {
             return Ok(Moment::Position(Position(position)));
         }
         let time_ms = moment::time_ms(text, SystemTime::now());
-        time_ms.map(Moment::Time).ok_or_else(|| format!("write {}, or a position", moment::FORMS))
+        time_ms
+            .map(Moment::Time)
+            .ok_or_else(|| format!("write {}, or a position", moment::FORMS))
     }
 }
 
@@ -79,8 +85,8 @@ pub fn time(time_ms: u64) -> String {
 pub struct End {
     /// The first position that is left out.
     pub until: Position,
-    /// When the last entry before `until` was admitted, in milliseconds since 1970. `None` if the search, which reads
-    /// only a little before `until`, found no entry.
+    /// When the last entry before `until` was admitted, in milliseconds since 1970. `None` if the
+    /// search, which reads only a little before `until`, found no entry.
     pub time_ms: Option<u64>,
 }
 
@@ -93,18 +99,19 @@ impl fmt::Display for End {
     }
 }
 
-/// Finds the last entry that a restore of a moment includes. The caller passes entries to `add`, in the order of their
-/// positions.
+/// Finds the last entry that a restore of a moment includes. The caller passes entries to `add`, in
+/// the order of their positions.
 struct Search {
     /// The latest time that is included. `None` means no time limit.
     time_ms: Option<u64>,
     /// Entries at or after this position are left out, whatever their time.
     end: Position,
     next: Position,
-    /// Number of entries so far that are stamped at or before the moment, minus the number of those stamped later.
+    /// Number of entries so far that are stamped at or before the moment, minus the number of those
+    /// stamped later.
     balance: i64,
-    /// The highest balance so far. The restore ends where the balance is highest. That end leaves the fewest entries on
-    /// the wrong side, as the module's doc defines it.
+    /// The highest balance so far. The restore ends where the balance is highest. That end leaves
+    /// the fewest entries on the wrong side, as the module's doc defines it.
     highest: i64,
     /// Position and time of the entry with the highest balance.
     last: Option<(Position, u64)>,
@@ -116,28 +123,45 @@ impl Search {
         let (time_ms, end) = match moment {
             Moment::Newest => (None, end),
             Moment::Position(position) => {
-                ensure!(position <= end, "the requested position is too high: the entries end at position {end}");
+                ensure!(
+                    position <= end,
+                    "the requested position is too high: the entries end at position {end}"
+                );
                 (None, position)
             }
             Moment::Time(time_ms) => (Some(time_ms), end),
         };
-        Ok(Search { time_ms, end, next: Position::NONE, balance: 0, highest: 0, last: None })
+        Ok(Search {
+            time_ms,
+            end,
+            next: Position::NONE,
+            balance: 0,
+            highest: 0,
+            last: None,
+        })
     }
 
-    /// Counts one entry. Skips an entry that was counted already, because the parts of an archive may overlap.
+    /// Counts one entry. Skips an entry that was counted already, because the parts of an archive
+    /// may overlap.
     fn add(&mut self, position: Position, time_ms: u64) {
         if !(self.next..self.end).contains(&position) {
             return;
         }
         self.next = position.next();
-        self.balance += if self.time_ms.is_none_or(|last_ms| time_ms <= last_ms) { 1 } else { -1 };
+        self.balance += if self.time_ms.is_none_or(|last_ms| time_ms <= last_ms) {
+            1
+        } else {
+            -1
+        };
         if self.balance >= self.highest {
             (self.highest, self.last) = (self.balance, Some((position, time_ms)));
         }
     }
 
     fn add_all(&mut self, run: &Run) {
-        run.entries.iter().for_each(|entry| self.add(entry.position, entry.time_ms));
+        run.entries
+            .iter()
+            .for_each(|entry| self.add(entry.position, entry.time_ms));
     }
 
     /// Where the moment ends. `None` if all entries are later than the moment.
@@ -146,26 +170,46 @@ impl Search {
             Some(_) => self.last?.0.next(),
             None => self.end,
         };
-        Some(End { until, time_ms: self.last.map(|(_, time_ms)| time_ms) })
+        Some(End {
+            until,
+            time_ms: self.last.map(|(_, time_ms)| time_ms),
+        })
     }
 }
 
-/// The first position of the last part that lies entirely at or before `moment`. `Search` counts each part as if it
-/// were one entry, so the parts with correct times outvote a few parts with wrong times.
+/// The first position of the last part that lies entirely at or before `moment`. `Search` counts
+/// each part as if it were one entry, so the parts with correct times outvote a few parts with
+/// wrong times.
 pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
-    contents.timed_parts().for_each(|part| search.add(part.from, part.time_ms));
+    contents
+        .timed_parts()
+        .for_each(|part| search.add(part.from, part.time_ms));
     Ok(search.last.map(|(from, _)| from))
 }
 
 /// Finds where a moment ends in an archive.
-pub async fn end_in_archive(archive: &Archive, contents: &Contents, moment: Moment) -> anyhow::Result<End> {
+pub async fn end_in_archive(
+    archive: &Archive,
+    contents: &Contents,
+    moment: Moment,
+) -> anyhow::Result<End> {
     let mut search = Search::new(moment, contents.end().context("the archive is empty")?)?;
     let nearby = last_part(contents, moment)?.unwrap_or_default()..search.end;
-    for part in contents.timed_parts().filter(|part| nearby.contains(&part.from)).take(PARTS_READ) {
-        archive.read(part).await?.iter().for_each(|run| search.add_all(run));
+    for part in contents
+        .timed_parts()
+        .filter(|part| nearby.contains(&part.from))
+        .take(PARTS_READ)
+    {
+        archive
+            .read(part)
+            .await?
+            .iter()
+            .for_each(|run| search.add_all(run));
     }
-    search.found().with_context(|| format!("the archive begins after {moment}"))
+    search
+        .found()
+        .with_context(|| format!("the archive begins after {moment}"))
 }
 
 /// Finds where a moment ends in a running or closed journal.
@@ -174,16 +218,24 @@ pub async fn end_in_journal(journal: &dyn ReadJournal, moment: Moment) -> anyhow
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
         Moment::Time(_) => start,
-        // These moments name their end position, so read only enough to find the time of the last entry before it.
-        Moment::Newest | Moment::Position(_) => start.max(Position(search.end.0.saturating_sub(POSITIONS_READ))),
+        // These moments name their end position, so read only enough to find the time of the last
+        // entry before it.
+        Moment::Newest | Moment::Position(_) => {
+            start.max(Position(search.end.0.saturating_sub(POSITIONS_READ)))
+        }
     };
     let mut runs = journal.tail(next).await?;
     while next < search.end {
-        let run = runs.next().await.context("the stream of the journal's entries ended early")??;
+        let run = runs
+            .next()
+            .await
+            .context("the stream of the journal's entries ended early")??;
         search.add_all(&run);
         next = run.to;
     }
-    search.found().with_context(|| format!("the journal begins after {moment}; an archive may have it"))
+    search
+        .found()
+        .with_context(|| format!("the journal begins after {moment}; an archive may have it"))
 }
 
 #[cfg(test)]
@@ -192,7 +244,8 @@ pub mod tests {
 
     use super::*;
 
-    /// A journal whose entries have these times, and an archive of it with ten entries in each part.
+    /// A journal whose entries have these times, and an archive of it with ten entries in each
+    /// part.
     pub async fn written(times: impl Iterator<Item = u64>) -> (MemoryJournal, Archive, Contents) {
         let journal = MemoryJournal::new("clocks");
         for time_ms in times {
@@ -200,13 +253,31 @@ pub mod tests {
             journal.append(Entry::new("x")).await.unwrap();
         }
         let archive = Archive::open("memory:///clocks").unwrap();
-        let timeline = archive.begin(&journal.describe().await.unwrap()).await.unwrap();
-        let all = journal.tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
+        let timeline = archive
+            .begin(&journal.describe().await.unwrap())
+            .await
+            .unwrap();
+        let all = journal
+            .tail(Position(1))
+            .await
+            .unwrap()
+            .next()
+            .await
+            .unwrap()
+            .unwrap();
         for entries in all.entries.chunks(10) {
             let from = entries[0].position;
             let to = entries[entries.len() - 1].position.next();
-            let run = Run { from, to, entries: entries.to_vec(), ..all.clone() };
-            archive.write(&archive.entries(timeline), vec![run]).await.unwrap();
+            let run = Run {
+                from,
+                to,
+                entries: entries.to_vec(),
+                ..all.clone()
+            };
+            archive
+                .write(&archive.entries(timeline), vec![run])
+                .await
+                .unwrap();
         }
         let contents = archive.contents(timeline).await.unwrap();
         (journal, archive, contents)
@@ -227,29 +298,60 @@ pub mod tests {
             let moment = Moment::Time(right(position));
             let in_journal = end_in_journal(&journal, moment).await.unwrap();
             let in_archive = end_in_archive(&archive, &contents, moment).await.unwrap();
-            let off_max = if (290..315).contains(&position) || (690..715).contains(&position) { 10 } else { 0 };
+            let off_max = if (290..315).contains(&position) || (690..715).contains(&position) {
+                10
+            } else {
+                0
+            };
             for end in [in_journal, in_archive] {
-                assert!(end.until.0.abs_diff(position + 1) <= off_max, "{position}: {end:?}");
+                assert!(
+                    end.until.0.abs_diff(position + 1) <= off_max,
+                    "{position}: {end:?}"
+                );
             }
         }
-        assert!(end_in_journal(&journal, Moment::Time(right(0))).await.is_err());
-        assert!(end_in_archive(&archive, &contents, Moment::Time(right(0))).await.is_err());
-        // Positions 491 to 500 are the last part that lies entirely before the time of entry 505. Retention uses
-        // `last_part` to decide which older parts it may delete.
-        assert_eq!(last_part(&contents, Moment::Time(right(505))).unwrap(), Some(Position(491)));
+        assert!(
+            end_in_journal(&journal, Moment::Time(right(0)))
+                .await
+                .is_err()
+        );
+        assert!(
+            end_in_archive(&archive, &contents, Moment::Time(right(0)))
+                .await
+                .is_err()
+        );
+        // Positions 491 to 500 are the last part that lies entirely before the time of entry 505.
+        // Retention uses `last_part` to decide which older parts it may delete.
+        assert_eq!(
+            last_part(&contents, Moment::Time(right(505))).unwrap(),
+            Some(Position(491))
+        );
     }
 
     #[tokio::test]
     async fn the_end_of_a_moment_has_the_time_of_its_last_entry() {
-        let (journal, archive, contents) = written((1..=200).map(|position| 60_000 * position)).await;
+        let (journal, archive, contents) =
+            written((1..=200).map(|position| 60_000 * position)).await;
         let position = Moment::Position(Position(151));
         for (moment, expected) in [
             (Moment::Newest, "1970-01-01 03:20:00 UTC (position 201)"),
             (position, "1970-01-01 02:30:00 UTC (position 151)"),
-            (Moment::Time(60_000 * 50 + 1), "1970-01-01 00:50:00 UTC (position 51)"),
+            (
+                Moment::Time(60_000 * 50 + 1),
+                "1970-01-01 00:50:00 UTC (position 51)",
+            ),
         ] {
-            assert_eq!(end_in_journal(&journal, moment).await.unwrap().to_string(), expected);
-            assert_eq!(end_in_archive(&archive, &contents, moment).await.unwrap().to_string(), expected);
+            assert_eq!(
+                end_in_journal(&journal, moment).await.unwrap().to_string(),
+                expected
+            );
+            assert_eq!(
+                end_in_archive(&archive, &contents, moment)
+                    .await
+                    .unwrap()
+                    .to_string(),
+                expected
+            );
         }
     }
 
@@ -259,7 +361,13 @@ pub mod tests {
         assert_eq!("1970-01-01 00:01:00".parse(), Ok(Moment::Time(60_000)));
         assert_eq!("1970-01-01T00:01:00Z".parse(), Ok(Moment::Time(60_000)));
         assert!(matches!("2 hours ago".parse(), Ok(Moment::Time(time)) if time > 0));
-        for bad in ["yesterday", "today 14", "today 24:00", "tomorrow 14:03", "2026-12-24 14:03+01"] {
+        for bad in [
+            "yesterday",
+            "today 14",
+            "today 24:00",
+            "tomorrow 14:03",
+            "2026-12-24 14:03+01",
+        ] {
             assert!(bad.parse::<Moment>().is_err(), "{bad}");
         }
         let now = humantime::parse_rfc3339("2027-01-01T00:30:00Z").unwrap();
@@ -274,6 +382,10 @@ pub mod tests {
             assert_eq!(Moment::Time(time_ms).to_string(), expected, "{text}");
         }
         assert_eq!(time(60_000), "1970-01-01 00:01:00");
-        assert_eq!(time(u64::MAX), "9999-12-31 23:59:59", "an object's name may have any time");
+        assert_eq!(
+            time(u64::MAX),
+            "9999-12-31 23:59:59",
+            "an object's name may have any time"
+        );
     }
 }

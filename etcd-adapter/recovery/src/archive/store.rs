@@ -9,13 +9,14 @@
 //! recoveries/LINEAGE-GENERATION-KEY            the report of the recovery that began this timeline, as JSON
 //! ```
 //!
-//! An object named `FROM-TO-TIME` is a *part*. It holds runs (batches of consecutive entries) in the form in which the
-//! journal's nodes send them: as length-prefixed `TailRun` messages. Each part is compressed with zstd, and has zstd's
-//! checksum. Numbers in names are padded to 20 digits, so a listing is sorted by position. Because the names include
-//! TIME, a listing is enough to find the parts around a point in time.
+//! An object named `FROM-TO-TIME` is a *part*. It holds runs (batches of consecutive entries) in
+//! the form in which the journal's nodes send them: as length-prefixed `TailRun` messages. Each
+//! part is compressed with zstd, and has zstd's checksum. Numbers in names are padded to 20 digits,
+//! so a listing is sorted by position. Because the names include TIME, a listing is enough to find
+//! the parts around a point in time.
 //!
-//! Objects are written once and never changed. Two programs that archive the same journal write the same entries, but
-//! may split them into different parts, so readers accept parts that overlap.
+//! Objects are written once and never changed. Two programs that archive the same journal write the
+//! same entries, but may split them into different parts, so readers accept parts that overlap.
 //!
 //! With a key, every object is encrypted ([`key`]). Names and sizes are not.
 
@@ -30,7 +31,8 @@ use bytes::{Buf, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{
-    ContentHash, Description, Error, JournalIdentity, Registered, Run, RunReader, TailError, TailStream,
+    ContentHash, Description, Error, JournalIdentity, Registered, Run, RunReader, TailError,
+    TailStream,
 };
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -46,15 +48,16 @@ use crate::archive::key::{self, DecryptError, Key, WrongKey};
 
 const FORMAT: u32 = 1;
 const COMPRESSION_LEVEL: i32 = 3;
-/// A reader decompresses at most this many bytes of a part. The copier's parts are about a fifth of this size.
+/// A reader decompresses at most this many bytes of a part. The copier's parts are about a fifth of
+/// this size.
 const PART_BYTES_MAX: u64 = 256 << 20;
 /// Number of parts that are prefetched while one is being consumed.
 const READ_AHEAD: usize = 2;
 /// Number of `registered` objects (the metadata of checkpoints) that are read concurrently.
 const RECORDS_AT_ONCE: usize = 16;
 
-/// The identity of an archived journal. Each import, restore and recovery has a timeline of its own, because it has a
-/// key of its own.
+/// The identity of an archived journal. Each import, restore and recovery has a timeline of its
+/// own, because it has a key of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {
     pub lineage: Lineage,
@@ -64,13 +67,27 @@ pub struct Timeline {
 
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}-{}-{:016x}", self.lineage.0, self.generation, self.key)
+        write!(
+            f,
+            "{:016x}-{}-{:016x}",
+            self.lineage.0, self.generation, self.key
+        )
     }
 }
 
 impl From<JournalIdentity> for Timeline {
-    fn from(JournalIdentity { key, lineage, generation }: JournalIdentity) -> Timeline {
-        Timeline { lineage, generation, key }
+    fn from(
+        JournalIdentity {
+            key,
+            lineage,
+            generation,
+        }: JournalIdentity,
+    ) -> Timeline {
+        Timeline {
+            lineage,
+            generation,
+            key,
+        }
     }
 }
 
@@ -80,13 +97,21 @@ impl Timeline {
     }
 
     pub fn identity(self) -> JournalIdentity {
-        JournalIdentity { key: self.key, lineage: self.lineage, generation: self.generation }
+        JournalIdentity {
+            key: self.key,
+            lineage: self.lineage,
+            generation: self.generation,
+        }
     }
 
     fn parse(name: &str) -> Option<Timeline> {
         let [lineage, generation, key] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
         let hex = |text| u64::from_str_radix(text, 16).ok();
-        Some(Timeline { lineage: Lineage(hex(lineage)?), generation: generation.parse().ok()?, key: hex(key)? })
+        Some(Timeline {
+            lineage: Lineage(hex(lineage)?),
+            generation: generation.parse().ok()?,
+            key: hex(key)?,
+        })
     }
 }
 
@@ -113,7 +138,8 @@ struct CheckpointRecord {
     registered_ms: u64,
 }
 
-/// One object in the archive. It holds the entries at the positions `[from, to)` of a journal, or of a checkpoint.
+/// One object in the archive. It holds the entries at the positions `[from, to)` of a journal, or
+/// of a checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
     pub from: Position,
@@ -127,7 +153,11 @@ pub struct Part {
 
 impl Part {
     fn parse(object: &ObjectMeta) -> Option<Part> {
-        let numbers = object.location.filename()?.split('-').map(|number| number.parse().ok());
+        let numbers = object
+            .location
+            .filename()?
+            .split('-')
+            .map(|number| number.parse().ok());
         let [from, to, time_ms] = numbers.collect::<Option<Vec<u64>>>()?.try_into().ok()?;
         Some(Part {
             from: Position(from),
@@ -173,40 +203,53 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Opens `s3://BUCKET/PREFIX`, `gs://...`, `az://...` or a directory. Credentials and endpoints come from the
-    /// variables that the providers' own tools use, as in `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT`. The key comes
-    /// from the file that [`key::VARIABLE`] names.
+    /// Opens `s3://BUCKET/PREFIX`, `gs://...`, `az://...` or a directory. Credentials and endpoints
+    /// come from the variables that the providers' own tools use, as in `AWS_ACCESS_KEY_ID` and
+    /// `AWS_ENDPOINT`. The key comes from the file that [`key::VARIABLE`] names.
     ///
-    /// Opening a directory sets the umask of the process, so that only the owner can read the files and directories
-    /// that the process creates. The archive holds all Secrets, and `object_store` has no setting for the mode.
+    /// Opening a directory sets the umask of the process, so that only the owner can read the files
+    /// and directories that the process creates. The archive holds all Secrets, and `object_store`
+    /// has no setting for the mode.
     pub fn open(place: &str) -> anyhow::Result<Archive> {
         let variables = std::env::vars_os();
         Archive::open_with(
             place,
-            variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?))),
+            variables.filter_map(|(name, value)| {
+                Some((name.into_string().ok()?, value.into_string().ok()?))
+            }),
         )
     }
 
     /// Like `open`, but with these variables instead of the process's environment.
-    pub fn open_with(place: &str, variables: impl IntoIterator<Item = (String, String)>) -> anyhow::Result<Archive> {
-        // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an earlier `open` has
-        // installed it already.
+    pub fn open_with(
+        place: &str,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> anyhow::Result<Archive> {
+        // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an
+        // earlier `open` has installed it already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url = match Url::parse(place) {
             Ok(url) => url,
             Err(_) => {
-                let dir = absolute(place).with_context(|| format!("`{place}` is neither a URL nor a directory"))?;
-                Url::from_directory_path(dir).map_err(|()| anyhow!("`{place}` is neither a URL nor a directory"))?
+                let dir = absolute(place)
+                    .with_context(|| format!("`{place}` is neither a URL nor a directory"))?;
+                Url::from_directory_path(dir)
+                    .map_err(|()| anyhow!("`{place}` is neither a URL nor a directory"))?
             }
         };
         let variables = Vec::from_iter(variables);
-        let key_file = variables.iter().find(|(name, file)| name == key::VARIABLE && !file.is_empty());
-        let key = key_file.map(|(_, file)| Key::read(file)).transpose()?.map(Arc::new);
+        let key_file = variables
+            .iter()
+            .find(|(name, file)| name == key::VARIABLE && !file.is_empty());
+        let key = key_file
+            .map(|(_, file)| Key::read(file))
+            .transpose()?
+            .map(Arc::new);
         let opened = object_store::parse_url_opts(&url, variables);
         let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
         let store: Arc<dyn ObjectStore> = match url.scheme() {
-            // Enable fsync, because the copier writes each part only once, so a part that a power failure damaged would
-            // stay damaged.
+            // Enable fsync, because the copier writes each part only once, so a part that a power
+            // failure damaged would stay damaged.
             "file" => {
                 rustix::process::umask(Mode::RWXG | Mode::RWXO);
                 Arc::new(LocalFileSystem::new().with_fsync(true))
@@ -236,21 +279,31 @@ impl Archive {
         self.checkpoints(timeline).join(number(position.0))
     }
 
-    /// The name of an object without the archive's prefix, so that an encrypted archive can be moved.
+    /// The name of an object without the archive's prefix, so that an encrypted archive can be
+    /// moved.
     fn name<'a>(&self, path: &'a Path) -> &'a str {
-        path.as_ref().strip_prefix(self.root.as_ref()).unwrap_or(path.as_ref()).trim_start_matches('/')
+        path.as_ref()
+            .strip_prefix(self.root.as_ref())
+            .unwrap_or(path.as_ref())
+            .trim_start_matches('/')
     }
 
-    /// Every object is read here, and written by [`Archive::put`], so that none escapes the encryption.
+    /// Every object is read here, and written by [`Archive::put`], so that none escapes the
+    /// encryption.
     async fn get(&self, path: &Path) -> Result<Bytes, ReadError> {
         let what = || format!("cannot read {path} from the archive");
         let stored = async { self.store.get(path).await?.bytes().await };
         let stored = stored.await.map_err(|error| match error {
-            object_store::Error::NotFound { .. } => ReadError::Missing(anyhow!(error).context(what())),
+            object_store::Error::NotFound { .. } => {
+                ReadError::Missing(anyhow!(error).context(what()))
+            }
             _ => ReadError::Unavailable(anyhow!(error).context(what())),
         })?;
         key::decrypt(self.key.as_deref(), self.name(path), stored).map_err(|error| match error {
-            DecryptError::WrongKey(why) => ReadError::WrongKey { path: path.clone(), why },
+            DecryptError::WrongKey(why) => ReadError::WrongKey {
+                path: path.clone(),
+                why,
+            },
             DecryptError::Changed => ReadError::Damaged(anyhow!(error).context(what())),
         })
     }
@@ -260,17 +313,24 @@ impl Archive {
             let stored = key::encrypt(self.key.as_deref(), self.name(path), payload)?;
             anyhow::Ok(self.store.put(path, PutPayload::from(stored)).await?)
         };
-        written.await.map(drop).with_context(|| format!("cannot write {path} to the archive"))
+        written
+            .await
+            .map(drop)
+            .with_context(|| format!("cannot write {path} to the archive"))
     }
 
-    /// All timelines, each with the metadata of its journal if that can be read. A timeline that was partly deleted
-    /// must not make the others unusable. It is still listed, so that a restore never takes an older one in its place.
+    /// All timelines, each with the metadata of its journal if that can be read. A timeline that
+    /// was partly deleted must not make the others unusable. It is still listed, so that a restore
+    /// never takes an older one in its place.
     ///
-    /// Fails with [`ReadError::WrongKey`] if the key suits no record. Readers and the copier begin here, so the copier
-    /// never takes the archive of another key for an empty one, and never mixes two keys in it.
+    /// Fails with [`ReadError::WrongKey`] if the key suits no record. Readers and the copier begin
+    /// here, so the copier never takes the archive of another key for an empty one, and never mixes
+    /// two keys in it.
     pub async fn timelines(&self) -> Result<Vec<(Timeline, Option<JournalRecord>)>, ReadError> {
         let listed = self.store.list_with_delimiter(Some(&self.root)).await;
-        let listed = listed.context("cannot list the archive").map_err(ReadError::Unavailable)?;
+        let listed = listed
+            .context("cannot list the archive")
+            .map_err(ReadError::Unavailable)?;
         let mut timelines = Vec::new();
         let mut wrong_key = None;
         for directory in listed.common_prefixes {
@@ -288,7 +348,9 @@ impl Archive {
                 timelines.push((timeline, record));
             }
         }
-        if let Some(error) = wrong_key.filter(|_| timelines.iter().all(|(_, record)| record.is_none())) {
+        if let Some(error) =
+            wrong_key.filter(|_| timelines.iter().all(|(_, record)| record.is_none()))
+        {
             return Err(error);
         }
         timelines.sort_by_key(|(timeline, _)| *timeline);
@@ -312,18 +374,30 @@ impl Archive {
             id: journal.id.0,
             replaces: journal.replaces.iter().map(|lineage| lineage.0).collect(),
         })?;
-        self.put(&self.directory(timeline).join("journal"), record).await?;
+        self.put(&self.directory(timeline).join("journal"), record)
+            .await?;
         Ok(timeline)
     }
 
-    /// A report lies outside its timeline's directory, because it is written before that journal is published. The
-    /// directory of a journal that never existed would hide the timeline before it.
+    /// A report lies outside its timeline's directory, because it is written before that journal is
+    /// published. The directory of a journal that never existed would hide the timeline before it.
     fn report_path(&self, timeline: Timeline) -> Path {
-        self.root.clone().join("recoveries").join(timeline.to_string())
+        self.root
+            .clone()
+            .join("recoveries")
+            .join(timeline.to_string())
     }
 
-    pub async fn keep_report(&self, timeline: Timeline, report: &ReportRecord) -> anyhow::Result<()> {
-        self.put(&self.report_path(timeline), serde_json::to_vec_pretty(report)?).await
+    pub async fn keep_report(
+        &self,
+        timeline: Timeline,
+        report: &ReportRecord,
+    ) -> anyhow::Result<()> {
+        self.put(
+            &self.report_path(timeline),
+            serde_json::to_vec_pretty(report)?,
+        )
+        .await
     }
 
     /// The report of the recovery that began this timeline. `None` if it began in another way.
@@ -335,23 +409,36 @@ impl Archive {
         };
         // A malformed report counts as lossy, because damage must not hide a loss.
         let malformed = |_| {
-            let lines = String::from_utf8_lossy(&stored).lines().map(str::to_owned).collect();
-            ReportRecord { is_lossy: true, lines }
+            let lines = String::from_utf8_lossy(&stored)
+                .lines()
+                .map(str::to_owned)
+                .collect();
+            ReportRecord {
+                is_lossy: true,
+                lines,
+            }
         };
-        Ok(Some(serde_json::from_slice(&stored).unwrap_or_else(malformed)))
+        Ok(Some(
+            serde_json::from_slice(&stored).unwrap_or_else(malformed),
+        ))
     }
 
     /// Lists the archived entries and checkpoints of a timeline.
     pub async fn contents(&self, timeline: Timeline) -> anyhow::Result<Contents> {
         let parts = self.parts(&self.entries(timeline)).await?;
-        let directories = self.store.list_with_delimiter(Some(&self.checkpoints(timeline))).await?.common_prefixes;
+        let directories = self
+            .store
+            .list_with_delimiter(Some(&self.checkpoints(timeline)))
+            .await?
+            .common_prefixes;
         let records = stream::iter(directories).map(|directory| async move {
             let position = directory.filename().and_then(|name| name.parse().ok()).map(Position);
             let position = position.with_context(|| format!("{directory} is not a checkpoint directory"))?;
             let read = self.get(&directory.clone().join("registered")).await;
             match read.and_then(|record| read_record(position, &record).map_err(ReadError::Damaged)) {
                 Ok(checkpoint) => Ok(Some(checkpoint)),
-                // `registered` is written last, so the checkpoint is still being copied, or its copy was abandoned.
+                // `registered` is written last, so the checkpoint is still being copied, or its
+                // copy was abandoned.
                 Err(ReadError::Missing(_)) => Ok(None),
                 Err(ReadError::Unavailable(error)) => Err(error),
                 // Skip a damaged record, because a restore can use the other checkpoints.
@@ -361,7 +448,10 @@ impl Archive {
                 }
             }
         });
-        let records: Vec<Option<Registered>> = records.buffer_unordered(RECORDS_AT_ONCE).try_collect().await?;
+        let records: Vec<Option<Registered>> = records
+            .buffer_unordered(RECORDS_AT_ONCE)
+            .try_collect()
+            .await?;
         let mut checkpoints: Vec<Registered> = records.into_iter().flatten().collect();
         checkpoints.sort_by_key(|checkpoint| checkpoint.position);
         Ok(Contents { checkpoints, parts })
@@ -369,16 +459,34 @@ impl Archive {
 
     /// Records a checkpoint whose pieces are all archived.
     pub async fn register(&self, timeline: Timeline, checkpoint: Registered) -> anyhow::Result<()> {
-        let Registered { position, end, bytes, hash, registered_ms, .. } = checkpoint;
-        let record = CheckpointRecord { end: end.0, bytes, hash: hash.to_string(), registered_ms };
+        let Registered {
+            position,
+            end,
+            bytes,
+            hash,
+            registered_ms,
+            ..
+        } = checkpoint;
+        let record = CheckpointRecord {
+            end: end.0,
+            bytes,
+            hash: hash.to_string(),
+            registered_ms,
+        };
         let path = self.checkpoint(timeline, position).join("registered");
         self.put(&path, serde_json::to_vec(&record)?).await
     }
 
     /// The parts in a directory, in order.
     pub async fn parts(&self, directory: &Path) -> anyhow::Result<Vec<Part>> {
-        let objects = self.store.list(Some(directory)).try_filter_map(|object| async move { Ok(Part::parse(&object)) });
-        let mut parts: Vec<Part> = objects.try_collect().await.context("cannot list the archive")?;
+        let objects = self
+            .store
+            .list(Some(directory))
+            .try_filter_map(|object| async move { Ok(Part::parse(&object)) });
+        let mut parts: Vec<Part> = objects
+            .try_collect()
+            .await
+            .context("cannot list the archive")?;
         parts.sort_by_key(|part| (part.from, part.to));
         Ok(parts)
     }
@@ -388,16 +496,27 @@ impl Archive {
         let from = runs.first().map(|run| run.from);
         let to = runs.last().map(|run| run.to);
         let (from, to) = from.zip(to).context("a part must have at least one run")?;
-        let times = runs.iter().flat_map(|run| &run.entries).map(|entry| entry.time_ms);
+        let times = runs
+            .iter()
+            .flat_map(|run| &run.entries)
+            .map(|entry| entry.time_ms);
         let time_ms = times.max().unwrap_or_default();
-        let plain: Vec<u8> =
-            runs.into_iter().flat_map(|run| TailRun::from(run).encode_length_delimited_to_vec()).collect();
+        let plain: Vec<u8> = runs
+            .into_iter()
+            .flat_map(|run| TailRun::from(run).encode_length_delimited_to_vec())
+            .collect();
         let compressed = compress(&plain)?;
         let name = [from.0, to.0, time_ms].map(number).join("-");
         let path = directory.clone().join(name);
         let bytes = compressed.len() as u64;
         self.put(&path, compressed).await?;
-        Ok(Part { from, to, time_ms, bytes, path })
+        Ok(Part {
+            from,
+            to,
+            time_ms,
+            bytes,
+            path,
+        })
     }
 
     /// Reads a part, and checks that it is complete and undamaged.
@@ -406,8 +525,8 @@ impl Archive {
         read_part(part, &compressed).map_err(ReadError::Damaged)
     }
 
-    /// Streams the runs in a directory, starting at `from`. Ends after the last part. A damaged part is reported as a
-    /// gap.
+    /// Streams the runs in a directory, starting at `from`. Ends after the last part. A damaged
+    /// part is reported as a gap.
     pub fn runs(&self, directory: Path, from: Position) -> TailStream {
         let archive = self.clone();
         let opened = async move {
@@ -415,37 +534,62 @@ impl Archive {
             let parts: Vec<Part> = parts.into_iter().filter(|part| part.to > from).collect();
             let read = move |part: Part| {
                 let archive = archive.clone();
-                async move { archive.read(&part).await.map_err(|error| read_error(&part, error)) }
+                async move {
+                    archive
+                        .read(&part)
+                        .await
+                        .map_err(|error| read_error(&part, error))
+                }
             };
             let parts = stream::iter(parts).map(read).buffered(READ_AHEAD).boxed();
-            let reading = PartReader { parts, runs: VecDeque::new(), next: from, mark: None };
+            let reading = PartReader {
+                parts,
+                runs: VecDeque::new(),
+                next: from,
+                mark: None,
+            };
             Ok::<_, TailError>(stream::try_unfold(reading, PartReader::next))
         };
         stream::once(opened).try_flatten().boxed()
     }
 
     /// Deletes the objects that are needed only for moments before the checkpoint at `position`.
-    pub async fn delete_before(&self, timeline: Timeline, position: Position) -> anyhow::Result<usize> {
+    pub async fn delete_before(
+        &self,
+        timeline: Timeline,
+        position: Position,
+    ) -> anyhow::Result<usize> {
         let parts = self.parts(&self.entries(timeline)).await?;
-        let old = parts.into_iter().filter(|part| part.to <= position).map(|part| part.path);
+        let old = parts
+            .into_iter()
+            .filter(|part| part.to <= position)
+            .map(|part| part.path);
         let mut paths: BTreeSet<Path> = old.collect();
         let mut objects = self.store.list(Some(&self.checkpoints(timeline)));
         while let Some(object) = objects.try_next().await? {
             let names: Vec<_> = object.location.parts().rev().take(2).collect();
-            let checkpoint = names.get(1).and_then(|name| name.as_ref().parse().ok()).map(Position);
+            let checkpoint = names
+                .get(1)
+                .and_then(|name| name.as_ref().parse().ok())
+                .map(Position);
             if checkpoint.is_some_and(|checkpoint| checkpoint < position) {
                 paths.insert(object.location);
             }
         }
         let deleted = paths.len();
-        let deleting = self.store.delete_stream(stream::iter(paths).map(Ok).boxed());
-        deleting.try_for_each(|_| async { Ok(()) }).await.context("cannot delete from the archive")?;
+        let deleting = self
+            .store
+            .delete_stream(stream::iter(paths).map(Ok).boxed());
+        deleting
+            .try_for_each(|_| async { Ok(()) })
+            .await
+            .context("cannot delete from the archive")?;
         Ok(deleted)
     }
 }
 
-/// Compresses a part. Enables zstd's checksum, because an entry's own checksum leaves out some fields, such as the
-/// entry's time.
+/// Compresses a part. Enables zstd's checksum, because an entry's own checksum leaves out some
+/// fields, such as the entry's time.
 fn compress(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
@@ -461,8 +605,9 @@ fn unavailable(error: anyhow::Error) -> TailError {
     Error::Unavailable(format!("{error:#}")).into()
 }
 
-/// Classifies a failure to read a part. An error of the object store may be temporary, so the reader can retry. Any
-/// other error means that the part is damaged and its entries are lost, so it is reported as a gap.
+/// Classifies a failure to read a part. An error of the object store may be temporary, so the
+/// reader can retry. Any other error means that the part is damaged and its entries are lost, so it
+/// is reported as a gap.
 fn read_error(part: &Part, error: ReadError) -> TailError {
     match error {
         ReadError::Missing(error) | ReadError::Unavailable(error) => unavailable(error),
@@ -477,7 +622,10 @@ fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<Run>> {
     let damaged = || format!("{} is damaged", part.path);
     let mut plain = Vec::new();
     let decoder = zstd::Decoder::new(compressed)?;
-    decoder.take(PART_BYTES_MAX).read_to_end(&mut plain).with_context(damaged)?;
+    decoder
+        .take(PART_BYTES_MAX)
+        .read_to_end(&mut plain)
+        .with_context(damaged)?;
     let mut plain = Bytes::from(plain);
     let mut reader = RunReader::new(part.from);
     let mut runs = Vec::new();
@@ -491,14 +639,30 @@ fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<Run>> {
 
 fn read_journal_record(path: &Path, record: &[u8]) -> anyhow::Result<JournalRecord> {
     let record: JournalRecord = serde_json::from_slice(record)?;
-    ensure!(record.format <= FORMAT, "{path} is of format {}, which this program does not know", record.format);
+    ensure!(
+        record.format <= FORMAT,
+        "{path} is of format {}, which this program does not know",
+        record.format
+    );
     Ok(record)
 }
 
 fn read_record(position: Position, record: &[u8]) -> anyhow::Result<Registered> {
-    let CheckpointRecord { end, bytes, hash, registered_ms } = serde_json::from_slice(record)?;
+    let CheckpointRecord {
+        end,
+        bytes,
+        hash,
+        registered_ms,
+    } = serde_json::from_slice(record)?;
     let hash = ContentHash(u128::from_str_radix(&hash, 16)?);
-    Ok(Registered { position, end: Position(end), bytes, hash, registered_ms, tail_bytes: 0 })
+    Ok(Registered {
+        position,
+        end: Position(end),
+        bytes,
+        hash,
+        registered_ms,
+        tail_bytes: 0,
+    })
 }
 
 struct PartReader {
@@ -519,12 +683,19 @@ impl PartReader {
                 }
                 continue;
             };
-            // Two archivers may each have written one side of a fork. A reader must not cross from one to the other.
-            if self.mark.zip(run.mark).is_some_and(|(last, mark)| last.contradicts(&mark)) && run.to > self.next {
+            // Two archivers may each have written one side of a fork. A reader must not cross from
+            // one to the other.
+            if self
+                .mark
+                .zip(run.mark)
+                .is_some_and(|(last, mark)| last.contradicts(&mark))
+                && run.to > self.next
+            {
                 tracing::error!(position = %self.next, "the archive holds two histories, and is read only up to here");
                 return Err(TailError::Gap { start: run.to });
             }
-            // Skip a run whose positions were all returned already, which happens because parts may overlap.
+            // Skip a run whose positions were all returned already, which happens because parts may
+            // overlap.
             if run.to <= self.next {
                 continue;
             }
@@ -560,24 +731,36 @@ pub struct Contents {
 impl Contents {
     /// The first position at or after `from` that no part covers.
     pub fn end_from(&self, from: Position) -> Position {
-        let follow = |next: Position, part: &Part| if part.from <= next { next.max(part.to) } else { next };
+        let follow = |next: Position, part: &Part| {
+            if part.from <= next {
+                next.max(part.to)
+            } else {
+                next
+            }
+        };
         self.parts.iter().fold(from, follow)
     }
 
-    /// The *bases*, which are the positions after which a replay can begin: the positions of the checkpoints. If the
-    /// archive has the journal's first entry, a replay can also begin with an empty state; the base for that is
-    /// [`Position::NONE`].
+    /// The *bases*, which are the positions after which a replay can begin: the positions of the
+    /// checkpoints. If the archive has the journal's first entry, a replay can also begin with an
+    /// empty state; the base for that is [`Position::NONE`].
     fn bases(&self) -> impl DoubleEndedIterator<Item = Position> {
-        let is_whole = self.parts.first().is_some_and(|part| part.from <= Position(1));
-        is_whole
-            .then_some(Position::NONE)
-            .into_iter()
-            .chain(self.checkpoints.iter().map(|checkpoint| checkpoint.position))
+        let is_whole = self
+            .parts
+            .first()
+            .is_some_and(|part| part.from <= Position(1));
+        is_whole.then_some(Position::NONE).into_iter().chain(
+            self.checkpoints
+                .iter()
+                .map(|checkpoint| checkpoint.position),
+        )
     }
 
-    /// The bases from which a replay can reach `until`, because the archive has all entries in between. Oldest first.
+    /// The bases from which a replay can reach `until`, because the archive has all entries in
+    /// between. Oldest first.
     pub fn bases_before(&self, until: Position) -> impl DoubleEndedIterator<Item = Position> {
-        self.bases().filter(move |base| *base < until && self.end_from(base.next()) >= until)
+        self.bases()
+            .filter(move |base| *base < until && self.end_from(base.next()) >= until)
     }
 
     /// The end of the newest part.
@@ -585,8 +768,8 @@ impl Contents {
         self.parts.iter().map(|part| part.to).max()
     }
 
-    /// The parts that have entries, and therefore a timestamp. They are in journal order, so the last part is the
-    /// newest, even if a fast clock gave some other part a higher timestamp.
+    /// The parts that have entries, and therefore a timestamp. They are in journal order, so the
+    /// last part is the newest, even if a fast clock gave some other part a higher timestamp.
     pub fn timed_parts(&self) -> impl DoubleEndedIterator<Item = &Part> {
         self.parts.iter().filter(|part| part.time_ms > 0)
     }
@@ -594,17 +777,34 @@ impl Contents {
     pub fn stretches(&self) -> Vec<Stretch> {
         let mut stretches = Vec::new();
         let mut last = Position::NONE;
-        for base in self.bases().filter(|base| self.end_from(base.next()) > base.next()) {
+        for base in self
+            .bases()
+            .filter(|base| self.end_from(base.next()) > base.next())
+        {
             if base < last {
                 continue;
             }
             let end = self.end_from(base.next());
-            let parts = || self.timed_parts().filter(|part| part.to > base.next() && part.to <= end);
-            let checkpoints = || self.checkpoints.iter().filter(|it| (base..end).contains(&it.position));
-            let begins = checkpoints().find(|it| it.position == base).map(|it| it.registered_ms);
+            let parts = || {
+                self.timed_parts()
+                    .filter(|part| part.to > base.next() && part.to <= end)
+            };
+            let checkpoints = || {
+                self.checkpoints
+                    .iter()
+                    .filter(|it| (base..end).contains(&it.position))
+            };
+            let begins = checkpoints()
+                .find(|it| it.position == base)
+                .map(|it| it.registered_ms);
             stretches.push(Stretch {
-                from_ms: begins.or(parts().next().map(|part| part.time_ms)).unwrap_or_default(),
-                to_ms: parts().next_back().map(|part| part.time_ms).unwrap_or_default(),
+                from_ms: begins
+                    .or(parts().next().map(|part| part.time_ms))
+                    .unwrap_or_default(),
+                to_ms: parts()
+                    .next_back()
+                    .map(|part| part.time_ms)
+                    .unwrap_or_default(),
                 checkpoints: checkpoints().count(),
                 bytes: parts().map(|part| part.bytes).sum(),
             });
@@ -622,22 +822,46 @@ mod tests {
 
     use super::*;
 
-    const TIMELINE: Timeline = Timeline { lineage: Lineage(7), generation: 1, key: 9 };
+    const TIMELINE: Timeline = Timeline {
+        lineage: Lineage(7),
+        generation: 1,
+        key: 9,
+    };
 
     fn run(from: u64, to: u64) -> Run {
         let entry = |position: u64| {
             let Entry { payload, crc, .. } = Entry::new(position.to_string());
-            TailEntry { position: Position(position), payload, crc, time_ms: 1000 * position, writer: "a".into() }
+            TailEntry {
+                position: Position(position),
+                payload,
+                crc,
+                time_ms: 1000 * position,
+                writer: "a".into(),
+            }
         };
         let watermark = Position(to);
         let entries = (from..to).step_by(2).map(entry).collect();
-        Run { from: Position(from), to: Position(to), entries, watermark, term: 3, mark: None }
+        Run {
+            from: Position(from),
+            to: Position(to),
+            entries,
+            watermark,
+            term: 3,
+            mark: None,
+        }
     }
 
     fn checkpoint(position: u64) -> Registered {
         let registered_ms = 1000 * position;
         let hash = ContentHash(u128::from(position));
-        Registered { position: Position(position), end: Position(9), bytes: 1, hash, registered_ms, tail_bytes: 0 }
+        Registered {
+            position: Position(position),
+            end: Position(9),
+            bytes: 1,
+            hash,
+            registered_ms,
+            tail_bytes: 0,
+        }
     }
 
     async fn archive(parts: &[(u64, u64)], checkpoints: &[u64]) -> Archive {
@@ -645,10 +869,16 @@ mod tests {
         for (from, to) in parts {
             let middle = from + (to - from) / 2;
             let runs = vec![run(*from, middle), run(middle, *to)];
-            archive.write(&archive.entries(TIMELINE), runs).await.unwrap();
+            archive
+                .write(&archive.entries(TIMELINE), runs)
+                .await
+                .unwrap();
         }
         for position in checkpoints {
-            archive.register(TIMELINE, checkpoint(*position)).await.unwrap();
+            archive
+                .register(TIMELINE, checkpoint(*position))
+                .await
+                .unwrap();
         }
         archive
     }
@@ -656,17 +886,35 @@ mod tests {
     #[tokio::test]
     async fn overlapping_parts_read_as_one_journal() {
         let archive = archive(&[(10, 20), (14, 30), (15, 18), (30, 34)], &[]).await;
-        let runs: Vec<Run> = archive.runs(archive.entries(TIMELINE), Position(12)).try_collect().await.unwrap();
-        assert_eq!((runs[0].from, runs.last().unwrap().to), (Position(12), Position(34)));
+        let runs: Vec<Run> = archive
+            .runs(archive.entries(TIMELINE), Position(12))
+            .try_collect()
+            .await
+            .unwrap();
+        assert_eq!(
+            (runs[0].from, runs.last().unwrap().to),
+            (Position(12), Position(34))
+        );
         assert!(runs.windows(2).all(|pair| pair[0].to == pair[1].from));
-        let positions: Vec<u64> = runs.iter().flat_map(|run| &run.entries).map(|entry| entry.position.0).collect();
-        assert!(positions.is_sorted() && positions.first() == Some(&12), "{positions:?}");
+        let positions: Vec<u64> = runs
+            .iter()
+            .flat_map(|run| &run.entries)
+            .map(|entry| entry.position.0)
+            .collect();
+        assert!(
+            positions.is_sorted() && positions.first() == Some(&12),
+            "{positions:?}"
+        );
     }
 
     #[tokio::test]
     async fn no_damaged_byte_of_a_part_changes_what_is_read() {
         let archive = archive(&[(10, 20)], &[]).await;
-        let part = archive.parts(&archive.entries(TIMELINE)).await.unwrap().remove(0);
+        let part = archive
+            .parts(&archive.entries(TIMELINE))
+            .await
+            .unwrap()
+            .remove(0);
         let whole = archive.get(&part.path).await.unwrap();
         let runs = archive.read(&part).await.unwrap();
         let mut reported = 0;
@@ -686,50 +934,91 @@ mod tests {
     async fn a_restore_needs_a_checkpoint_and_all_entries_after_it() {
         let archive = archive(&[(10, 20), (20, 30), (40, 60)], &[12, 25, 45]).await;
         let contents = archive.contents(TIMELINE).await.unwrap();
-        let base = |until| contents.bases_before(Position(until)).next_back().map(|base| base.0);
+        let base = |until| {
+            contents
+                .bases_before(Position(until))
+                .next_back()
+                .map(|base| base.0)
+        };
         assert_eq!(
             [base(11), base(13), base(30), base(31), base(45), base(60)],
             [None, Some(12), Some(25), None, None, Some(45)]
         );
         let stretches = contents.stretches();
-        let moments: Vec<_> = stretches.iter().map(|it| (it.from_ms, it.to_ms, it.checkpoints)).collect();
+        let moments: Vec<_> = stretches
+            .iter()
+            .map(|it| (it.from_ms, it.to_ms, it.checkpoints))
+            .collect();
         assert_eq!(moments, [(12_000, 29_000, 2), (45_000, 58_000, 1)]);
-        assert!(archive.runs(archive.entries(TIMELINE), Position(12)).try_collect::<Vec<_>>().await.is_err(), "a gap");
+        assert!(
+            archive
+                .runs(archive.entries(TIMELINE), Position(12))
+                .try_collect::<Vec<_>>()
+                .await
+                .is_err(),
+            "a gap"
+        );
     }
 
     #[tokio::test]
     async fn a_damaged_record_hides_no_other_checkpoint() {
         let archive = archive(&[(10, 30)], &[12, 25]).await;
-        let record = archive.checkpoint(TIMELINE, Position(25)).join("registered");
+        let record = archive
+            .checkpoint(TIMELINE, Position(25))
+            .join("registered");
         archive.put(&record, Vec::new()).await.unwrap();
-        assert_eq!(archive.contents(TIMELINE).await.unwrap().checkpoints, [checkpoint(12)]);
+        assert_eq!(
+            archive.contents(TIMELINE).await.unwrap().checkpoints,
+            [checkpoint(12)]
+        );
     }
 
     #[tokio::test]
     async fn a_timeline_without_its_record_hides_no_other_timeline() {
         let archive = archive(&[(10, 30)], &[]).await;
-        let whole = archive.begin(&MemoryJournal::new("whole").describe().await.unwrap()).await.unwrap();
+        let whole = archive
+            .begin(&MemoryJournal::new("whole").describe().await.unwrap())
+            .await
+            .unwrap();
         let timelines = archive.timelines().await.unwrap().into_iter();
-        let names: BTreeSet<_> = timelines.map(|(timeline, record)| (timeline, record.map(|it| it.name))).collect();
-        assert_eq!(names, [(TIMELINE, None), (whole, Some("whole".to_owned()))].into());
+        let names: BTreeSet<_> = timelines
+            .map(|(timeline, record)| (timeline, record.map(|it| it.name)))
+            .collect();
+        assert_eq!(
+            names,
+            [(TIMELINE, None), (whole, Some("whole".to_owned()))].into()
+        );
     }
 
     #[tokio::test]
     async fn a_report_keeps_its_verdict_and_damage_counts_as_a_loss() {
         let archive = archive(&[], &[]).await;
         assert_eq!(archive.report(TIMELINE).await.unwrap(), None);
-        let report = ReportRecord { is_lossy: false, lines: vec!["any text".into()] };
+        let report = ReportRecord {
+            is_lossy: false,
+            lines: vec!["any text".into()],
+        };
         archive.keep_report(TIMELINE, &report).await.unwrap();
         assert_eq!(archive.report(TIMELINE).await.unwrap(), Some(report));
-        archive.put(&archive.report_path(TIMELINE), b"{".to_vec()).await.unwrap();
+        archive
+            .put(&archive.report_path(TIMELINE), b"{".to_vec())
+            .await
+            .unwrap();
         assert!(archive.report(TIMELINE).await.unwrap().unwrap().is_lossy);
     }
 
     /// Opens the archive in `dir/archive` with a key of equal bytes, or without a key.
     fn open_in(dir: &std::path::Path, archive: &str, key: Option<char>) -> Archive {
         let variable = key.map(|letter| {
-            std::fs::write(dir.join("key"), format!("{}A=", letter.to_string().repeat(42))).unwrap();
-            (key::VARIABLE.to_owned(), dir.join("key").display().to_string())
+            std::fs::write(
+                dir.join("key"),
+                format!("{}A=", letter.to_string().repeat(42)),
+            )
+            .unwrap();
+            (
+                key::VARIABLE.to_owned(),
+                dir.join("key").display().to_string(),
+            )
         });
         Archive::open_with(dir.join(archive).to_str().unwrap(), variable).unwrap()
     }
@@ -738,8 +1027,14 @@ mod tests {
     async fn an_archive_opens_only_with_its_own_key_also_after_a_move() {
         let dir = tempfile::tempdir().unwrap();
         let journal = MemoryJournal::new("a").describe().await.unwrap();
-        open_in(dir.path(), "plain", None).begin(&journal).await.unwrap();
-        open_in(dir.path(), "first", Some('a')).begin(&journal).await.unwrap();
+        open_in(dir.path(), "plain", None)
+            .begin(&journal)
+            .await
+            .unwrap();
+        open_in(dir.path(), "first", Some('a'))
+            .begin(&journal)
+            .await
+            .unwrap();
         std::fs::rename(dir.path().join("first"), dir.path().join("moved")).unwrap();
         let timelines = async |archive, key| open_in(dir.path(), archive, key).timelines().await;
         assert!(timelines("moved", Some('a')).await.unwrap()[0].1.is_some());
@@ -749,7 +1044,10 @@ mod tests {
             ("plain", Some('a'), WrongKey::Unused),
         ] {
             let error = timelines(archive, key).await.unwrap_err();
-            assert!(matches!(&error, ReadError::WrongKey { why, .. } if *why == wrong), "{error:#}");
+            assert!(
+                matches!(&error, ReadError::WrongKey { why, .. } if *why == wrong),
+                "{error:#}"
+            );
         }
     }
 
@@ -758,17 +1056,41 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let archive = open_in(dir.path(), "archive", Some('a'));
         let forger = open_in(dir.path(), "archive", None);
-        let part = archive.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
-        let other = archive.write(&archive.checkpoint(TIMELINE, Position(3)), vec![run(1, 5)]).await.unwrap();
-        assert_eq!(archive.read(&part).await.unwrap(), archive.read(&other).await.unwrap());
+        let part = archive
+            .write(&archive.entries(TIMELINE), vec![run(1, 5)])
+            .await
+            .unwrap();
+        let other = archive
+            .write(&archive.checkpoint(TIMELINE, Position(3)), vec![run(1, 5)])
+            .await
+            .unwrap();
+        assert_eq!(
+            archive.read(&part).await.unwrap(),
+            archive.read(&other).await.unwrap()
+        );
         archive.store.copy(&other.path, &part.path).await.unwrap();
-        assert!(format!("{:#}", archive.read(&part).await.unwrap_err()).contains("exchanged for another object"));
+        assert!(
+            format!("{:#}", archive.read(&part).await.unwrap_err())
+                .contains("exchanged for another object")
+        );
 
-        forger.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
-        assert!(matches!(archive.read(&part).await, Err(ReadError::WrongKey { why: WrongKey::Unused, .. })));
+        forger
+            .write(&archive.entries(TIMELINE), vec![run(1, 5)])
+            .await
+            .unwrap();
+        assert!(matches!(
+            archive.read(&part).await,
+            Err(ReadError::WrongKey {
+                why: WrongKey::Unused,
+                ..
+            })
+        ));
         archive.register(TIMELINE, checkpoint(3)).await.unwrap();
         forger.register(TIMELINE, checkpoint(4)).await.unwrap();
-        assert_eq!(archive.contents(TIMELINE).await.unwrap().checkpoints, [checkpoint(3)]);
+        assert_eq!(
+            archive.contents(TIMELINE).await.unwrap().checkpoints,
+            [checkpoint(3)]
+        );
     }
 
     #[tokio::test]
@@ -776,19 +1098,32 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("archive");
         let archive = Archive::open(root.to_str().unwrap()).unwrap();
-        let part = archive.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
+        let part = archive
+            .write(&archive.entries(TIMELINE), vec![run(1, 5)])
+            .await
+            .unwrap();
         let file = std::path::Path::new("/").join(part.path.as_ref());
         let created = file.ancestors().take_while(|path| path.starts_with(&root));
-        let modes: Vec<u32> = created.map(|path| path.metadata().unwrap().mode() & 0o777).collect();
+        let modes: Vec<u32> = created
+            .map(|path| path.metadata().unwrap().mode() & 0o777)
+            .collect();
         assert_eq!(modes, [0o600, 0o700, 0o700, 0o700]);
     }
 
     #[tokio::test]
     async fn deleting_old_objects_keeps_every_later_moment() {
         let archive = archive(&[(10, 20), (20, 30), (30, 40)], &[12, 25, 35]).await;
-        assert_eq!(archive.delete_before(TIMELINE, Position(25)).await.unwrap(), 2);
+        assert_eq!(
+            archive.delete_before(TIMELINE, Position(25)).await.unwrap(),
+            2
+        );
         let contents = archive.contents(TIMELINE).await.unwrap();
-        let bases = |until| contents.bases_before(Position(until)).map(|base| base.0).collect::<Vec<_>>();
+        let bases = |until| {
+            contents
+                .bases_before(Position(until))
+                .map(|base| base.0)
+                .collect::<Vec<_>>()
+        };
         assert_eq!((bases(26), bases(40)), (vec![25], vec![25, 35]));
         assert_eq!(contents.checkpoints, [checkpoint(25), checkpoint(35)]);
     }

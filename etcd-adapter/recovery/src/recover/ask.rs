@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use journal_client::transport::check_address;
 use journal_client::{
-    Description, Error, JournalIdentity, NodeStatus, ReadJournal, Reason, RemoteJournal, RetiredJournal,
+    Description, Error, JournalIdentity, NodeStatus, ReadJournal, Reason, RemoteJournal,
+    RetiredJournal,
 };
 use proto::Lineage;
 use proto::journal::Fork;
@@ -45,26 +46,45 @@ impl Seen {
     pub fn expect(&mut self, known: &BTreeMap<String, String>) {
         for (name, address) in known {
             if self.expected.len() < EXPECTED_MAX {
-                self.expected.entry(name.clone()).or_insert_with(|| address.clone());
+                self.expected
+                    .entry(name.clone())
+                    .or_insert_with(|| address.clone());
             }
         }
     }
 }
 
 impl Recoverer {
-    /// The latest journal of the name, if a majority confirms its tail. This needs only the right to read it.
-    pub(super) async fn serving(&self, may_work: impl Fn(&str) -> bool) -> Option<(RemoteJournal, Description)> {
+    /// The latest journal of the name, if a majority confirms its tail. This needs only the right
+    /// to read it.
+    pub(super) async fn serving(
+        &self,
+        may_work: impl Fn(&str) -> bool,
+    ) -> Option<(RemoteJournal, Description)> {
         let (journal, description) = self.cluster.latest(&self.name, None).await.ok()?;
         if !may_work(&description.cluster_id) {
             return None;
         }
-        let tail = timeout(self.timeout, journal.check_tail()).await.ok()?.ok()?;
-        Some((journal, Description { start: tail.start, tail: tail.tail, ..description }))
+        let tail = timeout(self.timeout, journal.check_tail())
+            .await
+            .ok()?
+            .ok()?;
+        Some((
+            journal,
+            Description {
+                start: tail.start,
+                tail: tail.tail,
+                ..description
+            },
+        ))
     }
 
     pub(super) async fn survey(&self, seen: &mut Seen, mode: Mode) -> Result<Survey, Blocked> {
-        let mut survey =
-            Survey { archive: self.archived(seen).await, named: self.adapters.clone(), ..Survey::default() };
+        let mut survey = Survey {
+            archive: self.archived(seen).await,
+            named: self.adapters.clone(),
+            ..Survey::default()
+        };
         for given in &self.given {
             if let Held::State(state) = &given.held {
                 seen.expect(&state.0.known);
@@ -75,10 +95,16 @@ impl Recoverer {
             self.ask_adapters(&mut survey, seen).await;
         }
         // Ask the nodes last, because a silent adapter takes long, and the evidence must be fresh.
-        survey.nodes = journal_client::Survey { gone: self.gone.clone(), ..self.cluster.admin().survey().await };
-        let serving = self.serving(|cluster| works(&survey, cluster) || self.has_voters(&survey, cluster)).await;
+        survey.nodes = journal_client::Survey {
+            gone: self.gone.clone(),
+            ..self.cluster.admin().survey().await
+        };
+        let serving = self
+            .serving(|cluster| works(&survey, cluster) || self.has_voters(&survey, cluster))
+            .await;
         survey.serving = serving.as_ref().map(|(_, description)| description.clone());
-        // The forks of one journal say nothing about its replacement, which another instance may have published.
+        // The forks of one journal say nothing about its replacement, which another instance may
+        // have published.
         if let Some(journal) = survey.serving.as_ref().map(Description::identity)
             && seen.serving.replace(journal) != Some(journal)
         {
@@ -91,49 +117,101 @@ impl Recoverer {
         Ok(survey)
     }
 
-    /// Compares the copies with the working journal, or with a closed one, or else the logs with each other. A
-    /// comparison that fails proves nothing.
-    async fn find_forks(&self, serving: Option<(RemoteJournal, Description)>, survey: &Survey, seen: &mut Seen) {
-        let differing =
-            |compared: anyhow::Result<Vec<Compared>>| compared.into_iter().flatten().filter(|it| !it.is_equal);
-        let of_journal = |it: Compared| (it.place, format!("it differs from the journal below position {}", it.end));
-        let latest = survey.logs.iter().max_by_key(|log| (log.description.generation, log.description.term));
+    /// Compares the copies with the working journal, or with a closed one, or else the logs with
+    /// each other. A comparison that fails proves nothing.
+    async fn find_forks(
+        &self,
+        serving: Option<(RemoteJournal, Description)>,
+        survey: &Survey,
+        seen: &mut Seen,
+    ) {
+        let differing = |compared: anyhow::Result<Vec<Compared>>| {
+            compared.into_iter().flatten().filter(|it| !it.is_equal)
+        };
+        let of_journal = |it: Compared| {
+            (
+                it.place,
+                format!("it differs from the journal below position {}", it.end),
+            )
+        };
+        let latest = survey
+            .logs
+            .iter()
+            .max_by_key(|log| (log.description.generation, log.description.term));
         let mut forked = Vec::new();
         if let Some((journal, description)) = &serving {
-            forked.extend(differing(self.compare(journal, description, survey, seen).await).map(of_journal));
-            // A mark can be compared even if its entry is trimmed. Running adapters compare their own.
+            forked.extend(
+                differing(self.compare(journal, description, survey, seen).await).map(of_journal),
+            );
+            // A mark can be compared even if its entry is trimmed. Running adapters compare their
+            // own.
             let marks = survey.marks(description.identity()).into_iter();
-            for (place, mark) in marks.filter(|(place, _)| !matches!(place, Place::Adapter { .. })) {
+            for (place, mark) in marks.filter(|(place, _)| !matches!(place, Place::Adapter { .. }))
+            {
                 let reader = journal.cluster().journal_with_id(description.id);
                 reader.remember(mark);
                 let checked = timeout(self.timeout, reader.check_tail()).await;
                 forked.extend(
-                    checked.ok().and_then(Result::err).filter(Error::is_fork).map(|it| (place, it.to_string())),
+                    checked
+                        .ok()
+                        .and_then(Result::err)
+                        .filter(Error::is_fork)
+                        .map(|it| (place, it.to_string())),
                 );
             }
         } else if let Some(log) = survey.closed().find_map(|log| seen.logs.get(&log.place)) {
-            forked.extend(differing(self.compare(log, log.description(), survey, seen).await).map(of_journal));
-        } else if let Some(latest) = latest.filter(|it| survey.logs_of(it.description.identity()).count() > 1)
+            forked.extend(
+                differing(self.compare(log, log.description(), survey, seen).await).map(of_journal),
+            );
+        } else if let Some(latest) =
+            latest.filter(|it| survey.logs_of(it.description.identity()).count() > 1)
             && let Some(log) = seen.logs.get(&latest.place)
         {
-            // Leave out the archive, because an outage may last long, and object stores charge for each request.
-            let logs = Survey { logs: survey.logs.clone(), ..Survey::default() };
+            // Leave out the archive, because an outage may last long, and object stores charge for
+            // each request.
+            let logs = Survey {
+                logs: survey.logs.clone(),
+                ..Survey::default()
+            };
             let compared = self.compare(log, log.description(), &logs, seen).await;
-            for Compared { place, end, .. } in differing(compared).filter(|it| it.end <= latest.committed) {
-                forked.push((latest.place.clone(), format!("it differs from {place} below position {end}")));
-                forked.push((place, format!("it differs from {} below position {end}", latest.place)));
+            for Compared { place, end, .. } in
+                differing(compared).filter(|it| it.end <= latest.committed)
+            {
+                forked.push((
+                    latest.place.clone(),
+                    format!("it differs from {place} below position {end}"),
+                ));
+                forked.push((
+                    place,
+                    format!("it differs from {} below position {end}", latest.place),
+                ));
             }
         }
         for (address, node) in survey.answers() {
-            let why = |fork: &Fork| format!("its `{}` differs from position {} on", fork.journal, fork.position);
-            forked.extend(node.fork.as_ref().map(|fork| (Place::running(address, node), why(fork))));
+            let why = |fork: &Fork| {
+                format!(
+                    "its `{}` differs from position {} on",
+                    fork.journal, fork.position
+                )
+            };
+            forked.extend(
+                node.fork
+                    .as_ref()
+                    .map(|fork| (Place::running(address, node), why(fork))),
+            );
         }
         seen.forked.extend(forked);
     }
 
-    /// Whether a majority of the journal's voters answers. The journal may then work even without the catalogue.
+    /// Whether a majority of the journal's voters answers. The journal may then work even without
+    /// the catalogue.
     fn has_voters(&self, survey: &Survey, cluster_id: &str) -> bool {
-        let nodes = || survey.answers().map(|(_, node)| node).filter(|node| node.cluster_id == cluster_id);
+        let nodes = || {
+            survey
+                .answers()
+                .map(|(_, node)| node)
+                .filter(|node| node.cluster_id == cluster_id)
+        };
         let answers = |id: &&u64| nodes().any(|node: &NodeStatus| node.node_id == **id);
         let mut groups = nodes().filter_map(|node| group_on(node, self.name.as_str()));
         groups.any(|group| 2 * group.voters.iter().filter(answers).count() > group.voters.len())
@@ -142,19 +220,32 @@ impl Recoverer {
     /// Asks the known adapters, and then those that their answers name.
     async fn ask_adapters(&self, survey: &mut Survey, seen: &mut Seen) {
         loop {
-            let known = self.adapters.iter().chain(&self.hints).chain(seen.expected.values());
-            let unasked = known.filter(|it| check_address(it).is_ok() && !survey.adapters.contains_key(*it));
+            let known = self
+                .adapters
+                .iter()
+                .chain(&self.hints)
+                .chain(seen.expected.values());
+            let unasked =
+                known.filter(|it| check_address(it).is_ok() && !survey.adapters.contains_key(*it));
             let unasked: BTreeSet<String> = unasked.cloned().collect();
             if unasked.is_empty() {
                 break;
             }
-            let answers = join_all(unasked.iter().map(|address| self.dialer.summary(address, self.timeout))).await;
-            answers.iter().flatten().for_each(|summary| seen.expect(&summary.known));
+            let answers = join_all(
+                unasked
+                    .iter()
+                    .map(|address| self.dialer.summary(address, self.timeout)),
+            )
+            .await;
+            answers
+                .iter()
+                .flatten()
+                .for_each(|summary| seen.expect(&summary.known));
             survey.adapters.extend(unasked.into_iter().zip(answers));
         }
         survey.expected.clone_from(&seen.expected);
-        // A snapshot lists no adapters. Those that this machine's settings name may hold more, and must not be passed
-        // over because they are silent, or refuse the caller's certificate.
+        // A snapshot lists no adapters. Those that this machine's settings name may hold more, and
+        // must not be passed over because they are silent, or refuse the caller's certificate.
         if survey.expected.is_empty() {
             survey.named.extend_from_slice(&self.hints);
         }
@@ -167,25 +258,43 @@ impl Recoverer {
             let running = Place::running(address, node);
             let own = directory_of(node);
             if group_on(node, self.name.as_str()).is_some() {
-                // A failure need not stop a recovery, because the log is opened again once its node has retired.
-                let log = timeout(self.timeout, admin.retired_journal(address, &own, &self.name)).await;
+                // A failure need not stop a recovery, because the log is opened again once its node
+                // has retired.
+                let log = timeout(
+                    self.timeout,
+                    admin.retired_journal(address, &own, &self.name),
+                )
+                .await;
                 let log = log.unwrap_or_else(|_| Err(Error::Unavailable("no answer".into())));
                 opened.push((running, (true, false), log));
             }
-            // A journal that works is later than those of retired directories, or has all that they hold.
-            let retired = node.retired.iter().filter(|_| survey.serving.is_none()).map(|it| it.name.clone());
+            // A journal that works is later than those of retired directories, or has all that they
+            // hold.
+            let retired = node
+                .retired
+                .iter()
+                .filter(|_| survey.serving.is_none())
+                .map(|it| it.name.clone());
             // A forked node does not run on its data.
             for directory in retired.chain(node.fork.as_ref().map(|_| own.clone())) {
-                let place =
-                    Place::Log { name: node.name.clone(), address: address.into(), directory: directory.clone() };
+                let place = Place::Log {
+                    name: node.name.clone(),
+                    address: address.into(),
+                    directory: directory.clone(),
+                };
                 let log = match seen.retired.get(&place) {
                     Some(log) => log.clone(),
                     None => admin.retired_journal(address, &directory, &self.name).await,
                 };
                 match &log {
-                    Err(Error::Refused(it)) if matches!(it.reason, Reason::NoSuchJournal | Reason::Invalid) => {}
+                    Err(Error::Refused(it))
+                        if matches!(it.reason, Reason::NoSuchJournal | Reason::Invalid) => {}
                     // Do not go on without it, because it may be the furthest copy.
-                    Err(error) => return Err(Cause::Failed.because(format!("cannot open a log of {place}: {error}"))),
+                    Err(error) => {
+                        return Err(
+                            Cause::Failed.because(format!("cannot open a log of {place}: {error}"))
+                        );
+                    }
                     Ok(_) => {}
                 }
                 seen.retired.insert(place.clone(), log.clone());
@@ -222,18 +331,28 @@ impl Recoverer {
         Ok(())
     }
 
-    /// Lists the archive only now and then, because object stores charge for each request, and one that cannot be
-    /// reached would delay every survey.
+    /// Lists the archive only now and then, because object stores charge for each request, and one
+    /// that cannot be reached would delay every survey.
     async fn archived(&self, seen: &mut Seen) -> Result<Option<Archived>, String> {
-        let Some(archive) = &self.archive else { return Ok(None) };
-        if let Some((_, listed)) = seen.archive.as_ref().filter(|(until, _)| Instant::now() < *until) {
+        let Some(archive) = &self.archive else {
+            return Ok(None);
+        };
+        if let Some((_, listed)) = seen
+            .archive
+            .as_ref()
+            .filter(|(until, _)| Instant::now() < *until)
+        {
             return listed.clone();
         }
         let listed = match timeout(self.timeout * LONG, list(archive, self.name.as_str())).await {
             Ok(listed) => listed.map_err(|error| format!("{error:#}")),
             Err(_) => Err("no answer".to_owned()),
         };
-        let good_for = if listed.is_ok() { self.wait / 4 } else { self.wait.max(self.timeout * LONG) };
+        let good_for = if listed.is_ok() {
+            self.wait / 4
+        } else {
+            self.wait.max(self.timeout * LONG)
+        };
         seen.archive = Some((Instant::now() + good_for, listed.clone()));
         listed
     }
@@ -249,9 +368,17 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Option<Archived>>
     let end = contents.end().unwrap_or_default();
     let last = contents.timed_parts().next_back().cloned();
     // A damaged part proves nothing.
-    let runs = if let Some(part) = &last { archive.read(part).await.unwrap_or_default() } else { Vec::new() };
+    let runs = if let Some(part) = &last {
+        archive.read(part).await.unwrap_or_default()
+    } else {
+        Vec::new()
+    };
     let archived = Archived {
-        journal: Known { identity: timeline.identity(), cluster_id: record.cluster_id, replaces },
+        journal: Known {
+            identity: timeline.identity(),
+            cluster_id: record.cluster_id,
+            replaces,
+        },
         end,
         is_restorable: contents.bases_before(end).next().is_some(),
         last,

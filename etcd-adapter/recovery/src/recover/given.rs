@@ -1,4 +1,5 @@
-//! The copies that the caller has opened: the directories of stopped nodes and adapters, and snapshots.
+//! The copies that the caller has opened: the directories of stopped nodes and adapters, and
+//! snapshots.
 
 use std::path::Path;
 
@@ -31,14 +32,21 @@ pub(super) enum Held {
 impl Given {
     /// The journal in the data directory of a stopped node.
     pub fn log(path: &str, log: RetiredJournal) -> Given {
-        Given { place: Place::Given(path.to_owned()), held: Held::Log(Box::new(log)) }
+        Given {
+            place: Place::Given(path.to_owned()),
+            held: Held::Log(Box::new(log)),
+        }
     }
 
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
     pub fn stopped_adapter(dir: &Path) -> anyhow::Result<Given> {
         let (journal, store, state) = read_stopped(dir)?;
-        let record = Directory::below(dir).record()?.context("it has no record")?;
-        let served = served::read(dir).filter(|(key, _)| *key == journal.key).map(|(_, position)| position);
+        let record = Directory::below(dir)
+            .record()?
+            .context("it has no record")?;
+        let served = served::read(dir)
+            .filter(|(key, _)| *key == journal.key)
+            .map(|(_, position)| position);
         let mut given = Given::store(&dir.display().to_string(), record, (store, state), served)?;
         if let Held::State(state) = &mut given.held {
             state.0.mark = served::mark(dir, journal.key).map(Into::into);
@@ -58,13 +66,20 @@ impl Given {
             cluster_id: record.cluster_id,
             hash: state.hash(),
             served: served.map(|it| it.0),
-            disagrees: store.origin()?.is_some_and(|origin| origin.dispute.is_some()),
+            disagrees: store
+                .origin()?
+                .is_some_and(|origin| origin.dispute.is_some()),
             ..Summary::default()
         };
-        Given::state(path, summary, Content::of_store(record.identity, store, state))
+        Given::state(
+            path,
+            summary,
+            Content::of_store(record.identity, store, state),
+        )
     }
 
-    /// Says that this store is the present one of the adapter `name`, and no older copy. That adapter counts as heard.
+    /// Says that this store is the present one of the adapter `name`, and no older copy. That
+    /// adapter counts as heard.
     #[must_use]
     pub fn of_adapter(mut self, name: &str) -> Given {
         if let Held::State(state) = &mut self.held {
@@ -100,6 +115,9 @@ impl Given {
             time_ms: reported_ms(content.state()),
             ..summary
         };
-        Ok(Given { place: Place::Given(path.to_owned()), held: Held::State(Box::new((summary, content))) })
+        Ok(Given {
+            place: Place::Given(path.to_owned()),
+            held: Held::State(Box::new((summary, content))),
+        })
     }
 }

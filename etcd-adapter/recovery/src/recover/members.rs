@@ -1,7 +1,8 @@
 //! The plan for members of the program `etcd` that have no majority. Pure.
 //!
-//! Only an operator changes their member list, so the plan is a text. It ends in `--force-new-cluster`, which splits
-//! the cluster in two if a majority works elsewhere. So the plan needs evidence, although it changes nothing.
+//! Only an operator changes their member list, so the plan is a text. It ends in
+//! `--force-new-cluster`, which splits the cluster in two if a majority works elsewhere. So the
+//! plan needs evidence, although it changes nothing.
 
 use journal_client::NodeStatus;
 
@@ -9,21 +10,34 @@ use super::report::{Report, Verdict};
 use super::survey::{Known, Place, Survey};
 use crate::blocked::{Blocked, Cause};
 
-/// Fails if the cluster of the `old` journal may work again, or if a silent node may hold more than the copies. A
-/// member whose adapter is silent too is left to the fence.
+/// Fails if the cluster of the `old` journal may work again, or if a silent node may hold more than
+/// the copies. A member whose adapter is silent too is left to the fence.
 pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
-    let led = survey.summaries().find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
+    let led = survey
+        .summaries()
+        .find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
     if let Some((place, _)) = led.filter(|_| survey.serving.is_none()) {
         return Err(Cause::HasLeader.because(format!(
             "{place} still has a leader, so a majority works out of this machine's reach: check the network, and the \
              certificate for the peer ports"
         )));
     }
-    let nodes = || survey.answers().map(|(_, node)| node).filter(|node| node.cluster_id == old.cluster_id);
+    let nodes = || {
+        survey
+            .answers()
+            .map(|(_, node)| node)
+            .filter(|node| node.cluster_id == old.cluster_id)
+    };
     let has_answered = |id: &&u64| nodes().any(|node| node.node_id == **id);
     let is_majority = |node: &NodeStatus| {
-        let sets = || node.membership.iter().flat_map(|members| &members.voters).map(|set| &set.node_ids);
-        sets().next().is_some() && sets().all(|set| 2 * set.iter().filter(has_answered).count() > set.len())
+        let sets = || {
+            node.membership
+                .iter()
+                .flat_map(|members| &members.voters)
+                .map(|set| &set.node_ids)
+        };
+        sets().next().is_some()
+            && sets().all(|set| 2 * set.iter().filter(has_answered).count() > set.len())
     };
     // After a fork, nodes with different histories form no majority.
     if survey.apart.is_empty() && nodes().any(is_majority) {
@@ -35,7 +49,8 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
     let silent_adapters = survey.silent();
     for (address, answer) in &survey.nodes.nodes {
         let name = name_at(survey, address).unwrap_or(address);
-        let is_settled = survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);
+        let is_settled =
+            survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);
         if let (Err(error), false) = (answer, is_settled) {
             return Err(Cause::MayReturn.because(format!(
                 "the node of the member {name} is silent, and may hold the newest writes ({error}). Make it answer, or \
@@ -48,7 +63,10 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
 
 /// The name of the member whose node has this address.
 fn name_at<'a>(survey: &'a Survey, address: &str) -> Option<&'a str> {
-    survey.summaries().find_map(|(_, it)| it.members.get(address)).map(String::as_str)
+    survey
+        .summaries()
+        .find_map(|(_, it)| it.members.get(address))
+        .map(String::as_str)
 }
 
 /// Names the furthest member and the steps there, and says what they lose.

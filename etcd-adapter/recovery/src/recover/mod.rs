@@ -1,21 +1,27 @@
-//! Makes a cluster work again from the furthest copy of its journal (disaster recovery). This is the only code that
-//! chooses among copies: for `etcd-adapter recover`, for the archiver, and for `--force-new-cluster` ([`Mode`]).
+//! Makes a cluster work again from the furthest copy of its journal (disaster recovery). This is
+//! the only code that chooses among copies: for `etcd-adapter recover`, for the archiver, and for
+//! `--force-new-cluster` ([`Mode`]).
 //!
 //! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and does one step (`round.rs`):
 //!
-//! 1. It reads and verifies the furthest source (`read.rs`). This changes nothing, and is all that a dry run does.
+//! 1. It reads and verifies the furthest source (`read.rs`). This changes nothing, and is all that
+//!    a dry run does.
 //! 2. If the old journal still takes writes, it closes that journal.
-//! 3. If the majority is lost, it retires the survivors, which set their data aside. The empty nodes then form a new
-//!    cluster by themselves. For this, the evidence must have held for [`Recoverer::wait`].
-//! 4. It writes the state into a filling, gives the [`Report`], and publishes the filling as the next generation. That
-//!    one catalogue command is the commit. Adapters follow as after any restore, and raise the revision.
+//! 3. If the majority is lost, it retires the survivors, which set their data aside. The empty
+//!    nodes then form a new cluster by themselves. For this, the evidence must have held for
+//!    [`Recoverer::wait`].
+//! 4. It writes the state into a filling, gives the [`Report`], and publishes the filling as the
+//!    next generation. That one catalogue command is the commit. Adapters follow as after any
+//!    restore, and raise the revision.
 //!
-//! Before each change, the fence must hold, and a survey after the fence must lead to the same plan.
+//! Before each change, the fence must hold, and a survey after the fence must lead to the same
+//! plan.
 //!
-//! Nothing is deleted, and every step can be seen in the next survey. So a recovery may be killed at any point, and any
-//! instance continues another's work. Of several instances only one publishes, because the command is refused once the
-//! name has changed hands. This module uses only tokio's clock, and reaches the machine only through a [`Site`],
-//! because the simulation runs it too.
+//! Nothing is deleted, and every step can be seen in the next survey. So a recovery may be killed
+//! at any point, and any instance continues another's work. Of several instances only one
+//! publishes, because the command is refused once the name has changed hands. This module uses only
+//! tokio's clock, and reaches the machine only through a [`Site`], because the simulation runs it
+//! too.
 
 mod ask;
 mod given;
@@ -70,7 +76,8 @@ pub trait Site {
 pub enum Fenced {
     /// A lost voter. An empty node of its name answers at its address.
     Node,
-    /// An adapter that does not answer. Nothing else suggests that it has ended, and it may hold the newest writes.
+    /// An adapter that does not answer. Nothing else suggests that it has ended, and it may hold
+    /// the newest writes.
     Adapter,
 }
 
@@ -82,7 +89,8 @@ pub enum Event<'a> {
     Copies(&'a [String]),
     /// What will be done, and what that loses.
     Plan(&'a str),
-    /// Comes before the publication, so that a kill cannot hide a loss. The publication may still fail.
+    /// Comes before the publication, so that a kill cannot hide a loss. The publication may still
+    /// fail.
     Report(&'a Report),
 }
 
@@ -95,7 +103,8 @@ pub enum Outcome {
     Unserved,
     /// [`Mode::Look`] has found a plan.
     Planned,
-    /// Members of the program `etcd` have no majority. The plan names the steps, and nothing was changed.
+    /// Members of the program `etcd` have no majority. The plan names the steps, and nothing was
+    /// changed.
     Members,
 }
 
@@ -104,16 +113,19 @@ pub struct Recoverer {
     pub name: JournalName,
     /// The client addresses of adapters. Others are learned from the member lists in the copies.
     pub adapters: Vec<String>,
-    /// Addresses at which an adapter may listen. Their silence means nothing once a copy lists the adapters.
+    /// Addresses at which an adapter may listen. Their silence means nothing once a copy lists the
+    /// adapters.
     pub hints: Vec<String>,
     pub dialer: Dialer,
     pub archive: Option<Archive>,
     pub given: Vec<Given>,
     /// The names or addresses of the silent nodes and adapters that the operator has given up.
     pub gone: Vec<String>,
-    /// The copy whose history continues. It counts only while there is a fork, so the command can be repeated.
+    /// The copy whose history continues. It counts only while there is a fork, so the command can
+    /// be repeated.
     pub continues: Option<String>,
-    /// How long the evidence must hold, so that a volume that is merely mounted late starts no recovery.
+    /// How long the evidence must hold, so that a volume that is merely mounted late starts no
+    /// recovery.
     pub wait: Duration,
     /// If writes may be lost, the source must end at most this long before the outage.
     pub max_loss: Option<Duration>,
@@ -125,7 +137,12 @@ pub struct Recoverer {
 }
 
 impl Recoverer {
-    pub fn new(cluster: Cluster, name: JournalName, dialer: Dialer, site: Rc<dyn Site>) -> Recoverer {
+    pub fn new(
+        cluster: Cluster,
+        name: JournalName,
+        dialer: Dialer,
+        site: Rc<dyn Site>,
+    ) -> Recoverer {
         let [wait, poll, timeout] = [120, 1, 5].map(Duration::from_secs);
         let adapters = Default::default();
         let hints = Default::default();
@@ -152,7 +169,8 @@ impl Recoverer {
         }
     }
 
-    /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to start.
+    /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to
+    /// start.
     pub async fn run(&self, mode: Mode) -> Result<Outcome, Blocked> {
         let mut outage = Outage::new(mode);
         let mut blocked_since = None;
@@ -162,14 +180,19 @@ impl Recoverer {
         let ended = loop {
             let round = self.round(&mut outage).await;
             // Most steps take effect at once, and the cluster is down until the last one.
-            let pause = if matches!(round, Ok(Round::Waiting)) { self.poll } else { self.poll / 4 };
+            let pause = if matches!(round, Ok(Round::Waiting)) {
+                self.poll
+            } else {
+                self.poll / 4
+            };
             match round {
                 Ok(Round::Done(outcome)) => break Ok(outcome),
                 Ok(Round::Waiting | Round::Acted) => blocked_since = None,
                 Ok(Round::Again) => {}
                 Err(blocked) => {
                     let patience = self.timeout * if outage.has_acted { LONG } else { 2 };
-                    let is_late = blocked_since.get_or_insert_with(Instant::now).elapsed() >= patience;
+                    let is_late =
+                        blocked_since.get_or_insert_with(Instant::now).elapsed() >= patience;
                     if is_late || outage.is_exhausted(&blocked) {
                         break Err(blocked);
                     }
@@ -191,27 +214,37 @@ impl Recoverer {
         let mut surveyed = Instant::now();
         let note_report = |journal: JournalIdentity, is_lossy: bool| {
             if is_lossy {
-                metrics.recovery_loss.store(journal.generation / 1000, Ordering::Relaxed);
+                metrics
+                    .recovery_loss
+                    .store(journal.generation / 1000, Ordering::Relaxed);
             }
         };
         loop {
-            let serving = self.serving(|_| true).await.map(|(_, description)| description);
+            let serving = self
+                .serving(|_| true)
+                .await
+                .map(|(_, description)| description);
             if let Some(serving) = serving.as_ref().filter(|_| surveyed.elapsed() >= self.wait) {
                 self.retire_strays(&Known::of(serving)).await;
                 surveyed = Instant::now();
             }
             let serving = serving.map(|it| it.identity());
-            // Look for a report, because the instance that recovered this journal may be gone, or have no metrics.
+            // Look for a report, because the instance that recovered this journal may be gone, or
+            // have no metrics.
             if let Some(journal) = serving.filter(|it| it.generation > 0 && reported != Some(*it))
                 && let Ok(report) = self.report_of(journal).await
             {
                 note_report(journal, report.is_some_and(|report| report.is_lossy));
                 reported = Some(journal);
             }
-            let round =
-                if serving.is_some() { Ok(Round::Done(Outcome::Serving)) } else { self.round(&mut outage).await };
+            let round = if serving.is_some() {
+                Ok(Round::Done(Outcome::Serving))
+            } else {
+                self.round(&mut outage).await
+            };
             if !matches!(round, Ok(Round::Again | Round::Acted)) {
-                *metrics.recovery_blocked.lock() = round.as_ref().err().map(|blocked| blocked.cause);
+                *metrics.recovery_blocked.lock() =
+                    round.as_ref().err().map(|blocked| blocked.cause);
             }
             let pause = match round {
                 Ok(Round::Done(outcome)) => {
@@ -225,7 +258,8 @@ impl Recoverer {
                 Err(blocked) => {
                     self.tell_blocked(&mut outage, &blocked);
                     if outage.is_exhausted(&blocked) {
-                        // Try all sources again, but seldom, because each attempt reads a whole state.
+                        // Try all sources again, but seldom, because each attempt reads a whole
+                        // state.
                         outage.forget_reads();
                         self.timeout * LONG
                     } else if blocked.cause == Cause::Fence {
@@ -239,25 +273,48 @@ impl Recoverer {
         }
     }
 
-    /// Retires the nodes that are left in a cluster whose majority is gone, while another cluster serves the journal.
-    /// Such a node formed the cluster of a recovery, just before the old majority returned. Or it has a volume from
-    /// before an earlier recovery, which no node remembers. Once it is empty, the working cluster admits it.
+    /// Retires the nodes that are left in a cluster whose majority is gone, while another cluster
+    /// serves the journal. Such a node formed the cluster of a recovery, just before the old
+    /// majority returned. Or it has a volume from before an earlier recovery, which no node
+    /// remembers. Once it is empty, the working cluster admits it.
     ///
-    /// A node that may hold a later journal than `serving` stays. For the others, the conditions of a recovery apply.
+    /// A node that may hold a later journal than `serving` stays. For the others, the conditions of
+    /// a recovery apply.
     async fn retire_strays(&self, serving: &Known) {
         let nodes = self.cluster.admin().survey().await;
-        for cluster in nodes.clusters().into_iter().filter(|cluster| *cluster != serving.cluster_id) {
-            let strays = || nodes.nodes.values().flatten().filter(|node| node.cluster_id == cluster);
+        for cluster in nodes
+            .clusters()
+            .into_iter()
+            .filter(|cluster| *cluster != serving.cluster_id)
+        {
+            let strays = || {
+                nodes
+                    .nodes
+                    .values()
+                    .flatten()
+                    .filter(|node| node.cluster_id == cluster)
+            };
             let mut journals = strays().filter_map(|node| Known::on(node, self.name.as_str()));
-            let is_dead = nodes.without_leader(cluster).is_some_and(|time| time >= self.wait);
-            let Ok(lost) = nodes.lost_voters(cluster) else { continue };
-            if !is_dead || !journals.all(|it| serving.continues(&it)) || self.fence(&lost, Vec::new()).await.is_err() {
+            let is_dead = nodes
+                .without_leader(cluster)
+                .is_some_and(|time| time >= self.wait);
+            let Ok(lost) = nodes.lost_voters(cluster) else {
+                continue;
+            };
+            if !is_dead
+                || !journals.all(|it| serving.continues(&it))
+                || self.fence(&lost, Vec::new()).await.is_err()
+            {
                 continue;
             }
             for address in nodes.survivors(cluster) {
                 let step = match self.cluster.admin().retire(address, cluster).await {
-                    Ok(()) => format!("retired the node at {address}, which was left in another cluster"),
-                    Err(error) => format!("cannot retire {address}, which is left in another cluster: {error}"),
+                    Ok(()) => {
+                        format!("retired the node at {address}, which was left in another cluster")
+                    }
+                    Err(error) => format!(
+                        "cannot retire {address}, which is left in another cluster: {error}"
+                    ),
                 };
                 self.site.on_event(Event::Step(&step));
             }
@@ -266,11 +323,15 @@ impl Recoverer {
 
     /// The report in the archive of the recovery that made the working journal, if there is one.
     pub async fn last_report(&self) -> Option<ReportRecord> {
-        self.report_of(self.serving(|_| true).await?.1.identity()).await.ok()?
+        self.report_of(self.serving(|_| true).await?.1.identity())
+            .await
+            .ok()?
     }
 
     async fn report_of(&self, journal: JournalIdentity) -> anyhow::Result<Option<ReportRecord>> {
-        let Some(archive) = &self.archive else { return Ok(None) };
+        let Some(archive) = &self.archive else {
+            return Ok(None);
+        };
         Ok(timeout(self.timeout, archive.report(journal.into())).await??)
     }
 }

@@ -1,14 +1,15 @@
 //! Decides the next step of a recovery from one survey. Pure.
 //!
-//! The *old* journal is the one that continues: the latest one of the name that anything has a copy of. After a fork,
-//! the operator names it. If the catalogue of its cluster has a leader, the new journal is published there. Otherwise
-//! the cluster is given up, but only on evidence:
+//! The *old* journal is the one that continues: the latest one of the name that anything has a copy
+//! of. After a fork, the operator names it. If the catalogue of its cluster has a leader, the new
+//! journal is published there. Otherwise the cluster is given up, but only on evidence:
 //!
-//! 1. at the addresses of a majority of its voters, nodes of the same names answer without the old data, unless the
-//!    operator has given them up, and all nodes of the initial cluster answer;
+//! 1. at the addresses of a majority of its voters, nodes of the same names answer without the old
+//!    data, unless the operator has given them up, and all nodes of the initial cluster answer;
 //! 2. no node or adapter that answers has a leader of its cluster.
 //!
-//! The driver adds the time for which both must hold, and the third condition: the fence. Silence is never evidence.
+//! The driver adds the time for which both must hold, and the third condition: the fence. Silence
+//! is never evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +22,8 @@ use super::survey::{Known, Place, Survey};
 use crate::blocked::{Blocked, Cause};
 use crate::transfer::remote::Unheard;
 
-/// A cluster counts as working if a node has seen a leader within this time. A working one stays below a second.
+/// A cluster counts as working if a node has seen a leader within this time. A working one stays
+/// below a second.
 const LEADER_GONE: Duration = Duration::from_secs(2);
 
 /// The way out if too few nodes can vote, although most have their data.
@@ -38,7 +40,8 @@ pub enum Mode {
     Look,
     /// An operator with `--yes`.
     Act,
-    /// `--force-new-cluster`: the caller has formed the new cluster. Only the given copies count, and need no evidence.
+    /// `--force-new-cluster`: the caller has formed the new cluster. Only the given copies count,
+    /// and need no evidence.
     Force,
 }
 
@@ -56,12 +59,13 @@ pub struct Orders<'a> {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
     pub old: Known,
-    /// Whether the cluster of the old journal is given up, so that the evidence must hold for some time.
+    /// Whether the cluster of the old journal is given up, so that the evidence must hold for some
+    /// time.
     pub is_lost: bool,
     /// The nodes that the fence must answer for, apart from the silent adapters.
     pub lost: Vec<NamedNode>,
-    /// `None` only in [`Step::Retire`], because the log of a retired node may become readable, and a restore needs new
-    /// nodes, too.
+    /// `None` only in [`Step::Retire`], because the log of a retired node may become readable, and
+    /// a restore needs new nodes, too.
     pub source: Option<Source>,
     pub step: Step,
 }
@@ -73,7 +77,10 @@ pub enum Step {
     /// Retire these nodes in this order. Each has its address and the id of its cluster.
     Retire(Vec<(String, String)>),
     /// Fill a journal in this working cluster, and publish it in the place of `holder`.
-    Fill { cluster_id: String, holder: Option<JournalIdentity> },
+    Fill {
+        cluster_id: String,
+        holder: Option<JournalIdentity>,
+    },
     /// Members of the program `etcd` have no majority. Only an operator changes their member list.
     HandOver,
 }
@@ -86,7 +93,8 @@ pub struct Source {
     pub term: u64,
 }
 
-/// Returns `None` if the cluster works. Marks the copies that are forked, and those that do not continue.
+/// Returns `None` if the cluster works. Marks the copies that are forked, and those that do not
+/// continue.
 pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Blocked> {
     if orders.mode == Mode::Watch && survey.serving.is_some() {
         return Ok(None);
@@ -102,22 +110,45 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         return Err(may_return(survey, &why));
     };
     let survey = &*survey;
-    let is_serving = survey.serving.as_ref().is_some_and(|it| it.identity() == old.identity);
-    // The working journal is in the history that continues, unless the operator has chosen a forked copy.
-    let must_close = is_serving && survey.forked.keys().all(|place| !is_chosen(survey, orders, &old, place));
+    let is_serving = survey
+        .serving
+        .as_ref()
+        .is_some_and(|it| it.identity() == old.identity);
+    // The working journal is in the history that continues, unless the operator has chosen a forked
+    // copy.
+    let must_close = is_serving
+        && survey
+            .forked
+            .keys()
+            .all(|place| !is_chosen(survey, orders, &old, place));
     let (is_lost, lost, step) = if works(survey, &old.cluster_id) {
         // A leader claims its majority for a moment after it has lost it.
-        let is_led = has_leader(survey, &old.cluster_id) && survey.nodes.lost_voters(&old.cluster_id).is_err();
+        let is_led = has_leader(survey, &old.cluster_id)
+            && survey.nodes.lost_voters(&old.cluster_id).is_err();
         if orders.mode == Mode::Watch || !is_led {
-            return Err(Cause::HasLeader.because("a node of the old cluster has a leader, or has only just started"));
+            return Err(Cause::HasLeader
+                .because("a node of the old cluster has a leader, or has only just started"));
         }
         if is_serving && survey.apart.is_empty() {
             return Ok(None);
         }
-        (false, Vec::new(), if must_close { Step::Close } else { fill(survey, orders, &old.cluster_id)? })
+        (
+            false,
+            Vec::new(),
+            if must_close {
+                Step::Close
+            } else {
+                fill(survey, orders, &old.cluster_id)?
+            },
+        )
     } else if orders.mode == Mode::Force {
-        let formed = survey.nodes.clusters().into_iter().find(|cluster| has_leader(survey, cluster));
-        let formed = formed.ok_or_else(|| Cause::Failed.because("the new cluster has not formed yet"))?;
+        let formed = survey
+            .nodes
+            .clusters()
+            .into_iter()
+            .find(|cluster| has_leader(survey, cluster));
+        let formed =
+            formed.ok_or_else(|| Cause::Failed.because("the new cluster has not formed yet"))?;
         (false, Vec::new(), fill(survey, orders, formed)?)
     } else if survey.has_members() && orders.mode != Mode::Watch {
         members::check_evidence(survey, &old)?;
@@ -131,10 +162,17 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
     if source.is_none() && !matches!(step, Step::Retire(_)) {
         return Err(no_source(survey, orders.name, old.identity));
     }
-    Ok(Some(Plan { old, is_lost, lost, source, step }))
+    Ok(Some(Plan {
+        old,
+        is_lost,
+        lost,
+        source,
+        step,
+    }))
 }
 
-/// Checks the evidence that the cluster of the old journal is lost. Returns the lost voters, and the next step.
+/// Checks the evidence that the cluster of the old journal is lost. Returns the lost voters, and
+/// the next step.
 fn give_up(
     survey: &Survey,
     orders: &Orders<'_>,
@@ -142,24 +180,42 @@ fn give_up(
     is_serving: bool,
 ) -> Result<(Vec<NamedNode>, Step), Blocked> {
     let nodes = &survey.nodes;
-    // If only the catalogue has lost its majority, adapters have a leader until shortly after their journal is closed.
-    let led = survey.summaries().find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
+    // If only the catalogue has lost its majority, adapters have a leader until shortly after their
+    // journal is closed.
+    let led = survey
+        .summaries()
+        .find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
     if let Some((place, _)) = led.filter(|_| !is_serving && !survey.is_closed(old.identity)) {
         return Err(Cause::HasLeader.because(format!("{place} has a leader of the old cluster")));
     }
-    let advice = "Bring the nodes back, or start empty ones in their place, or give them up with --gone";
+    let advice =
+        "Bring the nodes back, or start empty ones in their place, or give them up with --gone";
     let lost = lost_voters(survey, &old.cluster_id);
-    let mut lost = lost.map_err(|why| may_return(survey, &format!("{why}. {advice}. {SET_ASIDE}")))?;
+    let mut lost =
+        lost.map_err(|why| may_return(survey, &format!("{why}. {advice}. {SET_ASIDE}")))?;
     let initial = nodes.initial_cluster().map_err(|why| {
-        may_return(survey, &format!("no new cluster can form: {why}. Start every node of one initial-cluster"))
+        may_return(
+            survey,
+            &format!("no new cluster can form: {why}. Start every node of one initial-cluster"),
+        )
     })?;
 
-    // Apart from the old cluster, this finds the cluster of an unfinished recovery that has lost its majority in turn.
+    // Apart from the old cluster, this finds the cluster of an unfinished recovery that has lost
+    // its majority in turn.
     let mut retire = Vec::new();
-    for cluster in nodes.clusters().into_iter().filter(|cluster| !works(survey, cluster)) {
+    for cluster in nodes
+        .clusters()
+        .into_iter()
+        .filter(|cluster| !works(survey, cluster))
+    {
         if let Ok(voters) = nodes.lost_voters(cluster) {
             lost.extend(voters);
-            retire.extend(nodes.survivors(cluster).into_iter().map(|it| (it.to_owned(), cluster.to_owned())));
+            retire.extend(
+                nodes
+                    .survivors(cluster)
+                    .into_iter()
+                    .map(|it| (it.to_owned(), cluster.to_owned())),
+            );
         }
     }
     lost.retain(|node| !nodes.is_gone(&node.name, &node.address));
@@ -168,42 +224,82 @@ fn give_up(
     if !retire.is_empty() {
         return Ok((lost, Step::Retire(retire)));
     }
-    let cluster_of = |node: &NamedNode| Some(nodes.nodes.get(&node.address)?.as_ref().ok()?.cluster_id.as_str());
-    match Vec::from_iter(initial.iter().filter_map(cluster_of).collect::<BTreeSet<_>>())[..] {
+    let cluster_of = |node: &NamedNode| {
+        Some(
+            nodes
+                .nodes
+                .get(&node.address)?
+                .as_ref()
+                .ok()?
+                .cluster_id
+                .as_str(),
+        )
+    };
+    match Vec::from_iter(
+        initial
+            .iter()
+            .filter_map(cluster_of)
+            .collect::<BTreeSet<_>>(),
+    )[..]
+    {
         [formed] if works(survey, formed) => Ok((lost, fill(survey, orders, formed)?)),
         _ => Err(Cause::Failed.because("the new cluster has not formed yet")),
     }
 }
 
-/// Whether a node of the cluster has seen a leader of the catalogue a moment ago, or has only just started.
+/// Whether a node of the cluster has seen a leader of the catalogue a moment ago, or has only just
+/// started.
 pub fn works(survey: &Survey, cluster_id: &str) -> bool {
-    !cluster_id.is_empty() && survey.nodes.without_leader(cluster_id).is_some_and(|time| time < LEADER_GONE)
+    !cluster_id.is_empty()
+        && survey
+            .nodes
+            .without_leader(cluster_id)
+            .is_some_and(|time| time < LEADER_GONE)
 }
 
 /// Whether the leader of the catalogue says itself that it has a majority.
 fn has_leader(survey: &Survey, cluster_id: &str) -> bool {
-    survey.answers().filter(|(_, node)| node.cluster_id == cluster_id).any(|(_, node)| {
-        node.leaders.iter().any(|it| it.node_id == node.node_id && Duration::from_millis(it.ago_ms) < LEADER_GONE)
-    })
+    survey
+        .answers()
+        .filter(|(_, node)| node.cluster_id == cluster_id)
+        .any(|(_, node)| {
+            node.leaders.iter().any(|it| {
+                it.node_id == node.node_id && Duration::from_millis(it.ago_ms) < LEADER_GONE
+            })
+        })
 }
 
-/// The step that publishes in this cluster. A journal that has the name there is replaced only if it is closed, or if
-/// the operator has chosen another history.
+/// The step that publishes in this cluster. A journal that has the name there is replaced only if
+/// it is closed, or if the operator has chosen another history.
 fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, Blocked> {
-    let nodes = survey.answers().filter(|(_, node)| node.cluster_id == cluster_id);
-    let holders =
-        nodes.filter_map(|(address, node)| Some((Place::running(address, node), Known::on(node, orders.name)?)));
-    let holder = holders.map(|(_, it)| it.identity).max_by_key(|it| it.generation);
-    let is_closed = survey.closed().any(|it| Some(it.description.identity()) == holder);
+    let nodes = survey
+        .answers()
+        .filter(|(_, node)| node.cluster_id == cluster_id);
+    let holders = nodes.filter_map(|(address, node)| {
+        Some((Place::running(address, node), Known::on(node, orders.name)?))
+    });
+    let holder = holders
+        .map(|(_, it)| it.identity)
+        .max_by_key(|it| it.generation);
+    let is_closed = survey
+        .closed()
+        .any(|it| Some(it.description.identity()) == holder);
     let is_given_up = is_closed || survey.serving.is_some() && !survey.apart.is_empty();
     if holder.is_some() && (orders.mode == Mode::Watch || !is_given_up) {
-        let cause = if orders.mode == Mode::Watch { Cause::OtherJournal } else { Cause::HasLeader };
+        let cause = if orders.mode == Mode::Watch {
+            Cause::OtherJournal
+        } else {
+            Cause::HasLeader
+        };
         return Err(cause.because(format!(
             "the catalogue works, but its journal `{}` does not, or is an older one: see `journal status`. {SET_ASIDE}",
             orders.name
         )));
     }
-    Ok(Step::Fill { cluster_id: cluster_id.to_owned(), holder })
+    Ok(Step::Fill {
+        cluster_id: cluster_id.to_owned(),
+        holder,
+    })
 }
 
 /// Adds the forks that the ends, hashes and marks of the copies show.
@@ -211,60 +307,109 @@ fn mark_forks(survey: &mut Survey) {
     let mut forked = BTreeMap::new();
     for (place, it) in survey.summaries() {
         // Adapters that run on a journal compare their hashes themselves.
-        let differs = survey.witnesses(it.journal()).take_while(|(other, _)| *other != place).find(|(_, other)| {
-            other.applied == it.applied && other.hash != it.hash && other.hash.min(it.hash) != 0 && !it.has_leader
-        });
+        let differs = survey
+            .witnesses(it.journal())
+            .take_while(|(other, _)| *other != place)
+            .find(|(_, other)| {
+                other.applied == it.applied
+                    && other.hash != it.hash
+                    && other.hash.min(it.hash) != 0
+                    && !it.has_leader
+            });
         if let Some(fork) = &it.fork {
             forked.insert(place.clone(), fork.clone());
         } else if let Some((other, _)) = differs.filter(|_| !it.disagrees) {
-            forked.insert(place.clone(), format!("it differs from {other} at the same position"));
+            forked.insert(
+                place.clone(),
+                format!("it differs from {other} at the same position"),
+            );
         }
     }
-    // The tail of a working journal was asked after the ends of these copies, and that of a closed one is final.
+    // The tail of a working journal was asked after the ends of these copies, and that of a closed
+    // one is final.
     let closed = survey.closed().map(|log| &log.description);
     for journal in survey.serving.iter().chain(closed) {
         let id = journal.identity();
-        let states = survey.witnesses(id).map(|(place, it)| (place, Position(it.applied)));
-        let logs = survey.logs_of(id).filter(|log| !log.is_running).map(|log| (log.place.clone(), log.committed));
+        let states = survey
+            .witnesses(id)
+            .map(|(place, it)| (place, Position(it.applied)));
+        let logs = survey
+            .logs_of(id)
+            .filter(|log| !log.is_running)
+            .map(|log| (log.place.clone(), log.committed));
         let archived = survey.archive_of(id).map(|it| (Place::Archive, it.end));
         // The entry that closes a journal lies at its tail.
-        let limit = if journal.closed { journal.tail.next() } else { journal.tail };
-        let ahead = states.chain(logs).chain(archived).filter(|(_, end)| *end > limit);
-        forked.extend(ahead.map(|(place, _)| (place, format!("it has more than the journal, which ends at {limit}"))));
+        let limit = if journal.closed {
+            journal.tail.next()
+        } else {
+            journal.tail
+        };
+        let ahead = states
+            .chain(logs)
+            .chain(archived)
+            .filter(|(_, end)| *end > limit);
+        forked.extend(ahead.map(|(place, _)| {
+            (
+                place,
+                format!("it has more than the journal, which ends at {limit}"),
+            )
+        }));
     }
     survey.forked.extend(forked);
     // Without a working journal, no process has compared these copies with each other.
-    let journals = survey.summaries().map(|(_, it)| it.journal()).filter(|_| survey.serving.is_none());
+    let journals = survey
+        .summaries()
+        .map(|(_, it)| it.journal())
+        .filter(|_| survey.serving.is_none());
     for journal in Vec::from_iter(journals) {
         let mut marks = survey.marks(journal);
-        marks.extend(survey.logs_of(journal).filter_map(|log| Some((log.place.clone(), log.mark?))));
+        marks.extend(
+            survey
+                .logs_of(journal)
+                .filter_map(|log| Some((log.place.clone(), log.mark?))),
+        );
         marks.retain(|(place, _)| !survey.forked.contains_key(place));
-        let Some((furthest, own)) = marks.iter().max_by_key(|(_, mark)| mark.position) else { continue };
+        let Some((furthest, own)) = marks.iter().max_by_key(|(_, mark)| mark.position) else {
+            continue;
+        };
         let others = marks.iter().filter(|(_, mark)| mark.contradicts(own));
-        survey.forked.extend(others.map(|(place, _)| (place.clone(), format!("it differs from {furthest}"))));
+        survey.forked.extend(
+            others.map(|(place, _)| (place.clone(), format!("it differs from {furthest}"))),
+        );
     }
 }
 
-/// The journal that continues. Sets [`Survey::apart`] after a fork, and fails unless the operator has chosen.
+/// The journal that continues. Sets [`Survey::apart`] after a fork, and fails unless the operator
+/// has chosen.
 fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Blocked> {
     let name = orders.name;
     let copies = survey.copies(orders.name);
     let serving = survey.serving.as_ref().map(Known::of);
     // Not every copy knows what its journal replaces, and a snapshot does not know its cluster.
-    let rank = |it: &&Known| (it.identity.generation, it.replaces.len(), !it.cluster_id.is_empty());
+    let rank = |it: &&Known| {
+        (
+            it.identity.generation,
+            it.replaces.len(),
+            !it.cluster_id.is_empty(),
+        )
+    };
     let journals = || copies.iter().map(|(_, it)| it).chain(&serving);
-    let Some(latest) = journals().max_by_key(rank) else { return Ok(None) };
+    let Some(latest) = journals().max_by_key(rank) else {
+        return Ok(None);
+    };
     let contradicts = |(place, it): &&(Place, Known)| {
         if it.identity == latest.identity {
             return survey.forked.contains_key(place);
         }
-        // An earlier generation that still works may have taken writes since the later one was published. So may one
-        // that was closed just now, on the way to ending this fork.
+        // An earlier generation that still works may have taken writes since the later one was
+        // published. So may one that was closed just now, on the way to ending this fork.
         let has_worked = match &serving {
             Some(serving) => serving.identity == it.identity,
             None => {
                 it.cluster_id != latest.cluster_id
-                    && survey.closed().any(|log| log.description.identity() == it.identity)
+                    && survey
+                        .closed()
+                        .any(|log| log.description.identity() == it.identity)
             }
         };
         !latest.continues(it) || has_worked
@@ -277,16 +422,24 @@ fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Bl
     let meant: Vec<_> = copies.iter().filter(|(place, _)| is_meant(place)).collect();
     let is_adapter = |(place, _): &&(Place, Known)| matches!(place, Place::Adapter { .. });
     let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter);
-    // A node's name also fits its retired logs. The log that it runs on comes first, and wins a tie.
-    let chosen = meant.into_iter().rev().max_by_key(|(_, it)| it.identity.generation);
+    // A node's name also fits its retired logs. The log that it runs on comes first, and wins a
+    // tie.
+    let chosen = meant
+        .into_iter()
+        .rev()
+        .max_by_key(|(_, it)| it.identity.generation);
     let Some((chosen, known)) = chosen.filter(|_| !is_ambiguous) else {
-        let main = main.iter().filter(|(_, it)| it.identity == latest.identity).map(|(place, _)| place.to_string());
+        let main = main
+            .iter()
+            .filter(|(_, it)| it.identity == latest.identity)
+            .map(|(place, _)| place.to_string());
         let with_reason = |(place, _): &&(Place, Known)| match survey.forked.get(place) {
             Some(why) => format!("{place}: {why}"),
             None => format!("{place}: it has another journal of this name"),
         };
-        let unclear =
-            orders.continues.map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
+        let unclear = orders
+            .continues
+            .map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
         return Err(Cause::Forked.because(format!(
             "`{name}` has two histories. One is in {}. Another is in {}. Wipe none of them. Name the furthest copy \
              of the history that continues with `etcd-adapter recover --continue NAME`; the other is kept.{}",
@@ -295,17 +448,25 @@ fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Bl
             unclear.unwrap_or_default(),
         )));
     };
-    let old = journals().filter(|it| it.identity == known.identity).max_by_key(rank).unwrap_or(known);
+    let old = journals()
+        .filter(|it| it.identity == known.identity)
+        .max_by_key(rank)
+        .unwrap_or(known);
     // Nothing shows that two forked copies agree with each other. So a forked copy continues alone.
     let is_apart = |(place, it): &&(Place, Known)| {
         if it.identity == old.identity {
-            place != chosen && (survey.forked.contains_key(chosen) || survey.forked.contains_key(place))
+            place != chosen
+                && (survey.forked.contains_key(chosen) || survey.forked.contains_key(place))
         } else {
             !old.continues(it) || others.iter().any(|(other, _)| other == place)
         }
     };
     let old = old.clone();
-    let apart = copies.iter().filter(is_apart).map(|(place, _)| place.clone()).collect();
+    let apart = copies
+        .iter()
+        .filter(is_apart)
+        .map(|(place, _)| place.clone())
+        .collect();
     survey.apart = apart;
     Ok(Some(old))
 }
@@ -313,31 +474,45 @@ fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Bl
 /// Whether this is a copy of the history that continues.
 fn is_chosen(survey: &Survey, orders: &Orders<'_>, old: &Known, place: &Place) -> bool {
     let mut copies = survey.copies(orders.name).into_iter();
-    !survey.apart.contains(place) && copies.any(|(other, it)| other == *place && it.identity == old.identity)
+    !survey.apart.contains(place)
+        && copies.any(|(other, it)| other == *place && it.identity == old.identity)
 }
 
 /// The first condition.
 fn lost_voters(survey: &Survey, cluster_id: &str) -> Result<Vec<NamedNode>, String> {
     let nodes = &survey.nodes;
-    if !cluster_id.is_empty() && (!nodes.members(cluster_id).is_empty() || !nodes.survivors(cluster_id).is_empty()) {
+    if !cluster_id.is_empty()
+        && (!nodes.members(cluster_id).is_empty() || !nodes.survivors(cluster_id).is_empty())
+    {
         return nodes.lost_voters(cluster_id);
     }
     // No node remembers the old voters, so any address may be one.
-    if nodes.nodes.iter().any(|(address, answer)| answer.is_err() && !nodes.is_gone(address, address)) {
-        return Err("no node that answers has the old data, but others may, whose names are unknown".into());
+    if nodes
+        .nodes
+        .iter()
+        .any(|(address, answer)| answer.is_err() && !nodes.is_gone(address, address))
+    {
+        return Err(
+            "no node that answers has the old data, but others may, whose names are unknown".into(),
+        );
     }
     let initial = nodes.initial_cluster()?;
     if survey.has_members() {
-        return Err("these nodes belong to members of the program `etcd`, which never retire".into());
+        return Err(
+            "these nodes belong to members of the program `etcd`, which never retire".into(),
+        );
     }
     Ok(initial)
 }
 
-/// An adapter that refuses is not silent. It may hold the furthest copy, and the fault is probably the caller's.
+/// An adapter that refuses is not silent. It may hold the furthest copy, and the fault is probably
+/// the caller's.
 fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
     for (_, address) in survey.missing() {
         if let Some(Err(Unheard::Refuses(why))) = survey.adapters.get(&address) {
-            let why = format!("the adapter at {address} refuses: {why}. Check --cacert, --cert and --user");
+            let why = format!(
+                "the adapter at {address} refuses: {why}. Check --cacert, --cert and --user"
+            );
             return Err(Cause::AdapterRefuses.because(why));
         }
     }
@@ -346,15 +521,33 @@ fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
 
 /// The furthest copy of a journal. Each is a whole state, so nothing is merged.
 ///
-/// Adapters and the archive hold only committed entries, so their ends can be compared. A log may hold more, but also
-/// a deposed leader's entries. So the driver checks a log against the others, and skips it if it differs. Among logs,
-/// the rule of Raft's elections decides.
-pub fn furthest(survey: &Survey, journal: JournalIdentity, skipped: &BTreeMap<Place, String>) -> Option<Source> {
-    let archived = survey.archive_of(journal).filter(|it| it.is_restorable).map(|it| (Place::Archive, it.end));
-    let states = survey.witnesses(journal).map(|(place, it)| (place, Position(it.applied)));
+/// Adapters and the archive hold only committed entries, so their ends can be compared. A log may
+/// hold more, but also a deposed leader's entries. So the driver checks a log against the others,
+/// and skips it if it differs. Among logs, the rule of Raft's elections decides.
+pub fn furthest(
+    survey: &Survey,
+    journal: JournalIdentity,
+    skipped: &BTreeMap<Place, String>,
+) -> Option<Source> {
+    let archived = survey
+        .archive_of(journal)
+        .filter(|it| it.is_restorable)
+        .map(|it| (Place::Archive, it.end));
+    let states = survey
+        .witnesses(journal)
+        .map(|(place, it)| (place, Position(it.applied)));
     // Of equal ends the last wins, which is an adapter, because its state needs no replay.
-    let committed = archived.into_iter().chain(states).filter(|(place, _)| !skipped.contains_key(place));
-    let committed = committed.max_by_key(|(_, end)| *end).map(|(place, end)| Source { place, end, term: 0 });
+    let committed = archived
+        .into_iter()
+        .chain(states)
+        .filter(|(place, _)| !skipped.contains_key(place));
+    let committed = committed
+        .max_by_key(|(_, end)| *end)
+        .map(|(place, end)| Source {
+            place,
+            end,
+            term: 0,
+        });
     let logs = survey.logs_of(journal).filter(|log| {
         let it = &log.description;
         !skipped.contains_key(&log.place)
@@ -364,26 +557,47 @@ pub fn furthest(survey: &Survey, journal: JournalIdentity, skipped: &BTreeMap<Pl
     let log = logs.max_by_key(|log| (log.description.term, log.description.tail, log.committed));
     let committed_end = committed.as_ref().map(|it| it.end);
     let furthest = log
-        .map(|it| Source { place: it.place.clone(), end: it.description.tail, term: it.description.term })
+        .map(|it| Source {
+            place: it.place.clone(),
+            end: it.description.tail,
+            term: it.description.term,
+        })
         .or(committed);
     // The filters above make both hold for any survey.
-    assert!(furthest.as_ref().map(|it| it.end) >= committed_end, "a copy with more committed entries is passed over");
-    assert!(furthest.as_ref().is_none_or(|it| !skipped.contains_key(&it.place)), "an unusable source is chosen");
+    assert!(
+        furthest.as_ref().map(|it| it.end) >= committed_end,
+        "a copy with more committed entries is passed over"
+    );
+    assert!(
+        furthest
+            .as_ref()
+            .is_none_or(|it| !skipped.contains_key(&it.place)),
+        "an unusable source is chosen"
+    );
     furthest
 }
 
-/// Only a person may go back a generation, because the latest one may be a restore that has undone the earlier one.
+/// Only a person may go back a generation, because the latest one may be a restore that has undone
+/// the earlier one.
 fn no_source(survey: &Survey, name: &str, latest: JournalIdentity) -> Blocked {
     let mut why = format!("no node, adapter or archive has a usable copy of the latest `{name}`");
     let earlier = survey.summaries().filter(|(_, it)| it.journal() != latest);
     if let Some((place, _)) = earlier.max_by_key(|(_, it)| (it.generation, it.applied)) {
-        why += &format!("; {place} holds an earlier one: to go back to it, run `etcd-adapter restore --replace`");
+        why += &format!(
+            "; {place} holds an earlier one: to go back to it, run `etcd-adapter restore --replace`"
+        );
     }
     Cause::NoSource.because(why)
 }
 
 /// Adds the errors of the silent nodes, because a wrong certificate looks like silence.
 fn may_return(survey: &Survey, why: &str) -> Blocked {
-    let errors = survey.nodes.nodes.iter().filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
-    Cause::MayReturn.because(errors.fold(why.to_owned(), |why, (address, error)| format!("{why}; {address}: {error}")))
+    let errors = survey
+        .nodes
+        .nodes
+        .iter()
+        .filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
+    Cause::MayReturn.because(errors.fold(why.to_owned(), |why, (address, error)| {
+        format!("{why}; {address}: {error}")
+    }))
 }

@@ -11,7 +11,9 @@ use etcd_file::{Reader, Tail as Wal};
 use etcd_replica::env::{Drive, Env, Hashes, InMemory};
 use etcd_replica::summary::{known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
-use journal_client::{Description, Error, JournalIdentity, ReadJournal, Tail, TailEntry, TailStream};
+use journal_client::{
+    Description, Error, JournalIdentity, ReadJournal, Tail, TailEntry, TailStream,
+};
 use proto::{JournalId, Position};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -44,15 +46,24 @@ impl<T: Read + Write + Seek> File for T {}
 impl Work {
     /// Needs no files and no threads.
     pub fn in_memory() -> Work {
-        let env = Env { data_directory: Some(Arc::new(InMemory::default())), drive: Drive::Tasks, ..Env::default() };
-        Work { env, file: Box::new(Cursor::new(Vec::new())), guard: Box::new(()) }
+        let env = Env {
+            data_directory: Some(Arc::new(InMemory::default())),
+            drive: Drive::Tasks,
+            ..Env::default()
+        };
+        Work {
+            env,
+            file: Box::new(Cursor::new(Vec::new())),
+            guard: Box::new(()),
+        }
     }
 }
 
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The log and this other copy differ below this position, so reading the log again would not help.
+    /// The log and this other copy differ below this position, so reading the log again would not
+    /// help.
     #[error("it differs from {0} below {1}, so it ends in a deposed leader's entries")]
     Differs(Place, Position),
     #[error(transparent)]
@@ -77,13 +88,27 @@ impl Recoverer {
         (env, file): (&Env, Box<dyn File>),
     ) -> Result<(Content, Chosen), SourceError> {
         let place = source.place.clone();
-        let given = self.given.iter().find(|it| it.place == place).map(|it| &it.held);
+        let given = self
+            .given
+            .iter()
+            .find(|it| it.place == place)
+            .map(|it| &it.held);
         match (&place, given) {
-            (Place::Adapter { address, .. }, _) => Ok(self.read_adapter(old, source, address, env, file).await?),
+            (Place::Adapter { address, .. }, _) => {
+                Ok(self.read_adapter(old, source, address, env, file).await?)
+            }
             (Place::Archive, _) => Ok(self.read_archive(old, source, survey, env).await?),
             (_, Some(Held::State(state))) => {
                 let (summary, content) = (**state).clone();
-                Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
+                Ok((
+                    content,
+                    Chosen {
+                        verified: source.end,
+                        source,
+                        time_ms: summary.time_ms,
+                        known: summary.known,
+                    },
+                ))
             }
             _ => self.read_log(source, survey, seen, env).await,
         }
@@ -101,12 +126,38 @@ impl Recoverer {
         self.dialer.save(address, &mut file, &mut |_, _| ()).await?;
         // The adapter may have been killed since the survey, and have lost the end of its store.
         let summary = self.dialer.summary(address, self.timeout * LONG).await;
-        let summary = summary.ok().context("it stopped answering after its snapshot")?;
-        ensure!(summary.journal() == old && summary.applied >= source.end.0, "it has gone back to an older state");
-        let store = env.data_directory.as_ref().context("there is no place for a store")?.open()?;
-        let content = Content::read(&mut Reader::new(file)?, None::<Wal<Empty>>, store, &mut |_, _| ()).await?;
-        ensure!(content.source.is_some_and(|it| it.journal == old), "its snapshot is of another journal");
-        Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
+        let summary = summary
+            .ok()
+            .context("it stopped answering after its snapshot")?;
+        ensure!(
+            summary.journal() == old && summary.applied >= source.end.0,
+            "it has gone back to an older state"
+        );
+        let store = env
+            .data_directory
+            .as_ref()
+            .context("there is no place for a store")?
+            .open()?;
+        let content = Content::read(
+            &mut Reader::new(file)?,
+            None::<Wal<Empty>>,
+            store,
+            &mut |_, _| (),
+        )
+        .await?;
+        ensure!(
+            content.source.is_some_and(|it| it.journal == old),
+            "its snapshot is of another journal"
+        );
+        Ok((
+            content,
+            Chosen {
+                verified: source.end,
+                source,
+                time_ms: summary.time_ms,
+                known: summary.known,
+            },
+        ))
     }
 
     async fn read_archive(
@@ -117,17 +168,29 @@ impl Recoverer {
         env: &Env,
     ) -> anyhow::Result<(Content, Chosen)> {
         let archive = self.archive.as_ref().context("there is no archive")?;
-        let (journal, history) = ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
+        let (journal, history) =
+            ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
         let content = replay(Arc::new(journal), &history, env, self.timeout * LONG).await?;
-        let written_ms = survey.archived().and_then(|it| it.last.as_ref()).map_or(0, |part| part.time_ms);
+        let written_ms = survey
+            .archived()
+            .and_then(|it| it.last.as_ref())
+            .map_or(0, |part| part.time_ms);
         let time_ms = reported_ms(content.state()).max(written_ms);
         let known = known_adapters(content.state());
-        Ok((content, Chosen { verified: source.end, source, time_ms, known }))
+        Ok((
+            content,
+            Chosen {
+                verified: source.end,
+                source,
+                time_ms,
+                known,
+            },
+        ))
     }
 
-    /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must have the last
-    /// committed entries of the archive and the other logs, and its replay must pass through the state of each adapter.
-    /// The writes after all of these get new revisions.
+    /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must
+    /// have the last committed entries of the archive and the other logs, and its replay must pass
+    /// through the state of each adapter. The writes after all of these get new revisions.
     async fn read_log(
         &self,
         source: Source,
@@ -138,29 +201,48 @@ impl Recoverer {
         let log = seen.logs.get(&source.place).context("it is not open")?;
         let history = log.description();
         let mut verified = log.committed();
-        for Compared { place, end, is_equal } in self.compare(log, history, survey, seen).await? {
+        for Compared {
+            place,
+            end,
+            is_equal,
+        } in self.compare(log, history, survey, seen).await?
+        {
             if !is_equal {
                 return Err(SourceError::Differs(place, end));
             }
             verified = verified.max(end);
         }
-        let witnesses: Vec<_> =
-            survey.witnesses(history.identity()).map(|(place, it)| (place, Position(it.applied), it.hash)).collect();
+        let witnesses: Vec<_> = survey
+            .witnesses(history.identity())
+            .map(|(place, it)| (place, Position(it.applied), it.hash))
+            .collect();
         let hashed = witnesses.iter().filter(|(.., hash)| *hash != 0);
-        let verified = hashed.map(|(_, position, _)| *position).fold(verified, Position::max);
+        let verified = hashed
+            .map(|(_, position, _)| *position)
+            .fold(verified, Position::max);
         let log = Arc::new(log.clone());
-        let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
+        let (mut content, revision) =
+            replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
         let time_ms = reported_ms(content.state());
         let known = known_adapters(content.state());
         // Renumbering empties the member list of the state.
         content.members = content.state().members().cloned().collect();
         content.renumber_after(revision, self.site.now_ms()).await?;
-        Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, known }))
+        Ok((
+            content,
+            Chosen {
+                verified: verified.min(source.end),
+                source,
+                time_ms,
+                known,
+            },
+        ))
     }
 
-    /// Compares a journal with the archive and with each log, at the last committed entry that both have. One entry is
-    /// enough, because its time of admission tells it from a resent copy, and two logs with the same entry have the
-    /// same prefix. A copy that cannot be read proves nothing, and is left out.
+    /// Compares a journal with the archive and with each log, at the last committed entry that both
+    /// have. One entry is enough, because its time of admission tells it from a resent copy, and
+    /// two logs with the same entry have the same prefix. A copy that cannot be read proves
+    /// nothing, and is left out.
     pub(super) async fn compare(
         &self,
         journal: &dyn ReadJournal,
@@ -170,19 +252,29 @@ impl Recoverer {
     ) -> anyhow::Result<Vec<Compared>> {
         let mut entries = Vec::new();
         let range = history.start..history.tail;
-        let part = survey.archive_of(history.identity()).and_then(|it| it.last.as_ref());
+        let part = survey
+            .archive_of(history.identity())
+            .and_then(|it| it.last.as_ref());
         if let Some((archive, part)) = self.archive.as_ref().zip(part) {
             let runs = async { anyhow::Ok(timeout(self.timeout, archive.read(part)).await??) };
             let runs = runs.await.unwrap_or_else(|error| {
-                self.site.on_event(Event::Step(&format!("the archive is not compared: {error:#}")));
+                self.site.on_event(Event::Step(&format!(
+                    "the archive is not compared: {error:#}"
+                )));
                 Vec::new()
             });
-            let last = runs.into_iter().flat_map(|run| run.entries).rfind(|it| range.contains(&it.position));
+            let last = runs
+                .into_iter()
+                .flat_map(|run| run.entries)
+                .rfind(|it| range.contains(&it.position));
             entries.extend(last.map(|last| (Place::Archive, last)));
         }
         for log in survey.logs_of(history.identity()) {
             let last = Position(log.committed.min(history.tail).0.saturating_sub(1));
-            if let Some(open) = seen.logs.get(&log.place).filter(|_| last >= log.description.start.max(history.start))
+            if let Some(open) = seen
+                .logs
+                .get(&log.place)
+                .filter(|_| last >= log.description.start.max(history.start))
                 && let Ok(Ok(Some(entry))) = timeout(self.timeout, entry_at(open, last)).await
             {
                 entries.push((log.place.clone(), entry));
@@ -190,28 +282,42 @@ impl Recoverer {
         }
         let mut compared = Vec::new();
         for (place, entry) in entries {
-            let own = timeout(self.timeout * LONG, entry_at(journal, entry.position)).await.context("no answer")??;
-            compared.push(Compared { place, end: entry.position.next(), is_equal: own == Some(entry) });
+            let own = timeout(self.timeout * LONG, entry_at(journal, entry.position))
+                .await
+                .context("no answer")??;
+            compared.push(Compared {
+                place,
+                end: entry.position.next(),
+                is_equal: own == Some(entry),
+            });
         }
         Ok(compared)
     }
 }
 
 /// `None` if Raft has used the position.
-async fn entry_at(journal: &dyn ReadJournal, position: Position) -> anyhow::Result<Option<TailEntry>> {
+async fn entry_at(
+    journal: &dyn ReadJournal,
+    position: Position,
+) -> anyhow::Result<Option<TailEntry>> {
     let mut runs = journal.tail(position).await?;
     loop {
         let run = runs.try_next().await?.context("the log ends too early")?;
         if run.to > position {
-            return Ok(run.entries.into_iter().next().filter(|entry| entry.position == position));
+            return Ok(run
+                .entries
+                .into_iter()
+                .next()
+                .filter(|entry| entry.position == position));
         }
     }
 }
 
-/// Replays a log. Fails with [`SourceError::Differs`] unless it has each of these state hashes at its position. The
-/// checksum of the entry there would not do, because an adapter resends an entry to the next leader, which may give it
-/// the same position after another prefix. Positions below the replay's checkpoint need no check, because that is
-/// committed. A snapshot has the hash 0, which is not checked.
+/// Replays a log. Fails with [`SourceError::Differs`] unless it has each of these state hashes at
+/// its position. The checksum of the entry there would not do, because an adapter resends an entry
+/// to the next leader, which may give it the same position after another prefix. Positions below
+/// the replay's checkpoint need no check, because that is committed. A snapshot has the hash 0,
+/// which is not checked.
 ///
 /// Also returns the revision at `verified`.
 pub(super) async fn replay_through(
@@ -221,8 +327,14 @@ pub(super) async fn replay_through(
     env: &Env,
     stall_max: Duration,
 ) -> Result<(Content, i64), SourceError> {
-    let positions = witnesses.iter().map(|(_, position, _)| *position).chain([verified]);
-    let env = Env { hashes: Hashes::at(positions), ..env.clone() };
+    let positions = witnesses
+        .iter()
+        .map(|(_, position, _)| *position)
+        .chain([verified]);
+    let env = Env {
+        hashes: Hashes::at(positions),
+        ..env.clone()
+    };
     let history = log.describe().await.map_err(anyhow::Error::from)?;
     let content = replay(log, &history, &env, stall_max).await?;
     for (place, position, hash) in witnesses.iter().filter(|(.., hash)| *hash != 0) {
@@ -230,10 +342,16 @@ pub(super) async fn replay_through(
             return Err(SourceError::Differs(place.clone(), *position));
         }
     }
-    Ok((content, env.hashes.revision(verified).context("the replay has noted no revision")?))
+    Ok((
+        content,
+        env.hashes
+            .revision(verified)
+            .context("the replay has noted no revision")?,
+    ))
 }
 
-/// Replays a journal. Fails if no entries arrive for `stall_max`, because a replay retries a failed read for ever.
+/// Replays a journal. Fails if no entries arrive for `stall_max`, because a replay retries a failed
+/// read for ever.
 async fn replay(
     journal: Arc<dyn ReadJournal>,
     history: &Description,
@@ -241,7 +359,10 @@ async fn replay(
     stall_max: Duration,
 ) -> anyhow::Result<Content> {
     let arrived = Arc::new(Notify::new());
-    let watched = Arc::new(Watched { journal, arrived: arrived.clone() });
+    let watched = Arc::new(Watched {
+        journal,
+        arrived: arrived.clone(),
+    });
     let stalled = async { while timeout(stall_max, arrived.notified()).await.is_ok() {} };
     tokio::select! {
         biased;
@@ -260,7 +381,12 @@ struct Watched {
 impl ReadJournal for Watched {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let arrived = self.arrived.clone();
-        Ok(self.journal.tail(from).await?.inspect_ok(move |_| arrived.notify_one()).boxed())
+        Ok(self
+            .journal
+            .tail(from)
+            .await?
+            .inspect_ok(move |_| arrived.notify_one())
+            .boxed())
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
@@ -272,6 +398,9 @@ impl ReadJournal for Watched {
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
-        Arc::new(Watched { journal: self.journal.read_checkpoint(id), arrived: self.arrived.clone() })
+        Arc::new(Watched {
+            journal: self.journal.read_checkpoint(id),
+            arrived: self.arrived.clone(),
+        })
     }
 }

@@ -16,7 +16,8 @@ use crate::archive::store::ReportRecord;
 #[derive(Debug, Clone)]
 pub struct Chosen {
     pub source: Source,
-    /// The source has every committed entry below this position. Only for a log, this may be below its end.
+    /// The source has every committed entry below this position. Only for a log, this may be below
+    /// its end.
     pub verified: Position,
     /// The time of its state, in milliseconds since 1970.
     pub time_ms: u64,
@@ -64,34 +65,60 @@ impl Verdict {
 }
 
 impl Report {
-    /// `before` is the survey by which the source was chosen, and `now` the latest. An adapter counts as heard only if
-    /// it answers now, because the old majority may have returned to it meanwhile. `skipped` has the reasons why other
-    /// sources were not used.
+    /// `before` is the survey by which the source was chosen, and `now` the latest. An adapter
+    /// counts as heard only if it answers now, because the old majority may have returned to it
+    /// meanwhile. `skipped` has the reasons why other sources were not used.
     pub fn new(
         old: JournalIdentity,
         chosen: &Chosen,
         [before, now]: [&Survey; 2],
         skipped: &BTreeMap<Place, String>,
     ) -> Report {
-        let Chosen { source: Source { place, end, .. }, verified, time_ms, known } = chosen.clone();
-        let all = before.summaries().chain(now.summaries()).filter(|(place, _)| !now.apart.contains(place));
-        let summaries: Vec<&Summary> = all.map(|(_, it)| it).filter(|it| it.journal() == old).collect();
+        let Chosen {
+            source: Source { place, end, .. },
+            verified,
+            time_ms,
+            known,
+        } = chosen.clone();
+        let all = before
+            .summaries()
+            .chain(now.summaries())
+            .filter(|(place, _)| !now.apart.contains(place));
+        let summaries: Vec<&Summary> = all
+            .map(|(_, it)| it)
+            .filter(|it| it.journal() == old)
+            .collect();
         let served = |it: &Summary| Position(it.served.unwrap_or(0).max(it.applied));
-        // An adapter that disagrees was not compared with the source, so its positions prove nothing about a log.
+        // An adapter that disagrees was not compared with the source, so its positions prove
+        // nothing about a log.
         let is_heard = |name: &String| {
-            now.witnesses(old).any(|(_, it)| it.name == *name && it.served.is_some())
-                && summaries.iter().filter(|it| it.name == *name).all(|it| served(it) <= verified)
+            now.witnesses(old)
+                .any(|(_, it)| it.name == *name && it.served.is_some())
+                && summaries
+                    .iter()
+                    .filter(|it| it.name == *name)
+                    .all(|it| served(it) <= verified)
         };
-        let mut names: BTreeSet<String> = known.into_keys().chain(summaries.iter().map(|it| it.name.clone())).collect();
+        let mut names: BTreeSet<String> = known
+            .into_keys()
+            .chain(summaries.iter().map(|it| it.name.clone()))
+            .collect();
         names.remove("");
         let has_answers = !names.is_empty() && !summaries.is_empty();
         // An adapter that the operator has named may have started after the end of the source.
-        let never_answered = |address: &String| !matches!(before.adapters.get(address), Some(Ok(_)));
-        let named = now.silent().into_iter().filter(|(_, it)| now.named.contains(it) && never_answered(it));
+        let never_answered =
+            |address: &String| !matches!(before.adapters.get(address), Some(Ok(_)));
+        let named = now
+            .silent()
+            .into_iter()
+            .filter(|(_, it)| now.named.contains(it) && never_answered(it));
         names.extend(named.map(|(name, _)| name));
         let unheard: Vec<String> = names.into_iter().filter(|name| !is_heard(name)).collect();
 
-        let reached = summaries.iter().map(|it| served(it)).chain(now.logs_of(old).map(|log| log.committed));
+        let reached = summaries
+            .iter()
+            .map(|it| served(it))
+            .chain(now.logs_of(old).map(|log| log.committed));
         let verdict = match reached.chain(now.archive_of(old).map(|it| it.end)).max() {
             _ if !now.apart.is_empty() => Verdict::Forked,
             Some(to) if to > end => Verdict::Lost { to },
@@ -100,36 +127,72 @@ impl Report {
         };
         let mut notes = listing(now, Some(old), skipped);
         if now.forked.contains_key(&place) {
-            let states = now.summaries().map(|(other, it)| (other, Position(it.applied)));
+            let states = now
+                .summaries()
+                .map(|(other, it)| (other, Position(it.applied)));
             let later = states.chain(now.archived().map(|it| (Place::Archive, it.end)));
             let later = later.filter(|(other, to)| *to > end && now.forked.contains_key(other));
             notes.extend(later.map(|(other, _)| {
                 format!("{other} is forked too, and ends later: if it has the same history, --continue that copy")
             }));
         }
-        let others: BTreeSet<&str> = now.logs_of(old).flat_map(|log| &log.others).map(String::as_str).collect();
-        let stays = |name: &&str| format!("the journal `{name}` is not part of this recovery: see `journal restore`");
+        let others: BTreeSet<&str> = now
+            .logs_of(old)
+            .flat_map(|log| &log.others)
+            .map(String::as_str)
+            .collect();
+        let stays = |name: &&str| {
+            format!("the journal `{name}` is not part of this recovery: see `journal restore`")
+        };
         notes.extend(others.iter().map(stays));
-        Report { old, new: old, source: place, end, verified, time_ms, unheard, verdict, notes }
+        Report {
+            old,
+            new: old,
+            source: place,
+            end,
+            verified,
+            time_ms,
+            unheard,
+            verdict,
+            notes,
+        }
     }
 
     /// The form in which an archive keeps the report.
     pub fn record(&self) -> ReportRecord {
         let lines = self.to_string().lines().map(str::to_owned).collect();
-        ReportRecord { is_lossy: self.verdict.is_lossy(), lines }
+        ReportRecord {
+            is_lossy: self.verdict.is_lossy(),
+            lines,
+        }
     }
 
     /// The last line of the report.
     pub fn loss(&self) -> String {
-        let Report { end, verified, unheard, .. } = self;
-        let through = if unheard.is_empty() { "any adapter".into() } else { unheard.join(", ") };
-        let may = format!("writes through {through} from position {verified} ({}) on may be lost", when(self.time_ms));
+        let Report {
+            end,
+            verified,
+            unheard,
+            ..
+        } = self;
+        let through = if unheard.is_empty() {
+            "any adapter".into()
+        } else {
+            unheard.join(", ")
+        };
+        let may = format!(
+            "writes through {through} from position {verified} ({}) on may be lost",
+            when(self.time_ms)
+        );
         match self.verdict {
             Verdict::NothingLost => "Verdict: no known adapter acknowledged more.".into(),
             Verdict::MayBeLost => format!("Verdict: {may}."),
-            Verdict::Lost { to } => format!("Verdict: the positions {end} to {to} are lost, and {may}."),
+            Verdict::Lost { to } => {
+                format!("Verdict: the positions {end} to {to} are lost, and {may}.")
+            }
             Verdict::Forked => {
-                "Verdict: the writes of the other history are not continued. Its copies are kept.".into()
+                "Verdict: the writes of the other history are not continued. Its copies are kept."
+                    .into()
             }
         }
     }
@@ -137,18 +200,33 @@ impl Report {
 
 /// A state has no time if all its adapters had stopped.
 fn when(time_ms: u64) -> String {
-    if time_ms == 0 { "time unknown".into() } else { format!("{} UTC", time(time_ms)) }
+    if time_ms == 0 {
+        "time unknown".into()
+    } else {
+        format!("{} UTC", time(time_ms))
+    }
 }
 
-/// One line about each copy, and about each machine that may have one. `journal` is the one that continues.
-pub fn listing(survey: &Survey, journal: Option<JournalIdentity>, skipped: &BTreeMap<Place, String>) -> Vec<String> {
+/// One line about each copy, and about each machine that may have one. `journal` is the one that
+/// continues.
+pub fn listing(
+    survey: &Survey,
+    journal: Option<JournalIdentity>,
+    skipped: &BTreeMap<Place, String>,
+) -> Vec<String> {
     let line = |place: &Place, of: JournalIdentity, end: String| {
         let mut line = format!("{place} ends at position {end}");
         if journal != Some(of) {
-            let since = if of.generation == 0 { "the first".into() } else { format!("from {}", when(of.generation)) };
+            let since = if of.generation == 0 {
+                "the first".into()
+            } else {
+                format!("from {}", when(of.generation))
+            };
             line += &format!(", in the journal {:016x} (generation: {since})", of.key);
         }
-        if survey.apart.contains(place) || survey.apart.is_empty() && survey.forked.contains_key(place) {
+        if survey.apart.contains(place)
+            || survey.apart.is_empty() && survey.forked.contains_key(place)
+        {
             line += ", and holds another history";
         }
         line
@@ -156,7 +234,11 @@ pub fn listing(survey: &Survey, journal: Option<JournalIdentity>, skipped: &BTre
     let mut lines = Vec::new();
     for (place, it) in survey.summaries() {
         let mut end = format!("{} ({})", it.applied, when(it.time_ms));
-        end.extend(it.served.filter(|served| *served > it.applied).map(|to| format!(", but has served up to {to}")));
+        end.extend(
+            it.served
+                .filter(|served| *served > it.applied)
+                .map(|to| format!(", but has served up to {to}")),
+        );
         end.extend(it.disagrees.then_some(", with a state that may be wrong"));
         lines.push(line(&place, it.journal(), end));
     }
@@ -170,16 +252,44 @@ pub fn listing(survey: &Survey, journal: Option<JournalIdentity>, skipped: &BTre
     }
     if let Some(it) = survey.archived() {
         let time_ms = it.last.as_ref().map_or(0, |part| part.time_ms);
-        lines.push(line(&Place::Archive, it.journal.identity, format!("{} ({})", it.end, when(time_ms))));
+        lines.push(line(
+            &Place::Archive,
+            it.journal.identity,
+            format!("{} ({})", it.end, when(time_ms)),
+        ));
     }
-    let state = |name: &str, address: &str| if survey.nodes.is_gone(name, address) { "given up" } else { "silent" };
+    let state = |name: &str, address: &str| {
+        if survey.nodes.is_gone(name, address) {
+            "given up"
+        } else {
+            "silent"
+        }
+    };
     for (name, address) in survey.silent() {
-        lines.push(format!("the adapter {name} ({address}) is {}, and may have a copy", state(&name, &address)));
+        lines.push(format!(
+            "the adapter {name} ({address}) is {}, and may have a copy",
+            state(&name, &address)
+        ));
     }
-    let silent_nodes = survey.nodes.nodes.iter().filter(|(_, answer)| answer.is_err());
-    lines.extend(silent_nodes.map(|(address, _)| format!("the node at {address} is silent, and may have a copy")));
-    lines.extend(survey.archive.as_ref().err().map(|why| format!("the archive cannot be read: {why}")));
-    let unusable = skipped.iter().chain(survey.damaged.iter().map(|(place, why)| (place, why)));
+    let silent_nodes = survey
+        .nodes
+        .nodes
+        .iter()
+        .filter(|(_, answer)| answer.is_err());
+    lines.extend(
+        silent_nodes
+            .map(|(address, _)| format!("the node at {address} is silent, and may have a copy")),
+    );
+    lines.extend(
+        survey
+            .archive
+            .as_ref()
+            .err()
+            .map(|why| format!("the archive cannot be read: {why}")),
+    );
+    let unusable = skipped
+        .iter()
+        .chain(survey.damaged.iter().map(|(place, why)| (place, why)));
     lines.extend(unusable.map(|(place, why)| format!("{place} is skipped: {why}")));
     lines
 }
@@ -188,8 +298,14 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { source, end, .. } = self;
         let made = time(self.new.generation);
-        writeln!(f, "Recovery of {made} UTC from {source}, up to position {end} ({}):", when(self.time_ms))?;
-        self.notes.iter().try_for_each(|note| writeln!(f, "- {note}"))?;
+        writeln!(
+            f,
+            "Recovery of {made} UTC from {source}, up to position {end} ({}):",
+            when(self.time_ms)
+        )?;
+        self.notes
+            .iter()
+            .try_for_each(|note| writeln!(f, "- {note}"))?;
         f.write_str(&self.loss())
     }
 }

@@ -1,4 +1,5 @@
-//! What a recovery knows: the answers of the nodes and the adapters, their logs, and the other copies. Only data.
+//! What a recovery knows: the answers of the nodes and the adapters, their logs, and the other
+//! copies. Only data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +21,8 @@ pub struct Survey {
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
     /// The adapters that are members in some copy, by name, each with its address.
     pub expected: BTreeMap<String, String>,
-    /// The addresses of adapters that the operator has named. While no copy lists the adapters, the hints count too.
+    /// The addresses of adapters that the operator has named. While no copy lists the adapters, the
+    /// hints count too.
     pub named: Vec<String>,
     /// The stores and snapshots that the operator has named.
     pub stores: Vec<(Place, Summary)>,
@@ -31,7 +33,8 @@ pub struct Survey {
     pub archive: Result<Option<Archived>, String>,
     /// The copies that contradict other copies of their journal, each with the reason.
     pub forked: BTreeMap<Place, String>,
-    /// After a fork, the copies of the histories that do not continue. They are neither a source nor a witness.
+    /// After a fork, the copies of the histories that do not continue. They are neither a source
+    /// nor a witness.
     pub apart: BTreeSet<Place>,
 }
 
@@ -47,7 +50,19 @@ impl Default for Survey {
         let damaged = Default::default();
         let forked = Default::default();
         let apart = Default::default();
-        Survey { nodes, serving, adapters, expected, named, stores, logs, damaged, archive: Ok(None), forked, apart }
+        Survey {
+            nodes,
+            serving,
+            adapters,
+            expected,
+            named,
+            stores,
+            logs,
+            damaged,
+            archive: Ok(None),
+            forked,
+            apart,
+        }
     }
 }
 
@@ -112,13 +127,21 @@ pub enum Place {
 impl Place {
     /// The log that the node at this address runs on.
     pub fn running(address: &str, node: &NodeStatus) -> Place {
-        Place::Log { name: node.name.clone(), address: address.to_owned(), directory: directory_of(node) }
+        Place::Log {
+            name: node.name.clone(),
+            address: address.to_owned(),
+            directory: directory_of(node),
+        }
     }
 
     /// Whether the operator may mean this copy by `text`.
     pub fn is_named(&self, text: &str) -> bool {
         match self {
-            Place::Log { name, address, directory } => [name, address, directory].iter().any(|it| *it == text),
+            Place::Log {
+                name,
+                address,
+                directory,
+            } => [name, address, directory].iter().any(|it| *it == text),
             Place::Adapter { name, address } => name == text || address == text,
             Place::Archive => text == "archive",
             Place::Given(path) => path == text,
@@ -139,11 +162,19 @@ impl fmt::Display for Place {
 
 impl Known {
     pub fn of(it: &Description) -> Known {
-        Known { identity: it.identity(), cluster_id: it.cluster_id.clone(), replaces: it.replaces.clone() }
+        Known {
+            identity: it.identity(),
+            cluster_id: it.cluster_id.clone(),
+            replaces: it.replaces.clone(),
+        }
     }
 
     fn in_summary(it: &Summary) -> Known {
-        Known { identity: it.journal(), cluster_id: it.cluster_id.clone(), replaces: Vec::new() }
+        Known {
+            identity: it.journal(),
+            cluster_id: it.cluster_id.clone(),
+            replaces: Vec::new(),
+        }
     }
 
     /// Whether this is the other journal, or a replacement of it.
@@ -160,7 +191,11 @@ impl Known {
         let it = group_on(node, name)?.journal.as_ref()?;
         let key = JournalIdentity::key_of(&node.cluster_id, JournalId(it.id));
         Some(Known {
-            identity: JournalIdentity { key, lineage: Lineage(it.lineage), generation: it.generation },
+            identity: JournalIdentity {
+                key,
+                lineage: Lineage(it.lineage),
+                generation: it.generation,
+            },
             cluster_id: node.cluster_id.clone(),
             replaces: it.replaces.iter().copied().map(Lineage).collect(),
         })
@@ -174,48 +209,77 @@ pub fn directory_of(node: &NodeStatus) -> String {
 
 /// A node's replica of the journal that has this name.
 pub fn group_on<'a>(node: &'a NodeStatus, name: &str) -> Option<&'a GroupStatus> {
-    let has_name =
-        |group: &&GroupStatus| group.journal.iter().any(|it| it.name == name && it.stage() == Stage::Published);
+    let has_name = |group: &&GroupStatus| {
+        group
+            .journal
+            .iter()
+            .any(|it| it.name == name && it.stage() == Stage::Published)
+    };
     node.groups.iter().find(has_name)
 }
 
 impl Survey {
     /// The nodes that have answered, by address.
     pub fn answers(&self) -> impl Iterator<Item = (&str, &NodeStatus)> {
-        self.nodes.nodes.iter().filter_map(|(address, it)| Some((address.as_str(), it.as_ref().ok()?)))
+        self.nodes
+            .nodes
+            .iter()
+            .filter_map(|(address, it)| Some((address.as_str(), it.as_ref().ok()?)))
     }
 
-    /// Whether the nodes belong to members of the program `etcd`. If no node answers, the states tell.
+    /// Whether the nodes belong to members of the program `etcd`. If no node answers, the states
+    /// tell.
     pub fn has_members(&self) -> bool {
         if self.answers().next().is_none() {
             return self.summaries().any(|(_, it)| !it.members.is_empty());
         }
-        self.answers().any(|(_, node)| node.kind() == proto::NodeKind::Managed)
+        self.answers()
+            .any(|(_, node)| node.kind() == proto::NodeKind::Managed)
     }
 
     /// The adapters that have answered, and the given stores and snapshots.
     pub fn summaries(&self) -> impl Iterator<Item = (Place, &Summary)> {
         let adapters = self.adapters.iter().filter_map(|(address, answer)| {
             let summary = answer.as_ref().ok()?;
-            Some((Place::Adapter { name: summary.name.clone(), address: address.clone() }, summary))
+            Some((
+                Place::Adapter {
+                    name: summary.name.clone(),
+                    address: address.clone(),
+                },
+                summary,
+            ))
         });
-        self.stores.iter().map(|(place, it)| (place.clone(), it)).chain(adapters)
+        self.stores
+            .iter()
+            .map(|(place, it)| (place.clone(), it))
+            .chain(adapters)
     }
 
-    /// Those of them whose states are right, and belong to this journal. They hold only committed entries.
+    /// Those of them whose states are right, and belong to this journal. They hold only committed
+    /// entries.
     pub fn witnesses(&self, journal: JournalIdentity) -> impl Iterator<Item = (Place, &Summary)> {
-        self.summaries()
-            .filter(move |(place, it)| it.journal() == journal && !it.disagrees && !self.apart.contains(place))
+        self.summaries().filter(move |(place, it)| {
+            it.journal() == journal && !it.disagrees && !self.apart.contains(place)
+        })
     }
 
     /// The marks of the states and of the archive, as far as they belong to this journal.
     pub fn marks(&self, journal: JournalIdentity) -> Vec<(Place, Mark)> {
-        let states = self.witnesses(journal).filter_map(|(place, it)| Some((place, it.mark?.into())));
-        states.chain(self.archive_of(journal).and_then(|it| Some((Place::Archive, it.mark?)))).collect()
+        let states = self
+            .witnesses(journal)
+            .filter_map(|(place, it)| Some((place, it.mark?.into())));
+        states
+            .chain(
+                self.archive_of(journal)
+                    .and_then(|it| Some((Place::Archive, it.mark?))),
+            )
+            .collect()
     }
 
     pub fn logs_of(&self, journal: JournalIdentity) -> impl Iterator<Item = &Log> {
-        self.logs.iter().filter(move |log| log.description.identity() == journal && !self.apart.contains(&log.place))
+        self.logs.iter().filter(move |log| {
+            log.description.identity() == journal && !self.apart.contains(&log.place)
+        })
     }
 
     pub fn archived(&self) -> Option<&Archived> {
@@ -223,50 +287,80 @@ impl Survey {
     }
 
     pub fn archive_of(&self, journal: JournalIdentity) -> Option<&Archived> {
-        self.archived().filter(|it| it.journal.identity == journal && !self.apart.contains(&Place::Archive))
+        self.archived()
+            .filter(|it| it.journal.identity == journal && !self.apart.contains(&Place::Archive))
     }
 
     /// The logs of running nodes whose journal is closed, but still has the name.
     pub fn closed(&self) -> impl Iterator<Item = &Log> {
-        self.logs.iter().filter(|log| log.is_running && log.description.closed)
+        self.logs
+            .iter()
+            .filter(|log| log.is_running && log.description.closed)
     }
 
     /// Whether a node knows that this journal is closed.
     pub fn is_closed(&self, journal: JournalIdentity) -> bool {
-        self.logs_of(journal).any(|log| log.description.closed && log.committed == log.description.tail)
+        self.logs_of(journal)
+            .any(|log| log.description.closed && log.committed == log.description.tail)
     }
 
     /// Every copy of a journal of this name.
     pub fn copies(&self, name: &str) -> Vec<(Place, Known)> {
-        let running = self.answers().filter_map(|(at, node)| Some((Place::running(at, node), Known::on(node, name)?)));
+        let running = self
+            .answers()
+            .filter_map(|(at, node)| Some((Place::running(at, node), Known::on(node, name)?)));
         let mut all: Vec<_> = running.collect();
-        all.extend(self.summaries().map(|(place, it)| (place, Known::in_summary(it))));
-        all.extend(self.archived().map(|it| (Place::Archive, it.journal.clone())));
-        // Retired directories are never deleted, so they may hold a cluster that the operator has given up.
+        all.extend(
+            self.summaries()
+                .map(|(place, it)| (place, Known::in_summary(it))),
+        );
+        all.extend(
+            self.archived()
+                .map(|it| (Place::Archive, it.journal.clone())),
+        );
+        // Retired directories are never deleted, so they may hold a cluster that the operator has
+        // given up.
         let counts = |(place, log): &(Place, Known)| {
-            self.logs.iter().any(|it| it.place == *place && !it.is_retired)
+            self.logs
+                .iter()
+                .any(|it| it.place == *place && !it.is_retired)
                 || all.is_empty()
-                || all.iter().any(|(_, it)| it.continues(log) || log.continues(it))
+                || all
+                    .iter()
+                    .any(|(_, it)| it.continues(log) || log.continues(it))
         };
         let stopped = self.logs.iter().filter(|log| !log.is_running);
-        let stopped: Vec<_> =
-            stopped.map(|log| (log.place.clone(), Known::of(&log.description))).filter(counts).collect();
+        let stopped: Vec<_> = stopped
+            .map(|log| (log.place.clone(), Known::of(&log.description)))
+            .filter(counts)
+            .collect();
         all.extend(stopped);
         all
     }
 
     /// The silent adapters that the operator has not given up.
     pub fn missing(&self) -> Vec<(String, String)> {
-        self.silent().into_iter().filter(|(name, address)| !self.nodes.is_gone(name, address)).collect()
+        self.silent()
+            .into_iter()
+            .filter(|(name, address)| !self.nodes.is_gone(name, address))
+            .collect()
     }
 
-    /// The name and address of each adapter that has not answered. Adapters count by name, because all of them may
-    /// advertise one loopback address. An address whose name is unknown stands for the name.
+    /// The name and address of each adapter that has not answered. Adapters count by name, because
+    /// all of them may advertise one loopback address. An address whose name is unknown stands for
+    /// the name.
     pub fn silent(&self) -> Vec<(String, String)> {
-        let by_name = self.expected.iter().filter(|(name, _)| self.summaries().all(|(_, it)| it.name != **name));
-        let mut silent: Vec<_> = by_name.map(|(name, address)| (name.clone(), address.clone())).collect();
+        let by_name = self
+            .expected
+            .iter()
+            .filter(|(name, _)| self.summaries().all(|(_, it)| it.name != **name));
+        let mut silent: Vec<_> = by_name
+            .map(|(name, address)| (name.clone(), address.clone()))
+            .collect();
         for address in &self.named {
-            if !matches!(self.adapters.get(address), Some(Ok(_))) && silent.iter().all(|(_, other)| other != address) {
+            if !matches!(self.adapters.get(address), Some(Ok(_)))
+                && silent.iter().all(|(_, other)| other != address)
+            {
                 silent.push((address.clone(), address.clone()));
             }
         }
@@ -275,12 +369,28 @@ impl Survey {
 
     /// The id of a filling of this name, and a number that rises while it is written.
     pub fn filling(&self, name: &str) -> Option<(u64, u64)> {
-        let groups = || self.nodes.nodes.values().flatten().flat_map(|node| &node.groups);
-        let journals = groups().filter_map(|group| group.journal.as_ref()).filter(|it| it.stage() == Stage::Filling);
+        let groups = || {
+            self.nodes
+                .nodes
+                .values()
+                .flatten()
+                .flat_map(|node| &node.groups)
+        };
+        let journals = groups()
+            .filter_map(|group| group.journal.as_ref())
+            .filter(|it| it.stage() == Stage::Filling);
         // A long name is cut before the suffix.
-        let is_named = |listed: &str| listed.rsplit_once('.').is_some_and(|(stem, _)| name.starts_with(stem));
-        let id = journals.filter(|it| is_named(&it.name)).map(|it| it.id).max()?;
-        let checkpoints = groups().filter(|group| group.journal.as_ref().is_some_and(|it| it.parent == id));
+        let is_named = |listed: &str| {
+            listed
+                .rsplit_once('.')
+                .is_some_and(|(stem, _)| name.starts_with(stem))
+        };
+        let id = journals
+            .filter(|it| is_named(&it.name))
+            .map(|it| it.id)
+            .max()?;
+        let checkpoints =
+            groups().filter(|group| group.journal.as_ref().is_some_and(|it| it.parent == id));
         Some((id, checkpoints.map(|group| group.tail).max().unwrap_or(0)))
     }
 }

@@ -1,4 +1,5 @@
-//! The plan, the verdicts, and the check of a log. Tests with real processes and the simulation run the driver.
+//! The plan, the verdicts, and the check of a log. Tests with real processes and the simulation run
+//! the driver.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +7,8 @@ use std::sync::Arc;
 use etcd_replica::summary::{Summary, SummaryMark};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
 use journal_client::{
-    Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, ReadJournal, RetiredDirectory,
+    Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, ReadJournal,
+    RetiredDirectory,
 };
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
 use proto::{JournalId, Lineage, Mark, Position};
@@ -23,38 +25,87 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Node 1 and node 11 are both `n1`, before and after the loss of its disk.
 fn named(node_id: u64) -> NamedNode {
     let number = node_id % 10;
-    NamedNode { node_id, name: format!("n{number}"), address: format!("h:{number}"), ..NamedNode::default() }
+    NamedNode {
+        node_id,
+        name: format!("n{number}"),
+        address: format!("h:{number}"),
+        ..NamedNode::default()
+    }
 }
 
 fn members(ids: [u64; 3]) -> Option<Members> {
-    let voters = vec![Voters { node_ids: ids.to_vec() }];
-    Some(Members { nodes: ids.map(named).to_vec(), voters, ..Members::default() })
+    let voters = vec![Voters {
+        node_ids: ids.to_vec(),
+    }];
+    Some(Members {
+        nodes: ids.map(named).to_vec(),
+        voters,
+        ..Members::default()
+    })
 }
 
 fn empty(node_id: u64) -> NodeStatus {
     let NamedNode { name, address, .. } = named(node_id);
     let initial_cluster = [1, 2, 3].map(named).to_vec();
-    NodeStatus { node_id, name, address, initial_cluster, list_hash: 7, uptime_ms: 9000, ..NodeStatus::default() }
+    NodeStatus {
+        node_id,
+        name,
+        address,
+        initial_cluster,
+        list_hash: 7,
+        uptime_ms: 9000,
+        ..NodeStatus::default()
+    }
 }
 
 fn survivor() -> NodeStatus {
-    let journal = Some(JournalInfo { id: 5, name: NAME.into(), lineage: 1, generation: 10, ..JournalInfo::default() });
-    let groups = vec![GroupStatus { journal, ..GroupStatus::default() }];
-    NodeStatus { cluster_id: "old".into(), membership: members([1, 2, 3]), groups, ..empty(3) }
+    let journal = Some(JournalInfo {
+        id: 5,
+        name: NAME.into(),
+        lineage: 1,
+        generation: 10,
+        ..JournalInfo::default()
+    });
+    let groups = vec![GroupStatus {
+        journal,
+        ..GroupStatus::default()
+    }];
+    NodeStatus {
+        cluster_id: "old".into(),
+        membership: members([1, 2, 3]),
+        groups,
+        ..empty(3)
+    }
 }
 
 fn old() -> JournalIdentity {
-    JournalIdentity { key: JournalIdentity::key_of("old", JournalId(5)), lineage: Lineage(1), generation: 10 }
+    JournalIdentity {
+        key: JournalIdentity::key_of("old", JournalId(5)),
+        lineage: Lineage(1),
+        generation: 10,
+    }
 }
 
 fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
-    let nodes = nodes.into_iter().map(|node| (node.address.clone(), Ok(node))).collect();
-    Survey { nodes: journal_client::Survey { nodes, gone: Vec::new() }, ..Survey::default() }
+    let nodes = nodes
+        .into_iter()
+        .map(|node| (node.address.clone(), Ok(node)))
+        .collect();
+    Survey {
+        nodes: journal_client::Survey {
+            nodes,
+            gone: Vec::new(),
+        },
+        ..Survey::default()
+    }
 }
 
 /// The new cluster, after the survivor has retired.
 fn formed() -> Survey {
-    let leaders = vec![SeenLeader { node_id: 11, ago_ms: 0 }];
+    let leaders = vec![SeenLeader {
+        node_id: 11,
+        ago_ms: 0,
+    }];
     let membership = members([11, 12, 13]);
     let new = |id| NodeStatus {
         cluster_id: "new".into(),
@@ -62,9 +113,20 @@ fn formed() -> Survey {
         leaders: leaders.clone(),
         ..empty(id)
     };
-    let retired =
-        RetiredDirectory { name: "d".into(), cluster_id: "old".into(), node_id: 3, members: members([1, 2, 3]) };
-    survey_of([new(11), new(12), NodeStatus { retired: vec![retired], ..new(13) }])
+    let retired = RetiredDirectory {
+        name: "d".into(),
+        cluster_id: "old".into(),
+        node_id: 3,
+        members: members([1, 2, 3]),
+    };
+    survey_of([
+        new(11),
+        new(12),
+        NodeStatus {
+            retired: vec![retired],
+            ..new(13)
+        },
+    ])
 }
 
 fn summary(name: &str, applied: u64) -> Summary {
@@ -72,20 +134,37 @@ fn summary(name: &str, applied: u64) -> Summary {
     let cluster_id = "old".into();
     let key = old().key;
     let served = Some(applied);
-    Summary { name, cluster_id, key, lineage: 1, generation: 10, applied, served, ..Summary::default() }
+    Summary {
+        name,
+        cluster_id,
+        key,
+        lineage: 1,
+        generation: 10,
+        applied,
+        served,
+        ..Summary::default()
+    }
 }
 
 fn adapter(name: &str) -> Place {
-    Place::Adapter { name: name.into(), address: format!("{name}:1") }
+    Place::Adapter {
+        name: name.into(),
+        address: format!("{name}:1"),
+    }
 }
 
 fn log_place(term: u64) -> Place {
-    Place::Log { name: "n3".into(), address: "h:3".into(), directory: term.to_string() }
+    Place::Log {
+        name: "n3".into(),
+        address: "h:3".into(),
+        directory: term.to_string(),
+    }
 }
 
 impl Survey {
     fn with(mut self, summary: Summary) -> Survey {
-        self.adapters.insert(format!("{}:1", summary.name), Ok(summary));
+        self.adapters
+            .insert(format!("{}:1", summary.name), Ok(summary));
         self
     }
 
@@ -95,8 +174,16 @@ impl Survey {
         let cluster_id = "old".into();
         let start = Position(start);
         let tail = Position(tail);
-        let description =
-            Description { id, cluster_id, lineage: Lineage(1), generation: 10, term, start, tail, ..base };
+        let description = Description {
+            id,
+            cluster_id,
+            lineage: Lineage(1),
+            generation: 10,
+            term,
+            start,
+            tail,
+            ..base
+        };
         let place = log_place(term);
         let committed = Position(40);
         self.logs.push(Log {
@@ -112,51 +199,124 @@ impl Survey {
     }
 
     fn with_archive(self, end: u64) -> Survey {
-        let journal = Known { identity: old(), cluster_id: "old".into(), replaces: Vec::new() };
-        let archived = Archived { journal, end: Position(end), is_restorable: true, last: None, mark: None };
-        Survey { archive: Ok(Some(archived)), ..self }
+        let journal = Known {
+            identity: old(),
+            cluster_id: "old".into(),
+            replaces: Vec::new(),
+        };
+        let archived = Archived {
+            journal,
+            end: Position(end),
+            is_restorable: true,
+            last: None,
+            mark: None,
+        };
+        Survey {
+            archive: Ok(Some(archived)),
+            ..self
+        }
     }
 
     /// The plan of the archiver.
     fn plan(&self, skipped: &[Place]) -> Result<Plan, Blocked> {
-        let skipped = &skipped.iter().map(|place| (place.clone(), String::new())).collect();
-        plan(&mut self.clone(), &Orders { name: NAME, mode: Mode::Watch, continues: None, skipped }).map(Option::unwrap)
+        let skipped = &skipped
+            .iter()
+            .map(|place| (place.clone(), String::new()))
+            .collect();
+        plan(
+            &mut self.clone(),
+            &Orders {
+                name: NAME,
+                mode: Mode::Watch,
+                continues: None,
+                skipped,
+            },
+        )
+        .map(Option::unwrap)
     }
 
     fn step(&self) -> Result<Step, Cause> {
-        self.plan(&[]).map(|plan| plan.step).map_err(|blocked| blocked.cause)
+        self.plan(&[])
+            .map(|plan| plan.step)
+            .map_err(|blocked| blocked.cause)
     }
 
     /// The step and the source of an operator's plan.
     fn by_hand(&self, continues: Option<&str>) -> Result<Option<(Step, Place)>, Cause> {
-        let plan =
-            plan(&mut self.clone(), &Orders { name: NAME, mode: Mode::Act, continues, skipped: &BTreeMap::new() });
-        Ok(plan.map_err(|blocked| blocked.cause)?.map(|plan| (plan.step, plan.source.unwrap().place)))
+        let plan = plan(
+            &mut self.clone(),
+            &Orders {
+                name: NAME,
+                mode: Mode::Act,
+                continues,
+                skipped: &BTreeMap::new(),
+            },
+        );
+        Ok(plan
+            .map_err(|blocked| blocked.cause)?
+            .map(|plan| (plan.step, plan.source.unwrap().place)))
     }
 
     /// Lets the old journal work, with its tail at 50.
     fn serving(mut self) -> Survey {
         self = self.with_log(2, 1, 50);
         let log = self.logs.last_mut().unwrap();
-        (log.place, log.is_running, log.is_retired) = (Place::running("h:3", &survivor()), true, false);
-        Survey { serving: Some(log.description.clone()), ..self }
+        (log.place, log.is_running, log.is_retired) =
+            (Place::running("h:3", &survivor()), true, false);
+        Survey {
+            serving: Some(log.description.clone()),
+            ..self
+        }
     }
 }
 
 #[test]
 fn a_survivor_is_retired_only_on_evidence() {
     let lost = || survey_of([empty(11), empty(12), survivor()]);
-    let Plan { lost: voters, step, .. } = lost().plan(&[]).unwrap();
-    assert_eq!((voters, step), ([1, 2].map(named).to_vec(), Step::Retire(vec![("h:3".into(), "old".into())])));
+    let Plan {
+        lost: voters, step, ..
+    } = lost().plan(&[]).unwrap();
+    assert_eq!(
+        (voters, step),
+        (
+            [1, 2].map(named).to_vec(),
+            Step::Retire(vec![("h:3".into(), "old".into())])
+        )
+    );
 
-    let mut refusing = Survey { named: vec!["a:1".into()], ..lost() };
-    refusing.adapters.insert("a:1".into(), Err(Unheard::Refuses("bad certificate".into())));
-    let led = NodeStatus { leaders: vec![SeenLeader { node_id: 1, ago_ms: 50 }], ..survivor() };
+    let mut refusing = Survey {
+        named: vec!["a:1".into()],
+        ..lost()
+    };
+    refusing.adapters.insert(
+        "a:1".into(),
+        Err(Unheard::Refuses("bad certificate".into())),
+    );
+    let led = NodeStatus {
+        leaders: vec![SeenLeader {
+            node_id: 1,
+            ago_ms: 50,
+        }],
+        ..survivor()
+    };
     let table = [
         (survey_of([empty(11), survivor()]), Cause::MayReturn),
         (survey_of([empty(11), empty(12), led]), Cause::HasLeader),
-        (lost().with(Summary { has_leader: true, ..summary("a", 9) }), Cause::HasLeader),
-        (lost().with(Summary { lineage: 2, key: 2, ..summary("a", 9) }), Cause::Forked),
+        (
+            lost().with(Summary {
+                has_leader: true,
+                ..summary("a", 9)
+            }),
+            Cause::HasLeader,
+        ),
+        (
+            lost().with(Summary {
+                lineage: 2,
+                key: 2,
+                ..summary("a", 9)
+            }),
+            Cause::Forked,
+        ),
         (refusing, Cause::AdapterRefuses),
     ];
     for (survey, cause) in table {
@@ -167,66 +327,164 @@ fn a_survivor_is_retired_only_on_evidence() {
 #[test]
 fn without_a_survivor_every_endpoint_must_answer() {
     let mut survey = formed().with_archive(50);
-    survey.nodes.nodes.values_mut().flatten().for_each(|node| node.retired.clear());
+    survey
+        .nodes
+        .nodes
+        .values_mut()
+        .flatten()
+        .for_each(|node| node.retired.clear());
     assert_eq!(survey.plan(&[]).unwrap().lost.len(), 3);
-    survey.nodes.nodes.insert("h:4".into(), Err(Error::Unavailable("no answer".into())));
+    survey
+        .nodes
+        .nodes
+        .insert("h:4".into(), Err(Error::Unavailable("no answer".into())));
     assert_eq!(survey.step(), Err(Cause::MayReturn));
 }
 
 /// The operator has deleted the journal, and its copies are still there.
 #[test]
 fn a_journal_of_a_working_cluster_is_not_recovered() {
-    assert_eq!(formed().with(Summary { cluster_id: "new".into(), ..summary("a", 9) }).step(), Err(Cause::HasLeader));
+    assert_eq!(
+        formed()
+            .with(Summary {
+                cluster_id: "new".into(),
+                ..summary("a", 9)
+            })
+            .step(),
+        Err(Cause::HasLeader)
+    );
 }
 
 #[test]
 fn the_furthest_copy_of_the_latest_generation_is_the_source() {
-    let earlier = Summary { key: 2, generation: 9, ..summary("b", 99) };
+    let earlier = Summary {
+        key: 2,
+        generation: 9,
+        ..summary("b", 99)
+    };
     let table = [
-        (formed().with_log(2, 1, 50).with(summary("a", 60)).with(summary("b", 55)), adapter("a")),
-        (formed().with_log(2, 1, 61).with(summary("a", 60)), log_place(2)),
+        (
+            formed()
+                .with_log(2, 1, 50)
+                .with(summary("a", 60))
+                .with(summary("b", 55)),
+            adapter("a"),
+        ),
+        (
+            formed().with_log(2, 1, 61).with(summary("a", 60)),
+            log_place(2),
+        ),
         (formed().with_log(2, 1, 90).with_log(3, 1, 70), log_place(3)),
-        (formed().with_log(2, 30, 90).with(summary("a", 60)), adapter("a")),
-        (formed().with_log(2, 1, 50).with(summary("a", 60)).with_archive(61), Place::Archive),
-        (formed().with(summary("a", 60)).with(Summary { disagrees: true, ..summary("b", 70) }), adapter("a")),
-        (formed().with(summary("a", 60)).with(earlier.clone()), adapter("a")),
+        (
+            formed().with_log(2, 30, 90).with(summary("a", 60)),
+            adapter("a"),
+        ),
+        (
+            formed()
+                .with_log(2, 1, 50)
+                .with(summary("a", 60))
+                .with_archive(61),
+            Place::Archive,
+        ),
+        (
+            formed().with(summary("a", 60)).with(Summary {
+                disagrees: true,
+                ..summary("b", 70)
+            }),
+            adapter("a"),
+        ),
+        (
+            formed().with(summary("a", 60)).with(earlier.clone()),
+            adapter("a"),
+        ),
     ];
     for (survey, place) in table {
         assert_eq!(survey.plan(&[]).unwrap().source.unwrap().place, place);
     }
-    let blocked = formed().with_log(2, 30, 90).with(earlier).plan(&[]).unwrap_err();
+    let blocked = formed()
+        .with_log(2, 30, 90)
+        .with(earlier)
+        .plan(&[])
+        .unwrap_err();
     assert_eq!(blocked.cause, Cause::NoSource);
-    assert!(blocked.why.contains("the adapter b (b:1) holds an earlier one"), "{blocked}");
+    assert!(
+        blocked
+            .why
+            .contains("the adapter b (b:1) holds an earlier one"),
+        "{blocked}"
+    );
     let survey = formed().with_log(2, 1, 61).with(summary("a", 60));
     let source = survey.plan(&[log_place(2)]).unwrap().source;
-    assert_eq!(source, Some(Source { place: adapter("a"), end: Position(60), term: 0 }));
+    assert_eq!(
+        source,
+        Some(Source {
+            place: adapter("a"),
+            end: Position(60),
+            term: 0
+        })
+    );
 }
 
 #[test]
 fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
-    let leading = NodeStatus { leaders: vec![SeenLeader { node_id: 3, ago_ms: 0 }], ..survivor() };
-    let working = || survey_of([leading.clone()]).serving().with(summary("a", 50));
+    let leading = NodeStatus {
+        leaders: vec![SeenLeader {
+            node_id: 3,
+            ago_ms: 0,
+        }],
+        ..survivor()
+    };
+    let working = || {
+        survey_of([leading.clone()])
+            .serving()
+            .with(summary("a", 50))
+    };
     assert_eq!(working().by_hand(None), Ok(None));
-    assert_eq!(working().by_hand(Some("a")), Ok(None), "a repeated command changes nothing");
-    let replace = Step::Fill { cluster_id: "old".into(), holder: Some(old()) };
+    assert_eq!(
+        working().by_hand(Some("a")),
+        Ok(None),
+        "a repeated command changes nothing"
+    );
+    let replace = Step::Fill {
+        cluster_id: "old".into(),
+        holder: Some(old()),
+    };
     let others = [
-        Summary { fork: Some("from 30 on".into()), ..summary("b", 45) },
+        Summary {
+            fork: Some("from 30 on".into()),
+            ..summary("b", 45)
+        },
         summary("b", 60),
-        Summary { key: 2, lineage: 2, generation: 0, ..summary("b", 45) },
+        Summary {
+            key: 2,
+            lineage: 2,
+            generation: 0,
+            ..summary("b", 45)
+        },
     ];
     for other in others {
         let forked = working().with(other.clone());
         assert_eq!(forked.by_hand(None), Err(Cause::Forked), "{other:?}");
         assert_eq!(forked.by_hand(Some("typo")), Err(Cause::Forked));
-        assert_eq!(forked.by_hand(Some("b")), Ok(Some((replace.clone(), adapter("b")))), "{other:?}");
-        assert_eq!(forked.by_hand(Some("n3")), Ok(Some((Step::Close, adapter("a")))), "{other:?}");
+        assert_eq!(
+            forked.by_hand(Some("b")),
+            Ok(Some((replace.clone(), adapter("b")))),
+            "{other:?}"
+        );
+        assert_eq!(
+            forked.by_hand(Some("n3")),
+            Ok(Some((Step::Close, adapter("a")))),
+            "{other:?}"
+        );
     }
 }
 
 #[test]
 fn two_histories_that_never_met_stop_the_plan() {
-    let marked =
-        |name, end, since, nonce| Summary { mark: Some(SummaryMark(end - 1, since, nonce)), ..summary(name, end) };
+    let marked = |name, end, since, nonce| Summary {
+        mark: Some(SummaryMark(end - 1, since, nonce)),
+        ..summary(name, end)
+    };
     let beside = |other| formed().with(marked("a", 400, 100, 7)).with(other);
     let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
     for same_history in [marked("b", 200, 100, 7), marked("b", 90, 1, 5)] {
@@ -241,9 +499,17 @@ fn two_histories_that_never_met_stop_the_plan() {
 #[test]
 fn a_log_is_not_listed_under_the_history_of_a_further_adapter() {
     let beside_adapter = |nonce| {
-        let further = Summary { mark: Some(SummaryMark(399, 30, 7)), ..summary("a", 400) };
+        let further = Summary {
+            mark: Some(SummaryMark(399, 30, 7)),
+            ..summary("a", 400)
+        };
         let mut survey = formed().with(further).with_log(3, 1, 50);
-        survey.logs[0].mark = Some(Mark { position: Position(39), since: Position(30), nonce, checksum: 0 });
+        survey.logs[0].mark = Some(Mark {
+            position: Position(39),
+            since: Position(30),
+            nonce,
+            checksum: 0,
+        });
         survey
     };
     let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
@@ -255,7 +521,10 @@ fn a_log_is_not_listed_under_the_history_of_a_further_adapter() {
 #[test]
 fn a_journal_that_outlives_its_catalogue_is_closed_first() {
     let survey = survey_of([empty(11), empty(12), survivor()]).serving();
-    let survey = survey.with(Summary { has_leader: true, ..summary("a", 50) });
+    let survey = survey.with(Summary {
+        has_leader: true,
+        ..summary("a", 50)
+    });
     assert_eq!(survey.by_hand(None), Ok(Some((Step::Close, adapter("a")))));
 }
 
@@ -263,30 +532,78 @@ fn a_journal_that_outlives_its_catalogue_is_closed_first() {
 #[test]
 fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     let verdict = |known: &[&str], survey: Survey| {
-        let known = known.iter().map(|name| (name.to_string(), String::new())).collect();
-        let source = Source { place: log_place(2), end: Position(70), term: 2 };
-        let chosen = Chosen { source, verified: Position(60), time_ms: 0, known };
+        let known = known
+            .iter()
+            .map(|name| (name.to_string(), String::new()))
+            .collect();
+        let source = Source {
+            place: log_place(2),
+            end: Position(70),
+            term: 2,
+        };
+        let chosen = Chosen {
+            source,
+            verified: Position(60),
+            time_ms: 0,
+            known,
+        };
         let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
-        assert_eq!(report.record().is_lossy, report.verdict != Verdict::NothingLost);
+        assert_eq!(
+            report.record().is_lossy,
+            report.verdict != Verdict::NothingLost
+        );
         (report.verdict, report.unheard.join(","))
     };
     let one = || formed().with(summary("a", 60));
     let may = |names: &str| (Verdict::MayBeLost, names.to_owned());
-    let killed = |served| one().with(Summary { served, ..summary("b", 50) });
-    assert_eq!(verdict(&["a", "b"], killed(Some(55))), (Verdict::NothingLost, String::new()));
+    let killed = |served| {
+        one().with(Summary {
+            served,
+            ..summary("b", 50)
+        })
+    };
+    assert_eq!(
+        verdict(&["a", "b"], killed(Some(55))),
+        (Verdict::NothingLost, String::new())
+    );
     assert_eq!(verdict(&["a", "b"], one()), may("b"));
     assert_eq!(verdict(&["a", "b"], killed(None)), may("b"));
     assert_eq!(verdict(&["a", "b"], killed(Some(65))), may("b"));
-    assert_eq!(verdict(&["a"], Survey { named: vec!["c:1".into()], ..one() }), may("c:1"));
+    assert_eq!(
+        verdict(
+            &["a"],
+            Survey {
+                named: vec!["c:1".into()],
+                ..one()
+            }
+        ),
+        may("c:1")
+    );
     assert_eq!(verdict(&[], formed()), may(""));
     // The old majority may have returned to an adapter that has fallen silent.
-    let source = Source { place: adapter("a"), end: Position(60), term: 0 };
-    let chosen = Chosen { source, verified: Position(60), time_ms: 0, known: BTreeMap::new() };
-    assert_eq!(Report::new(old(), &chosen, [&one(), &formed()], &BTreeMap::new()).verdict, Verdict::MayBeLost);
-    assert_eq!(verdict(&["a"], killed(Some(80))), (Verdict::Lost { to: Position(80) }, "b".to_owned()));
+    let source = Source {
+        place: adapter("a"),
+        end: Position(60),
+        term: 0,
+    };
+    let chosen = Chosen {
+        source,
+        verified: Position(60),
+        time_ms: 0,
+        known: BTreeMap::new(),
+    };
+    assert_eq!(
+        Report::new(old(), &chosen, [&one(), &formed()], &BTreeMap::new()).verdict,
+        Verdict::MayBeLost
+    );
+    assert_eq!(
+        verdict(&["a"], killed(Some(80))),
+        (Verdict::Lost { to: Position(80) }, "b".to_owned())
+    );
 }
 
-/// A log in which two adapters say hello. The second then puts `first`, and the first puts the keys `later`.
+/// A log in which two adapters say hello. The second then puts `first`, and the first puts the keys
+/// `later`.
 async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn ReadJournal> {
     let journal = MemoryJournal::new(NAME);
     let mut producers = Vec::new();
@@ -295,29 +612,73 @@ async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn ReadJo
         let peer_urls = Vec::new();
         let client_urls = Vec::new();
         let replaces = Position::NONE;
-        let hello = Hello { name, peer_urls, client_urls, nonce, replaces, level: LEVEL, node: None };
-        producers.push(journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap());
+        let hello = Hello {
+            name,
+            peer_urls,
+            client_urls,
+            nonce,
+            replaces,
+            level: LEVEL,
+            node: None,
+        };
+        producers.push(
+            journal
+                .append(Entry::new(encode(&EntryBody::hello(hello))))
+                .await
+                .unwrap(),
+        );
     }
-    let later = later.iter().zip(1..).map(|(key, seq)| (producers[0], seq, *key));
+    let later = later
+        .iter()
+        .zip(1..)
+        .map(|(key, seq)| (producers[0], seq, *key));
     for (producer, seq, key) in std::iter::once((producers[1], 1, first)).chain(later) {
-        let commands = vec![Command::Put(Put { key: key.into(), ..Put::default() })];
-        let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers: Vec::new() };
+        let commands = vec![Command::Put(Put {
+            key: key.into(),
+            ..Put::default()
+        })];
+        let body = EntryBody {
+            producer,
+            seq,
+            level: 1,
+            status_report: None,
+            commands,
+            callers: Vec::new(),
+        };
         journal.append(Entry::new(encode(&body))).await.unwrap();
     }
     Arc::new(journal)
 }
 
-/// Both longer logs have the adapter's last entry at the adapter's position, because that entry was resent.
+/// Both longer logs have the adapter's last entry at the adapter's position, because that entry was
+/// resent.
 #[tokio::test]
 async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
     let replay = async |log: Arc<dyn ReadJournal>, witnesses: &[(Place, Position, u128)]| {
-        let replayed = replay_through(log, witnesses, Position::NONE, &Work::in_memory().env, PATIENCE).await;
+        let replayed = replay_through(
+            log,
+            witnesses,
+            Position::NONE,
+            &Work::in_memory().env,
+            PATIENCE,
+        )
+        .await;
         replayed.map(|(content, _)| content)
     };
-    let adapter = replay(log_with("acknowledged", &["resent"]).await, &[]).await.unwrap();
-    let place = Place::Adapter { name: "a1".into(), address: "a1:1".into() };
+    let adapter = replay(log_with("acknowledged", &["resent"]).await, &[])
+        .await
+        .unwrap();
+    let place = Place::Adapter {
+        name: "a1".into(),
+        address: "a1:1".into(),
+    };
     let witnesses = [(place, adapter.state().applied(), adapter.state().hash())];
-    let further = replay(log_with("acknowledged", &["resent", "last"]).await, &witnesses).await.unwrap();
+    let further = replay(
+        log_with("acknowledged", &["resent", "last"]).await,
+        &witnesses,
+    )
+    .await
+    .unwrap();
     assert_eq!(further.state().index().live(), 3);
     let deposed = replay(log_with("deposed", &["resent", "last"]).await, &witnesses).await;
     assert!(matches!(deposed, Err(SourceError::Differs(..))));
@@ -325,11 +686,31 @@ async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
 
 #[tokio::test]
 async fn writes_that_may_be_a_deposed_leaders_are_kept_under_revisions_that_no_client_has_seen() {
-    let verified = log_with("verified", &["again"]).await.check_tail().await.unwrap().tail;
+    let verified = log_with("verified", &["again"])
+        .await
+        .check_tail()
+        .await
+        .unwrap()
+        .tail;
     let log = log_with("verified", &["again", "new", "again"]).await;
-    let (mut content, revision) = replay_through(log, &[], verified, &Work::in_memory().env, PATIENCE).await.unwrap();
-    content.renumber_after(revision, 1_700_000_000_000).await.unwrap();
-    let written = |key: &str| content.state().index().live_version(key.as_bytes()).unwrap().1.at.main;
+    let (mut content, revision) =
+        replay_through(log, &[], verified, &Work::in_memory().env, PATIENCE)
+            .await
+            .unwrap();
+    content
+        .renumber_after(revision, 1_700_000_000_000)
+        .await
+        .unwrap();
+    let written = |key: &str| {
+        content
+            .state()
+            .index()
+            .live_version(key.as_bytes())
+            .unwrap()
+            .1
+            .at
+            .main
+    };
     assert_eq!(written("verified"), 2);
     assert!(written("new").min(written("again")) > 1_000_000_000);
     assert_eq!(content.state().index().live(), 3);

@@ -1,5 +1,6 @@
-//! The sources that adapters hold: a running adapter, and the store of a stopped one. They need no journal, and so no
-//! majority. An adapter that was killed may have lost the unflushed end of its store, and then names a later position.
+//! The sources that adapters hold: a running adapter, and the store of a stopped one. They need no
+//! journal, and so no majority. An adapter that was killed may have lost the unflushed end of its
+//! store, and then names a later position.
 
 use std::io::{Empty, Read, Seek, Write};
 
@@ -17,8 +18,8 @@ use super::Print;
 use crate::transfer::remote::{Dialer, call, log_in, request};
 use crate::transfer::{Content, Line};
 
-/// Reads the snapshot of the adapter at `address`, and prints what it may lack. The snapshot passes through `file`,
-/// which must be empty, into the store of `env`.
+/// Reads the snapshot of the adapter at `address`, and prints what it may lack. The snapshot passes
+/// through `file`, which must be empty, into the store of `env`.
 pub async fn read_adapter(
     (address, dialer): (&str, Dialer),
     mut file: impl Read + Write + Seek,
@@ -30,10 +31,15 @@ pub async fn read_adapter(
         let token = log_in(channel.clone(), dialer.user.as_deref()).await?;
         call(MaintenanceClient::new(channel).status(request(StatusRequest {}, &token))).await
     };
-    let status = ask.await.with_context(|| format!("the adapter at {address} could not be asked"))?;
+    let status = ask
+        .await
+        .with_context(|| format!("the adapter at {address} could not be asked"))?;
     let revision = status.header.context("its status has no header")?.revision;
     let mut line = None;
-    let mut show = |bytes, total| line.get_or_insert_with(|| Line::new("received", total)).show(0, bytes);
+    let mut show = |bytes, total| {
+        line.get_or_insert_with(|| Line::new("received", total))
+            .show(0, bytes)
+    };
     dialer
         .save(address, &mut file, &mut show)
         .await
@@ -41,26 +47,45 @@ pub async fn read_adapter(
     drop(line);
     print("May be lost: what other adapters hold beyond this one.".to_owned());
     let mut line = Line::new("read", file.stream_position()?);
-    let store = env.data_directory.as_ref().context("there is no place for a store")?.open()?;
+    let store = env
+        .data_directory
+        .as_ref()
+        .context("there is no place for a store")?
+        .open()?;
     let mut show = |rows, bytes| line.show(rows, bytes);
-    let content = Content::read(&mut Reader::new(file)?, None::<Tail<Empty>>, store, &mut show).await?;
+    let content = Content::read(
+        &mut Reader::new(file)?,
+        None::<Tail<Empty>>,
+        store,
+        &mut show,
+    )
+    .await?;
     drop(line);
-    ensure!(content.state().revision() >= revision, "{address} sent an older state than it reported: try again");
+    ensure!(
+        content.state().revision() >= revision,
+        "{address} sent an older state than it reported: try again"
+    );
     if status.raft_index > status.raft_applied_index {
-        print_lacking(&content, Position(status.raft_index.saturating_add(1)), print);
+        print_lacking(
+            &content,
+            Position(status.raft_index.saturating_add(1)),
+            print,
+        );
     }
     Ok(content)
 }
 
-/// Takes the store of a stopped adapter, and prints what it may lack. `served` is the served position in its data
-/// directory, with the key of the journal that it belongs to.
+/// Takes the store of a stopped adapter, and prints what it may lack. `served` is the served
+/// position in its data directory, with the key of the journal that it belongs to.
 pub fn read_store(
     (journal, store, state): (JournalIdentity, Store, State),
     served: Option<(u64, Position)>,
     print: Print<'_>,
 ) -> anyhow::Result<Content> {
     if let Some(dispute) = store.origin()?.and_then(|origin| origin.dispute) {
-        print(format!("Prefer another adapter's store, because in this one {dispute}."));
+        print(format!(
+            "Prefer another adapter's store, because in this one {dispute}."
+        ));
     }
     print("May be lost: what other adapters hold beyond this store.".to_owned());
     let content = Content::of_store(journal, store, state);

@@ -1,9 +1,10 @@
-//! The member list that a restore carries over, if the nodes belong to members of the program `etcd`.
+//! The member list that a restore carries over, if the nodes belong to members of the program
+//! `etcd`.
 //!
-//! It is the present list, and not that of the source, because the nodes are the present ones. The list only keeps ids
-//! and names: the first `Hello` lists exactly the members whose nodes vote, whatever the restored list says. So a list
-//! that is outdated or missing is safe, and a restore must not depend on it, because it may be the remedy for adapters
-//! that cannot start.
+//! It is the present list, and not that of the source, because the nodes are the present ones. The
+//! list only keeps ids and names: the first `Hello` lists exactly the members whose nodes vote,
+//! whatever the restored list says. So a list that is outdated or missing is safe, and a restore
+//! must not depend on it, because it may be the remedy for adapters that cannot start.
 
 use anyhow::{bail, ensure};
 use etcd_replica::boot::cluster_id;
@@ -14,8 +15,9 @@ use journal_client::{Cluster, Description};
 use super::Print;
 use crate::transfer::remote::Dialer;
 
-/// Asks the adapter at `address` for the members of the journal that is to be `replaced`, and prints what becomes of
-/// them. Returns none for separate nodes, whose adapters list themselves again by their names.
+/// Asks the adapter at `address` for the members of the journal that is to be `replaced`, and
+/// prints what becomes of them. Returns none for separate nodes, whose adapters list themselves
+/// again by their names.
 pub async fn members_to_keep(
     cluster: &Cluster,
     replaced: &Description,
@@ -40,21 +42,41 @@ pub async fn members_to_keep(
             return Ok(Vec::new());
         }
     };
-    // Its node does not vote, so it would lose its place in the list, and its node would stay behind.
+    // Its node does not vote, so it would lose its place in the list, and its node would stay
+    // behind.
     if let Some(learner) = members.iter().find(|member| member.learner) {
-        bail!("member {:x} is a learner: promote or remove it first. Nothing was changed", learner.id);
+        bail!(
+            "member {:x} is a learner: promote or remove it first. Nothing was changed",
+            learner.id
+        );
     }
-    let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).filter(|name| !name.is_empty()).collect();
-    print(format!("These members keep their ids: {}.", names.join(", ")));
+    let names: Vec<&str> = members
+        .iter()
+        .map(|member| member.name.as_str())
+        .filter(|name| !name.is_empty())
+        .collect();
+    print(format!(
+        "These members keep their ids: {}.",
+        names.join(", ")
+    ));
     Ok(members)
 }
 
 async fn has_members(cluster: &Cluster, journal: &Description) -> bool {
     let admin = cluster.admin();
-    let statuses: Vec<_> = journal.nodes.iter().map(|address| Box::pin(admin.status(address))).collect();
+    let statuses: Vec<_> = journal
+        .nodes
+        .iter()
+        .map(|address| Box::pin(admin.status(address)))
+        .collect();
     if statuses.is_empty() {
         return false;
     }
     let first = select_ok(statuses).await;
-    first.is_ok_and(|(status, _)| status.members.iter().any(|node| node.kind() == proto::NodeKind::Managed))
+    first.is_ok_and(|(status, _)| {
+        status
+            .members
+            .iter()
+            .any(|node| node.kind() == proto::NodeKind::Managed)
+    })
 }

@@ -1,8 +1,10 @@
-//! The work of `etcd-adapter restore`: reads one source, and publishes its state as a new journal ([`run`]).
+//! The work of `etcd-adapter restore`: reads one source, and publishes its state as a new journal
+//! ([`run`]).
 //!
-//! To read a moment of the [`Past`], a restore replays a journal, as an adapter does when it starts, and compares the
-//! result with the hashes that the journal's adapters reported at the time. Signals, the time of day and stdout come
-//! from the caller, because the simulation runs this module too.
+//! To read a moment of the [`Past`], a restore replays a journal, as an adapter does when it
+//! starts, and compares the result with the hashes that the journal's adapters reported at the
+//! time. Signals, the time of day and stdout come from the caller, because the simulation runs this
+//! module too.
 
 mod adapters;
 mod members;
@@ -29,7 +31,8 @@ pub type Print<'a> = &'a dyn Fn(String);
 
 /// Checks the destination, reads the source, publishes its state, and prints what is lost.
 ///
-/// `read` also returns the guard of its temporary files. `publish` must call [`Destination::publish`].
+/// `read` also returns the guard of its temporary files. `publish` must call
+/// [`Destination::publish`].
 pub async fn run<Guard>(
     destination: &Destination,
     read: impl Future<Output = anyhow::Result<(Guard, Content)>>,
@@ -43,22 +46,36 @@ pub async fn run<Guard>(
     let published = publish(destination, &mut content).await?;
     let name = destination.name();
     let generation = published.description.generation;
-    print(format!("The journal `{name}` is published, as of {} UTC.", time(generation)));
+    print(format!(
+        "The journal `{name}` is published, as of {} UTC.",
+        time(generation)
+    ));
     if let Some(closed) = &published.closed {
-        print(format!("The journal that had this name is closed, and kept as `{}` until you delete it.", closed.name));
+        print(format!(
+            "The journal that had this name is closed, and kept as `{}` until you delete it.",
+            closed.name
+        ));
     }
-    // Delete the copy of the data first, because counting the lost writes may take long, and may be interrupted.
+    // Delete the copy of the data first, because counting the lost writes may take long, and may be
+    // interrupted.
     drop(guard);
-    destination.report_loss(&content, published.closed.as_ref(), &mut print).await;
+    destination
+        .report_loss(&content, published.closed.as_ref(), &mut print)
+        .await;
     Ok((content, published))
 }
 
-/// Chooses the timeline that was the latest at a moment, and returns it with its contents. If the archive holds several
-/// clusters, prefers the journal `name`, and then the one that was written last.
+/// Chooses the timeline that was the latest at a moment, and returns it with its contents. If the
+/// archive holds several clusters, prefers the journal `name`, and then the one that was written
+/// last.
 ///
-/// A timeline that was replaced is never chosen, even if its replacement cannot be restored yet, because it may end
-/// with the state that the operator has just undone.
-pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> anyhow::Result<(Timeline, Contents)> {
+/// A timeline that was replaced is never chosen, even if its replacement cannot be restored yet,
+/// because it may end with the state that the operator has just undone.
+pub async fn choose(
+    archive: &Archive,
+    name: Option<&str>,
+    moment: Moment,
+) -> anyhow::Result<(Timeline, Contents)> {
     let mut timelines = archive.timelines().await?;
     if let Moment::Time(time_ms) = moment {
         // A generation is the time of its restore.
@@ -67,21 +84,34 @@ pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> an
     let mut candidates = Vec::new();
     for (timeline, record) in &timelines {
         let replaces = |(later, its): &(Timeline, Option<JournalRecord>)| {
-            let stands_in = its.as_ref().is_some_and(|its| its.replaces.contains(&timeline.lineage.0));
-            // A journal that was filled from this one under another name has its lineage, but runs beside it.
-            let has_name = its.as_ref().zip(record.as_ref()).is_none_or(|(its, record)| its.name == record.name);
-            has_name && later.generation > timeline.generation && (later.lineage == timeline.lineage || stands_in)
+            let stands_in = its
+                .as_ref()
+                .is_some_and(|its| its.replaces.contains(&timeline.lineage.0));
+            // A journal that was filled from this one under another name has its lineage, but runs
+            // beside it.
+            let has_name = its
+                .as_ref()
+                .zip(record.as_ref())
+                .is_none_or(|(its, record)| its.name == record.name);
+            has_name
+                && later.generation > timeline.generation
+                && (later.lineage == timeline.lineage || stands_in)
         };
         if !timelines.iter().any(replaces) {
             let contents = archive.contents(*timeline).await?;
-            let has_name = record.as_ref().zip(name).is_none_or(|(record, name)| record.name == name);
+            let has_name = record
+                .as_ref()
+                .zip(name)
+                .is_none_or(|(record, name)| record.name == name);
             let written_ms = contents.timed_parts().next_back().map(|part| part.time_ms);
             candidates.push(((has_name, written_ms), *timeline, contents));
         }
     }
     let chosen = candidates.into_iter().max_by_key(|(rank, ..)| *rank);
     let chosen = chosen.map(|(_, timeline, contents)| (timeline, contents));
-    chosen.with_context(|| format!("the archive has nothing for {moment}: see `etcd-adapter archive list`"))
+    chosen.with_context(|| {
+        format!("the archive has nothing for {moment}: see `etcd-adapter archive list`")
+    })
 }
 
 /// The timeline that the operator has named, or else the one that [`choose`] finds.
@@ -91,36 +121,59 @@ pub(crate) async fn named_or_chosen(
     name: Option<&str>,
     moment: Moment,
 ) -> anyhow::Result<(Timeline, Contents)> {
-    let Some(text) = timeline else { return choose(archive, name, moment).await };
-    let named = archive.timelines().await?.into_iter().find(|(timeline, _)| timeline.to_string() == text);
-    let (timeline, _) = named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
+    let Some(text) = timeline else {
+        return choose(archive, name, moment).await;
+    };
+    let named = archive
+        .timelines()
+        .await?
+        .into_iter()
+        .find(|(timeline, _)| timeline.to_string() == text);
+    let (timeline, _) =
+        named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
     Ok((timeline, archive.contents(timeline).await?))
 }
 
-/// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
-/// replayed state is compared with that checkpoint. `env` says where the values are stored.
-pub async fn restore(journal: Arc<dyn ReadJournal>, history: &Description, env: &Env) -> anyhow::Result<Content> {
+/// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint
+/// listed in `history`, the replayed state is compared with that checkpoint. `env` says where the
+/// values are stored.
+pub async fn restore(
+    journal: Arc<dyn ReadJournal>,
+    history: &Description,
+    env: &Env,
+) -> anyhow::Result<Content> {
     Content::replay(&replay_config()?, env, journal, history).await
 }
 
 pub(crate) fn replay_config() -> anyhow::Result<Config> {
     let mut config = ephemeral([])?;
-    // An adapter refuses to start if its largest allowed request does not fit into an entry of the journal. A request
-    // limit of 0 passes that check with any journal, and does no harm, because a replay serves no clients.
+    // An adapter refuses to start if its largest allowed request does not fit into an entry of the
+    // journal. A request limit of 0 passes that check with any journal, and does no harm, because a
+    // replay serves no clients.
     config.limits.request_bytes = 0;
     Ok(config)
 }
 
-/// The configuration of an adapter that connects to no journal cluster, because the caller supplies the journal.
+/// The configuration of an adapter that connects to no journal cluster, because the caller supplies
+/// the journal.
 pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> anyhow::Result<Config> {
-    let args = ["etcd-adapter", "--ephemeral"].map(String::from).into_iter().chain(flags);
+    let args = ["etcd-adapter", "--ephemeral"]
+        .map(String::from)
+        .into_iter()
+        .chain(flags);
     // Disable checkpoints, because this adapter has nowhere to store them.
-    Ok(Config { checkpoint_tail_bytes: None, ..Config::load(args, Default::default())? })
+    Ok(Config {
+        checkpoint_tail_bytes: None,
+        ..Config::load(args, Default::default())?
+    })
 }
 
 /// The environment of an adapter that keeps its store in a directory below `work`.
 pub fn env(work: &Path) -> Env {
-    Env { data_directory: Some(Arc::new(Directory::below(work))), ..Env::default() }
+    Env {
+        data_directory: Some(Arc::new(Directory::below(work))),
+        ..Env::default()
+    }
 }
 
 #[cfg(test)]
@@ -133,9 +186,19 @@ mod tests {
     async fn a_journal_of_another_name_does_not_replace_a_timeline() {
         let archive = Archive::open("memory:///shared").unwrap();
         let prod = MemoryJournal::new("prod").describe().await.unwrap();
-        let staging = Description { name: "staging".into(), generation: prod.generation + 1, ..prod.clone() };
+        let staging = Description {
+            name: "staging".into(),
+            generation: prod.generation + 1,
+            ..prod.clone()
+        };
         let timeline = archive.begin(&prod).await.unwrap();
         archive.begin(&staging).await.unwrap();
-        assert_eq!(choose(&archive, Some("prod"), Moment::Newest).await.unwrap().0, timeline);
+        assert_eq!(
+            choose(&archive, Some("prod"), Moment::Newest)
+                .await
+                .unwrap()
+                .0,
+            timeline
+        );
     }
 }

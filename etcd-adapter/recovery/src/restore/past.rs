@@ -19,15 +19,19 @@ use crate::transfer::Content;
 pub struct Past {
     pub journal: Arc<dyn ReadJournal>,
     pub end: End,
-    /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
-    /// checkpoints, the replayed state is compared with that checkpoint.
+    /// The journal's description, with its checkpoints. Whenever a replay reaches the position of
+    /// one of these checkpoints, the replayed state is compared with that checkpoint.
     pub history: Description,
     /// The highest generation in the archive, or the journal's own.
     generation_max: u64,
 }
 
 impl Past {
-    pub async fn of_journal(cluster: &Cluster, name: &JournalName, moment: Moment) -> anyhow::Result<Past> {
+    pub async fn of_journal(
+        cluster: &Cluster,
+        name: &JournalName,
+        moment: Moment,
+    ) -> anyhow::Result<Past> {
         let opened = async {
             let running: Arc<dyn Journal> = Arc::new(cluster.journal(name).await?);
             foreign::check(&*running, &running.describe().await?).await?;
@@ -42,30 +46,57 @@ impl Past {
         })?;
         let journal = AsOf::new(running, end.until).await?;
         let history = journal.describe().await?;
-        Ok(Past { journal: Arc::new(journal), end, generation_max: history.generation, history })
+        Ok(Past {
+            journal: Arc::new(journal),
+            end,
+            generation_max: history.generation,
+            history,
+        })
     }
 
-    /// Without a `timeline`, takes the one that [`choose`](super::choose) finds for the journal `name`.
+    /// Without a `timeline`, takes the one that [`choose`](super::choose) finds for the journal
+    /// `name`.
     pub async fn of_archive(
         archive: &Archive,
         timeline: Option<&str>,
         name: Option<&str>,
         moment: Moment,
     ) -> anyhow::Result<Past> {
-        let timelines: Vec<_> = archive.timelines().await?.into_iter().map(|(timeline, _)| timeline).collect();
+        let timelines: Vec<_> = archive
+            .timelines()
+            .await?
+            .into_iter()
+            .map(|(timeline, _)| timeline)
+            .collect();
         let (timeline, contents) = named_or_chosen(archive, timeline, name, moment).await?;
         let opened = async {
             let end = end_in_archive(archive, &contents, moment).await?;
-            anyhow::Ok((end, ArchivedJournal::open(archive, timeline, end.until).await?))
+            anyhow::Ok((
+                end,
+                ArchivedJournal::open(archive, timeline, end.until).await?,
+            ))
         };
-        let advice = || format!("cannot restore {moment} of the timeline {timeline} (--timeline chooses another)");
+        let advice = || {
+            format!(
+                "cannot restore {moment} of the timeline {timeline} (--timeline chooses another)"
+            )
+        };
         let (end, (journal, history)) = opened.await.with_context(advice)?;
         // Any other replay begins with a checkpoint, and fails unless an adapter wrote that.
         if history.start <= Position(1) {
             foreign::check(&journal, &history).await?;
         }
-        let generation_max = timelines.iter().map(|timeline| timeline.generation).max().unwrap_or_default();
-        Ok(Past { journal: Arc::new(journal), end, history, generation_max })
+        let generation_max = timelines
+            .iter()
+            .map(|timeline| timeline.generation)
+            .max()
+            .unwrap_or_default();
+        Ok(Past {
+            journal: Arc::new(journal),
+            end,
+            history,
+            generation_max,
+        })
     }
 
     /// The state at that moment.

@@ -1,12 +1,13 @@
 //! The new journal that a state is written to.
 //!
-//! The state goes into a *filling*: a journal that no lookup by name finds until it is published. So a transfer may be
-//! killed at any point, and run again. This module uses no signals, clock, threads or stdout, because the simulation
-//! runs it too.
+//! The state goes into a *filling*: a journal that no lookup by name finds until it is published.
+//! So a transfer may be killed at any point, and run again. This module uses no signals, clock,
+//! threads or stdout, because the simulation runs it too.
 
 use anyhow::{Context, ensure};
 use journal_client::{
-    Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage, TrimPolicy,
+    Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage,
+    TrimPolicy,
 };
 use proto::{JournalName, Position};
 
@@ -22,15 +23,19 @@ pub struct Destination {
 
 impl Destination {
     pub fn new(cluster: Cluster, name: JournalName, kind: FillingKind) -> Destination {
-        Destination { cluster, name, kind }
+        Destination {
+            cluster,
+            name,
+            kind,
+        }
     }
 
     pub fn name(&self) -> &JournalName {
         &self.name
     }
 
-    /// Fails if a filling cannot succeed, so that the caller finds out before it reads a large source. Returns the
-    /// journal that would be replaced. Changes nothing.
+    /// Fails if a filling cannot succeed, so that the caller finds out before it reads a large
+    /// source. Returns the journal that would be replaced. Changes nothing.
     pub async fn check(&self) -> anyhow::Result<Option<Description>> {
         let name = &self.name;
         let journals = self.cluster.admin().list().await.map_err(|error| {
@@ -48,7 +53,12 @@ impl Destination {
             };
             anyhow::Error::new(error).context(advice)
         })?;
-        let Some(holder) = journals.iter().find(|journal| journal.name == name.as_str()) else { return Ok(None) };
+        let Some(holder) = journals
+            .iter()
+            .find(|journal| journal.name == name.as_str())
+        else {
+            return Ok(None);
+        };
         let advice = match self.kind {
             FillingKind::Import => format!("if it was never used, run `journal delete {name}`"),
             _ => "add --replace to close it and take its name".to_owned(),
@@ -58,21 +68,33 @@ impl Destination {
             "the journal `{name}` exists already: choose another name with --journal, or, {advice}"
         );
         let journal = self.cluster.journal_with_id(holder.id);
-        let described = journal.describe().await.with_context(|| format!("cannot describe the journal `{name}`"))?;
+        let described = journal
+            .describe()
+            .await
+            .with_context(|| format!("cannot describe the journal `{name}`"))?;
         let replaceable = foreign::check(&journal, &described).await;
-        replaceable.with_context(|| format!("`{name}` is not replaced: choose another name with --journal"))?;
+        replaceable.with_context(|| {
+            format!("`{name}` is not replaced: choose another name with --journal")
+        })?;
         Ok(Some(described))
     }
 
-    /// Fails if a replacement would replace nothing, while the content's own journal runs on these nodes under another
-    /// name. Its adapters would not follow, so the restore would only seem to succeed.
+    /// Fails if a replacement would replace nothing, while the content's own journal runs on these
+    /// nodes under another name. Its adapters would not follow, so the restore would only seem to
+    /// succeed.
     pub async fn check_name(&self, content: &Content) -> anyhow::Result<()> {
-        let Some(source) = content.source.filter(|_| self.kind == FillingKind::Replacement) else { return Ok(()) };
+        let Some(source) = content
+            .source
+            .filter(|_| self.kind == FillingKind::Replacement)
+        else {
+            return Ok(());
+        };
         let name = &self.name;
         let journals = self.cluster.admin().list().await?;
         let own = journals.iter().find(|it| {
             it.stage == Stage::Published
-                && (it.lineage, it.generation) == (source.journal.lineage, source.journal.generation)
+                && (it.lineage, it.generation)
+                    == (source.journal.lineage, source.journal.generation)
         });
         if let Some(own) = own.map(|it| &it.name) {
             ensure!(
@@ -84,18 +106,22 @@ impl Destination {
         Ok(())
     }
 
-    /// Warns of the loss in general. Call this before [`Destination::publish`], because a command that is killed after
-    /// it has published never gets to [`Destination::report_loss`].
+    /// Warns of the loss in general. Call this before [`Destination::publish`], because a command
+    /// that is killed after it has published never gets to [`Destination::report_loss`].
     pub fn announce_loss(&self, report: &mut dyn FnMut(String)) {
         if !matches!(self.kind, FillingKind::Import) {
-            report(format!("The new `{}` will lack all writes that the source lacks.", self.name));
+            report(format!(
+                "The new `{}` will lack all writes that the source lacks.",
+                self.name
+            ));
         }
     }
 
     /// Fills a journal with this content, and publishes it.
     ///
-    /// Unless the kind is `Import`, the journal gets a higher generation than the content. The first adapter that sees
-    /// this raises the revision above those that clients may remember, so that they list their keys again.
+    /// Unless the kind is `Import`, the journal gets a higher generation than the content. The
+    /// first adapter that sees this raises the revision above those that clients may remember, so
+    /// that they list their keys again.
     pub async fn publish(
         &self,
         content: &mut Content,
@@ -111,7 +137,12 @@ impl Destination {
     }
 
     /// Writes the content into a filling, which the caller may then publish.
-    pub async fn write(&self, content: &mut Content, now_ms: u64, progress: Progress<'_>) -> anyhow::Result<Filling> {
+    pub async fn write(
+        &self,
+        content: &mut Content,
+        now_ms: u64,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<Filling> {
         let name = &self.name;
         let new = NewFilling {
             name: name.clone(),
@@ -120,22 +151,37 @@ impl Destination {
             parent: None,
             kind: self.kind,
             source: content.source.map(|source| source.journal),
-            source_position: content.source.map_or(Position::NONE, |source| source.position),
+            source_position: content
+                .source
+                .map_or(Position::NONE, |source| source.position),
             generation_above: content.generation_above.max(content.state().generation()),
             now_ms,
         };
-        let filling = self.cluster.admin().begin_filling_for(new, &content.replaces).await;
+        let filling = self
+            .cluster
+            .admin()
+            .begin_filling_for(new, &content.replaces)
+            .await;
         let filling = filling.with_context(|| format!("cannot create the journal `{name}`"))?;
         if let Err(error) = content.write(filling.journal(), progress).await {
-            // A filling that cannot be deleted does no harm: it stays invisible, and the next filling deletes it.
+            // A filling that cannot be deleted does no harm: it stays invisible, and the next
+            // filling deletes it.
             let _ = filling.abandon().await;
-            return Err(error.context(format!("the journal `{name}` could not be filled, and nothing was changed")));
+            return Err(error.context(format!(
+                "the journal `{name}` could not be filled, and nothing was changed"
+            )));
         }
         Ok(filling)
     }
 
-    /// Reports what a replacement with this content loses. `replaced` is the journal that it closes.
-    pub async fn report_loss(&self, content: &Content, replaced: Option<&Description>, report: &mut dyn FnMut(String)) {
+    /// Reports what a replacement with this content loses. `replaced` is the journal that it
+    /// closes.
+    pub async fn report_loss(
+        &self,
+        content: &Content,
+        replaced: Option<&Description>,
+        report: &mut dyn FnMut(String),
+    ) {
         if matches!(self.kind, FillingKind::Replacement) {
             loss::report(&self.cluster, &self.name, content.source, replaced, report).await;
         }

@@ -11,8 +11,9 @@ const PRINT_EVERY: Duration = Duration::from_secs(2);
 /// Prints the progress of one step to stderr: as a bar if stderr is a terminal, else line by line.
 pub struct Line<W: Write = Stderr> {
     step: &'static str,
-    /// An estimate of the bytes of all rows. When the step reads etcd's files, the estimate is inexact, because the
-    /// database file contains more than rows, and etcd's write-ahead log adds further rows.
+    /// An estimate of the bytes of all rows. When the step reads etcd's files, the estimate is
+    /// inexact, because the database file contains more than rows, and etcd's write-ahead log adds
+    /// further rows.
     total_bytes: u64,
     began: Instant,
     printed: Instant,
@@ -26,9 +27,19 @@ enum Output<W: Write> {
 
 impl Line {
     pub fn new(step: &'static str, total_bytes: u64) -> Line {
-        let output = if stderr().is_terminal() { Output::Bar(ProgressBar(stderr())) } else { Output::Lines(stderr()) };
+        let output = if stderr().is_terminal() {
+            Output::Bar(ProgressBar(stderr()))
+        } else {
+            Output::Lines(stderr())
+        };
         let began = Instant::now();
-        Line { step, total_bytes, began, printed: began, output }
+        Line {
+            step,
+            total_bytes,
+            began,
+            printed: began,
+            output,
+        }
     }
 }
 
@@ -39,7 +50,11 @@ impl<W: Write> Line<W> {
     }
 
     fn show_at(&mut self, now: Instant, rows: u64, bytes: u64) {
-        let every = if matches!(self.output, Output::Bar(_)) { UPDATE_EVERY } else { PRINT_EVERY };
+        let every = if matches!(self.output, Output::Bar(_)) {
+            UPDATE_EVERY
+        } else {
+            PRINT_EVERY
+        };
         if now - self.printed < every {
             return;
         }
@@ -48,11 +63,26 @@ impl<W: Write> Line<W> {
         let total = self.total_bytes;
         let took = now - self.began;
         match &mut self.output {
-            Output::Bar(bar) => bar.draw(&ProgressLine { step, done: bytes, total, took, unit: ("MB", 1_000_000) }),
+            Output::Bar(bar) => bar.draw(&ProgressLine {
+                step,
+                done: bytes,
+                total,
+                took,
+                unit: ("MB", 1_000_000),
+            }),
             Output::Lines(out) => {
-                let versions = if rows > 0 { format!("{rows} versions, ") } else { String::new() };
+                let versions = if rows > 0 {
+                    format!("{rows} versions, ")
+                } else {
+                    String::new()
+                };
                 // Ignore errors, because the work must continue even if the output is closed.
-                let _ = writeln!(out, "{step}: {versions}{} of about {} MB", bytes / 1_000_000, total / 1_000_000);
+                let _ = writeln!(
+                    out,
+                    "{step}: {versions}{} of about {} MB",
+                    bytes / 1_000_000,
+                    total / 1_000_000
+                );
             }
         }
     }
@@ -65,7 +95,13 @@ mod tests {
     /// Reports progress three times for a step that reads 100 of 400 MB a second.
     fn read(output: Output<&mut Vec<u8>>) {
         let began = Instant::now();
-        let mut line = Line { step: "read", total_bytes: 400_000_000, began, printed: began, output };
+        let mut line = Line {
+            step: "read",
+            total_bytes: 400_000_000,
+            began,
+            printed: began,
+            output,
+        };
         for ms in [1000, 2000, 2100] {
             line.show_at(began + Duration::from_millis(ms), ms * 10, ms * 100_000);
         }
@@ -77,10 +113,16 @@ mod tests {
         let mut log = Vec::new();
         read(Output::Bar(ProgressBar(&mut terminal)));
         read(Output::Lines(&mut log));
-        let bars =
-            ["read ███░░░░░░░░░ 25%, 100 MB/s, about 3 s left", "read ██████░░░░░░ 50%, 100 MB/s, about 2 s left", ""];
+        let bars = [
+            "read ███░░░░░░░░░ 25%, 100 MB/s, about 3 s left",
+            "read ██████░░░░░░ 50%, 100 MB/s, about 2 s left",
+            "",
+        ];
         let drawn = String::from_utf8(terminal).unwrap();
         assert_eq!(drawn.split_terminator("\x1b[K\r").collect::<Vec<_>>(), bars);
-        assert_eq!(String::from_utf8(log).unwrap(), "read: 20000 versions, 200 of about 400 MB\n");
+        assert_eq!(
+            String::from_utf8(log).unwrap(),
+            "read: 20000 versions, 200 of about 400 MB\n"
+        );
     }
 }

@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use super::Source;
 
-/// Longest wait for the next entries of the replaced journal. After it, the report says that the count is unknown.
+/// Longest wait for the next entries of the replaced journal. After it, the report says that the
+/// count is unknown.
 const RUN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn report(
@@ -38,29 +39,40 @@ pub async fn report(
     let kept = &replaced.name;
     match source {
         Some(Source { journal, position })
-            if journal.key == replaced.identity().key && replaced.closed && position > replaced.tail =>
+            if journal.key == replaced.identity().key
+                && replaced.closed
+                && position > replaced.tail =>
         {
-            report(format!("Not restored: all writes to `{kept}` since it lost entries that the source holds."));
+            report(format!(
+                "Not restored: all writes to `{kept}` since it lost entries that the source holds."
+            ));
         }
         Some(Source { journal, position }) if journal.key == replaced.identity().key => {
             let beyond = format!("positions {position} to {} of `{kept}`", replaced.tail);
             report(match count_writes(cluster, replaced, position).await {
                 Some(0) => format!("Not lost: `{kept}` holds no write beyond the source."),
-                Some(writes) => format!("Not restored: {writes} writes beyond the source, at the {beyond}."),
+                Some(writes) => {
+                    format!("Not restored: {writes} writes beyond the source, at the {beyond}.")
+                }
                 None => format!("Not restored: all writes beyond the source, at the {beyond}."),
             });
         }
         Some(Source { journal, .. }) => {
-            report(format!("Not restored: all writes to `{kept}`, because the source comes from another journal."));
+            report(format!(
+                "Not restored: all writes to `{kept}`, because the source comes from another journal."
+            ));
             if !replaced.is_replacement_of(&journal) {
                 report(not_closed);
             }
         }
-        None => report(format!("Not restored: all writes to `{kept}` since the source was saved.")),
+        None => report(format!(
+            "Not restored: all writes to `{kept}` since the source was saved."
+        )),
     }
 }
 
-/// Counts the writes of clients from `from` to the journal's end. `None` if some entries cannot be read.
+/// Counts the writes of clients from `from` to the journal's end. `None` if some entries cannot be
+/// read.
 async fn count_writes(cluster: &Cluster, journal: &Description, from: Position) -> Option<usize> {
     let mut next = from;
     let mut writes = 0;
@@ -68,7 +80,12 @@ async fn count_writes(cluster: &Cluster, journal: &Description, from: Position) 
     while next < journal.tail {
         let run = timeout(RUN_TIMEOUT, runs.next()).await.ok()??.ok()?;
         for entry in run.entries {
-            writes += decode(entry.payload).ok()?.commands.iter().filter(|command| is_write(command)).count();
+            writes += decode(entry.payload)
+                .ok()?
+                .commands
+                .iter()
+                .filter(|command| is_write(command))
+                .count();
         }
         next = run.to;
     }
@@ -80,7 +97,10 @@ fn is_write(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_) => true,
         Command::LeaseGrant { .. } | Command::LeaseRevoke { .. } => true,
-        Command::Auth(command) => !matches!(command, AuthCommand::Login { .. } | AuthCommand::Renew { .. }),
+        Command::Auth(command) => !matches!(
+            command,
+            AuthCommand::Login { .. } | AuthCommand::Renew { .. }
+        ),
         _ => false,
     }
 }

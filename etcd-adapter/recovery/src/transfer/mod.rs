@@ -1,15 +1,17 @@
-//! Moves the whole state of a cluster: out of etcd's files, a journal or a store, and into a new journal or an etcd
-//! file. Clients find their keys with the same revisions, versions and leases.
+//! Moves the whole state of a cluster: out of etcd's files, a journal or a store, and into a new
+//! journal or an etcd file. Clients find their keys with the same revisions, versions and leases.
 //!
-//! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd member's write-ahead log.
-//!    These commands get the same revisions as in etcd. If the source is a journal, [`Content::replay`] replays it
-//!    instead, and checks the result against the hashes that the journal's adapters reported. The target is not touched
-//!    until the whole source has been read.
-//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, which a [`Destination`] then publishes.
-//!    [`Content::write_file`] writes an etcd database instead of a checkpoint.
+//! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd
+//!    member's write-ahead log. These commands get the same revisions as in etcd. If the source is
+//!    a journal, [`Content::replay`] replays it instead, and checks the result against the hashes
+//!    that the journal's adapters reported. The target is not touched until the whole source has
+//!    been read.
+//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, which a
+//!    [`Destination`] then publishes. [`Content::write_file`] writes an etcd database instead of a
+//!    checkpoint.
 //!
-//! Memory use is bounded by the size of the index, because the values are kept in a store during the transfer. The
-//! calling task is blocked for milliseconds at a time.
+//! Memory use is bounded by the size of the index, because the values are kept in a store during
+//! the transfer. The calling task is blocked for milliseconds at a time.
 
 mod destination;
 mod line;
@@ -33,10 +35,12 @@ use etcd_replica::store::{Batch, Origin, Staged, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::mvcc::{
-    At, ContentHash, HashKv, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply,
-    etcd_row,
+    At, ContentHash, HashKv, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal, Restore,
+    Revision, Row, State, apply, etcd_row,
 };
-use journal_client::{CheckpointWriter, Description, Error, Journal, JournalIdentity, ReadJournal, Registered};
+use journal_client::{
+    CheckpointWriter, Description, Error, Journal, JournalIdentity, ReadJournal, Registered,
+};
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
@@ -44,9 +48,10 @@ use tokio::task::yield_now;
 pub use self::destination::Destination;
 pub use self::line::Line;
 
-/// The first position of the new journal. It must be above 1, because an adapter assumes that a journal that begins at
-/// 1 holds the complete history. It is far above 1 to leave room for a later restore of this journal: the restored
-/// journal begins up to 64 positions earlier than the original.
+/// The first position of the new journal. It must be above 1, because an adapter assumes that a
+/// journal that begins at 1 holds the complete history. It is far above 1 to leave room for a later
+/// restore of this journal: the restored journal begins up to 64 positions earlier than the
+/// original.
 pub const FIRST: Position = Position(1000);
 
 /// Bytes of keys and values that are written to the store at once.
@@ -91,23 +96,41 @@ impl Content {
         let keys = state.index().live();
         let leases = state.leases().len();
         let users = state.auth().users().len();
-        format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
+        format!(
+            "revision {}, {keys} keys, {leases} leases and {users} users",
+            state.revision()
+        )
     }
 
     /// The state of a store, which was filled from this journal.
     pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
-        let source = Some(Source { journal, position: state.applied() });
-        Content { source, generation_above: journal.generation, ..Content::new(store, state) }
+        let source = Some(Source {
+            journal,
+            position: state.applied(),
+        });
+        Content {
+            source,
+            generation_above: journal.generation,
+            ..Content::new(store, state)
+        }
     }
 
     fn new(store: Store, state: State) -> Content {
         let members = Vec::new();
         let replaces = Vec::new();
-        Content { state, store, log_end: None, source: None, generation_above: 0, members, replaces }
+        Content {
+            state,
+            store,
+            log_end: None,
+            source: None,
+            generation_above: 0,
+            members,
+            replaces,
+        }
     }
 
-    /// Reads an etcd database. If it comes from a member's data directory, also applies the newer entries of that
-    /// member's write-ahead log (`log`). `store` must be empty.
+    /// Reads an etcd database. If it comes from a member's data directory, also applies the newer
+    /// entries of that member's write-ahead log (`log`). `store` must be empty.
     pub async fn read<F: Read + Seek, R: Read>(
         reader: &mut Reader<F>,
         log: Option<Tail<R>>,
@@ -138,32 +161,50 @@ impl Content {
         }
         let mut content = Content::new(store, restore.finish()?);
         if let Some(mut log) = log {
-            content.follow(log.by_ref().map(|command| Ok(command?)), done, progress).await?;
+            content
+                .follow(log.by_ref().map(|command| Ok(command?)), done, progress)
+                .await?;
             content.log_end = Some(log.log_end());
         }
         // The stamp is void if etcd's log has changed keys since.
-        if let Some(Stamp { key, lineage, generation, position, revision }) = reader.stamp
+        if let Some(Stamp {
+            key,
+            lineage,
+            generation,
+            position,
+            revision,
+        }) = reader.stamp
             && revision == content.state.revision()
         {
-            let journal = JournalIdentity { key, lineage: Lineage(lineage), generation };
-            content.source = Some(Source { journal, position: Position(position) });
+            let journal = JournalIdentity {
+                key,
+                lineage: Lineage(lineage),
+                generation,
+            };
+            content.source = Some(Source {
+                journal,
+                position: Position(position),
+            });
             content.generation_above = generation;
         }
         content.state.forget(Revision::MAX, usize::MAX);
         Ok(content)
     }
 
-    /// Gives a revision that no client has seen to each key that was written after `revision`. Ends all producers.
+    /// Gives a revision that no client has seen to each key that was written after `revision`. Ends
+    /// all producers.
     ///
-    /// This is for writes that may be a deposed leader's. They are kept, because they may also have been acknowledged.
-    /// But the next leader may have given their revisions to other values of the same keys, and a client that has seen
-    /// those would take its copy for the current one.
+    /// This is for writes that may be a deposed leader's. They are kept, because they may also have
+    /// been acknowledged. But the next leader may have given their revisions to other values of the
+    /// same keys, and a client that has seen those would take its copy for the current one.
     pub async fn renumber_after(&mut self, revision: Revision, now_ms: u64) -> anyhow::Result<()> {
         let mut from = At::start_of(revision + 1);
         let mut keys = BTreeSet::new();
         while let Some(rows) = self.rows(&mut from)? {
             keys.extend(
-                rows.iter().filter_map(|row| self.state.index().live_version(&row.key)).map(|it| it.0.to_vec()),
+                rows.iter()
+                    .filter_map(|row| self.state.index().live_version(&row.key))
+                    .map(|it| it.0.to_vec()),
             );
         }
         if keys.is_empty() {
@@ -176,17 +217,28 @@ impl Content {
         apply(state, state.applied(), &raise, store)?;
         let raised = state.revision();
         let count = keys.len();
-        let put = |key: Vec<u8>| Put { key: key.into(), ignore_value: true, ignore_lease: true, ..Put::default() };
-        let puts = keys.into_iter().map(|key| anyhow::Ok(Command::Put(put(key))));
+        let put = |key: Vec<u8>| Put {
+            key: key.into(),
+            ignore_value: true,
+            ignore_lease: true,
+            ..Put::default()
+        };
+        let puts = keys
+            .into_iter()
+            .map(|key| anyhow::Ok(Command::Put(put(key))));
         self.follow(puts, Done::default(), &mut |_, _| ()).await?;
-        ensure!(self.state.revision() == raised + count as Revision, "some keys could not be given a new revision");
+        ensure!(
+            self.state.revision() == raised + count as Revision,
+            "some keys could not be given a new revision"
+        );
         self.state.forget(Revision::MAX, usize::MAX);
         Ok(())
     }
 
-    /// Applies commands, such as those of etcd's write-ahead log. The state machine accepts them only in the entries of
-    /// a producer (an adapter's session as a writer). So this function begins a temporary producer with a `Hello`, and
-    /// wraps each command in an entry of that producer.
+    /// Applies commands, such as those of etcd's write-ahead log. The state machine accepts them
+    /// only in the entries of a producer (an adapter's session as a writer). So this function
+    /// begins a temporary producer with a `Hello`, and wraps each command in an entry of that
+    /// producer.
     async fn follow(
         &mut self,
         log: impl Iterator<Item = anyhow::Result<Command>>,
@@ -198,27 +250,62 @@ impl Content {
         let replaces = Position::NONE;
         let peer_urls = Vec::new();
         let client_urls = Vec::new();
-        let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: LEVEL, node: None };
+        let hello = Hello {
+            name,
+            peer_urls,
+            client_urls,
+            nonce: 1,
+            replaces,
+            level: LEVEL,
+            node: None,
+        };
         let producer = state.applied();
         apply(state, producer, &EntryBody::hello(hello), store)?;
-        let origin = Origin { journal: 0, entry: Position::NONE, checksum: 0, dispute: None };
+        let origin = Origin {
+            journal: 0,
+            entry: Position::NONE,
+            checksum: 0,
+            dispute: None,
+        };
         let mut batch = Batch::default();
         for (command, seq) in log.zip(1..) {
             let commands = vec![command?];
             let callers = Vec::new();
-            let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
+            let body = EntryBody {
+                producer,
+                seq,
+                level: 1,
+                status_report: None,
+                commands,
+                callers,
+            };
             let position = state.applied();
-            let applied = apply(state, position, &body, &Staged { store, batch: &batch })?;
-            // Most refusals are harmless, because etcd refused the same command. But etcd has no counterpart of the two
-            // refusals below. If one of them occurs, etcd has applied the command, and the imported state would differ
-            // from etcd's.
-            let differs = |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
-            let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
+            let applied = apply(
+                state,
+                position,
+                &body,
+                &Staged {
+                    store,
+                    batch: &batch,
+                },
+            )?;
+            // Most refusals are harmless, because etcd refused the same command. But etcd has no
+            // counterpart of the two refusals below. If one of them occurs, etcd has applied the
+            // command, and the imported state would differ from etcd's.
+            let differs =
+                |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
+            let refusal = applied
+                .replies
+                .iter()
+                .find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(
                 applied.outcome == Outcome::Taken && refusal.is_none(),
                 "etcd applied a request in its WAL that this program refuses ({}): start that etcd again, \
                  and import a snapshot of it",
-                refusal.map_or_else(|| "the whole entry".to_owned(), |refusal| format!("{refusal:?}"))
+                refusal.map_or_else(
+                    || "the whole entry".to_owned(),
+                    |refusal| format!("{refusal:?}")
+                )
             );
             done.add(&applied.changes, progress);
             batch.add(applied.changes, &applied.dirty);
@@ -230,8 +317,9 @@ impl Content {
         Ok(store.write(&batch.seal(state, origin))?)
     }
 
-    /// The state at the end of a journal. On the way, the replay compares its state with the hashes that the journal's
-    /// adapters reported at the time, and with each checkpoint in `history` that it passes. Fails if they differ.
+    /// The state at the end of a journal. On the way, the replay compares its state with the hashes
+    /// that the journal's adapters reported at the time, and with each checkpoint in `history` that
+    /// it passes. Fails if they differ.
     pub async fn replay(
         config: &Config,
         env: &Env,
@@ -256,34 +344,61 @@ impl Content {
         Ok(self.store.flush()?)
     }
 
-    /// The partition table that adapters will put in force, with quotas only where the table itself sets them.
+    /// The partition table that adapters will put in force, with quotas only where the table itself
+    /// sets them.
     pub fn partitions(&self) -> anyhow::Result<Option<InForce>> {
         let source = partitions::Source::at(&self.state, self.state.revision());
-        let rows = if let partitions::Source::Key(at) = source { self.store.rows(&[at])? } else { Vec::new() };
+        let rows = if let partitions::Source::Key(at) = source {
+            self.store.rows(&[at])?
+        } else {
+            Vec::new()
+        };
         let value = rows.first().map(|row| (row.at.main, &row.value[..]));
-        Ok(InForce::of_store(value, source == partitions::Source::Kubernetes, Defaults::default(), None))
+        Ok(InForce::of_store(
+            value,
+            source == partitions::Source::Kubernetes,
+            Defaults::default(),
+            None,
+        ))
     }
 
     /// The present versions of the keys that `wants` accepts.
     pub fn live_rows(&self, wants: impl Fn(&[u8]) -> bool) -> anyhow::Result<Vec<Row>> {
         let all = KeyRange::new(Bytes::new(), Bytes::from_static(b"\0"));
         let mut places = Vec::new();
-        self.state.index().walk(&all, At::end_of(self.state.revision()), None, usize::MAX, &mut |key, version| {
-            places.extend(wants(key).then_some(version.at));
-            true
-        });
+        self.state.index().walk(
+            &all,
+            At::end_of(self.state.revision()),
+            None,
+            usize::MAX,
+            &mut |key, version| {
+                places.extend(wants(key).then_some(version.at));
+                true
+            },
+        );
         places.sort_unstable();
         Ok(self.store.rows(&places)?)
     }
 
-    /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the rows that are visible
-    /// at or above the compact revision. `None` after the last row.
+    /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the
+    /// rows that are visible at or above the compact revision. `None` after the last row.
     fn rows(&self, from: &mut At) -> anyhow::Result<Option<Vec<Row>>> {
-        let mut rows = self.store.scan(*from, At::end_of(self.state.revision()), PIECE_ROWS, PIECE_BYTES)?;
-        let Some(last) = rows.last() else { return Ok(None) };
-        *from = At { main: last.at.main, sub: last.at.sub + 1 };
-        // The store may still hold compacted rows, which the index has forgotten. They exist if etcd's write-ahead log
-        // contained a compaction, or if etcd had not finished an earlier one.
+        let mut rows = self.store.scan(
+            *from,
+            At::end_of(self.state.revision()),
+            PIECE_ROWS,
+            PIECE_BYTES,
+        )?;
+        let Some(last) = rows.last() else {
+            return Ok(None);
+        };
+        *from = At {
+            main: last.at.main,
+            sub: last.at.sub + 1,
+        };
+        // The store may still hold compacted rows, which the index has forgotten. They exist if
+        // etcd's write-ahead log contained a compaction, or if etcd had not finished an earlier
+        // one.
         rows.retain(|row| self.state.index().knows(&row.key, row.at));
         Ok(Some(rows))
     }
@@ -293,13 +408,14 @@ impl Content {
         let mut hash = HashKv::new(revision, self.state.compact_revision());
         let mut from = At::default();
         while let Some(rows) = self.rows(&mut from)? {
-            rows.iter().for_each(|row| hash.row(self.state.index(), row));
+            rows.iter()
+                .for_each(|row| hash.row(self.state.index(), row));
         }
         Ok(hash.finish())
     }
 
-    /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because the first pages of
-    /// the file depend on the lengths of all rows.
+    /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because
+    /// the first pages of the file depend on the lengths of all rows.
     pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
         let mut from = At::default();
         let mut lengths = Vec::new();
@@ -321,7 +437,14 @@ impl Content {
             position: position.0,
             revision: self.state.revision(),
         });
-        let mut writer = Writer::new(&self.state, term, stamp, lengths.into_iter(), Checksum::sha256(), &mut buffer);
+        let mut writer = Writer::new(
+            &self.state,
+            term,
+            stamp,
+            lengths.into_iter(),
+            Checksum::sha256(),
+            &mut buffer,
+        );
         let mut from = At::default();
         let mut done = Done::default();
         while let Some(rows) = self.rows(&mut from)? {
@@ -330,22 +453,35 @@ impl Content {
             buffer.clear();
             done.add(&rows, progress);
         }
-        writer.finish(&mut buffer).ok().context("the store has changed while it was read")?;
+        writer
+            .finish(&mut buffer)
+            .ok()
+            .context("the store has changed while it was read")?;
         Ok(file.write_all(&buffer)?)
     }
 
-    /// Writes this content as the initial state of a new journal. The journal must begin at [`FIRST`] and be empty.
-    pub async fn write(&mut self, journal: &dyn Journal, progress: Progress<'_>) -> anyhow::Result<()> {
+    /// Writes this content as the initial state of a new journal. The journal must begin at
+    /// [`FIRST`] and be empty.
+    pub async fn write(
+        &mut self,
+        journal: &dyn Journal,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<()> {
         let description = journal.describe().await?;
         let position = Position(FIRST.0 - 1);
         self.state.move_to(cluster_id(&description), position);
         self.state.keep_members(self.members.clone());
         let state = &self.state;
 
-        let mut encoder = Encoder::with_pieces_of(description.entry_bytes_max.try_into().unwrap_or(usize::MAX))?;
+        let mut encoder =
+            Encoder::with_pieces_of(description.entry_bytes_max.try_into().unwrap_or(usize::MAX))?;
         let members = state.members().map(|member| MetaKey::Member(member.id));
-        for key in
-            state.leases().keys().map(|id| MetaKey::Lease(*id)).chain(members).chain([MetaKey::Auth, MetaKey::Scalars])
+        for key in state
+            .leases()
+            .keys()
+            .map(|id| MetaKey::Lease(*id))
+            .chain(members)
+            .chain([MetaKey::Auth, MetaKey::Scalars])
         {
             encoder.record(key, &state.record(key).context("a record is missing")?)?;
         }
@@ -358,7 +494,9 @@ impl Content {
         let mut from = At::default();
         let mut done = Done::default();
         let mut encode = || {
-            let (Some(rows), mut pieces) = (self.rows(&mut from)?, Vec::new()) else { return anyhow::Ok(None) };
+            let (Some(rows), mut pieces) = (self.rows(&mut from)?, Vec::new()) else {
+                return anyhow::Ok(None);
+            };
             for row in &rows {
                 encoder.row(row)?;
                 pieces.extend(std::iter::from_fn(|| encoder.piece()));
@@ -386,24 +524,46 @@ impl Content {
         let end = writer.finish().await?;
         let bytes = writer.written_bytes();
         let hash = journal_client::ContentHash(content_hash);
-        let registered = Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 };
+        let registered = Registered {
+            position,
+            end,
+            bytes,
+            hash,
+            registered_ms: 0,
+            tail_bytes: 0,
+        };
         Ok(journal.finish_checkpoint(id, registered).await?)
     }
 }
 
 /// Begins a checkpoint of a journal that only this program writes.
-async fn begin_checkpoint(journal: &dyn Journal, bytes_max: u64) -> Result<proto::JournalId, Error> {
+async fn begin_checkpoint(
+    journal: &dyn Journal,
+    bytes_max: u64,
+) -> Result<proto::JournalId, Error> {
     /// Each attempt waits for a leader, so more failures in a row mean more than an election.
     const ATTEMPTS: u32 = 5;
     let mut attempt = 1;
     let mut replaces = None;
     loop {
         match journal.begin_checkpoint(replaces, bytes_max).await {
-            // A request without an answer may have begun a checkpoint, and the next one is then refused.
-            Err(error) if attempt < ATTEMPTS && (attempt > 1 || matches!(error, Error::Unconfirmed(_))) => attempt += 1,
+            // A request without an answer may have begun a checkpoint, and the next one is then
+            // refused.
+            Err(error)
+                if attempt < ATTEMPTS
+                    && (attempt > 1 || matches!(error, Error::Unconfirmed(_))) =>
+            {
+                attempt += 1
+            }
             begun => return begun,
         }
-        replaces = journal.describe().await?.checkpoints.iter().find(|it| it.registered.is_none()).map(|it| it.id);
+        replaces = journal
+            .describe()
+            .await?
+            .checkpoints
+            .iter()
+            .find(|it| it.registered.is_none())
+            .map(|it| it.id);
     }
 }
 

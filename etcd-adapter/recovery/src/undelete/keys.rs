@@ -23,7 +23,8 @@ pub struct Selection {
     namespaces: Vec<String>,
     keys: Vec<String>,
     prefixes: Vec<String>,
-    /// The number of the first `prefixes` that the operator has named. The others belong to definitions.
+    /// The number of the first `prefixes` that the operator has named. The others belong to
+    /// definitions.
     named_prefixes: usize,
 }
 
@@ -49,7 +50,8 @@ pub(super) struct Item {
 pub(super) type Items = BTreeMap<Bytes, Item>;
 
 impl Selection {
-    /// Each of the `names` is a prefix if it ends with a slash or if `are_prefixes` is set, and otherwise one key.
+    /// Each of the `names` is a prefix if it ends with a slash or if `are_prefixes` is set, and
+    /// otherwise one key.
     pub fn new(
         etcd_prefix: &str,
         namespaces: &[String],
@@ -63,15 +65,29 @@ impl Selection {
             "the selection is empty: pass --namespace, --definition, a prefix or a key"
         );
         let root = format!("{}/", etcd_prefix.trim_end_matches('/'));
-        let (prefixes, keys): (Vec<_>, _) = names.iter().cloned().partition(|name| are_prefixes || name.ends_with('/'));
-        let mut selection =
-            Selection { root, namespaces: namespaces.to_vec(), keys, named_prefixes: prefixes.len(), prefixes };
+        let (prefixes, keys): (Vec<_>, _) = names
+            .iter()
+            .cloned()
+            .partition(|name| are_prefixes || name.ends_with('/'));
+        let mut selection = Selection {
+            root,
+            namespaces: namespaces.to_vec(),
+            keys,
+            named_prefixes: prefixes.len(),
+            prefixes,
+        };
         for name in definitions {
             let Some((plural, group)) = name.split_once('.') else {
-                bail!("write a definition's full name, such as widgets.example.com, instead of {name}")
+                bail!(
+                    "write a definition's full name, such as widgets.example.com, instead of {name}"
+                )
             };
-            selection.keys.push(format!("{}{DEFINITIONS}/{name}", selection.root));
-            selection.prefixes.push(format!("{}{group}/{plural}/", selection.root));
+            selection
+                .keys
+                .push(format!("{}{DEFINITIONS}/{name}", selection.root));
+            selection
+                .prefixes
+                .push(format!("{}{group}/{plural}/", selection.root));
         }
         Ok(selection)
     }
@@ -81,7 +97,9 @@ impl Selection {
         let covers = |own: &str| self.prefixes.iter().any(|prefix| own.starts_with(prefix));
         let is_own = |name: &String| name.starts_with(OWN_PREFIX) || name == COMPACTOR_KEY;
         ensure!(
-            !covers(OWN_PREFIX) && !covers(COMPACTOR_KEY) && !self.keys.iter().chain(&self.prefixes).any(is_own),
+            !covers(OWN_PREFIX)
+                && !covers(COMPACTOR_KEY)
+                && !self.keys.iter().chain(&self.prefixes).any(is_own),
             "the selection includes {OWN_PREFIX} or {COMPACTOR_KEY}, which belong to the store as a whole: name a \
              longer prefix. To take the whole cluster back, use `etcd-adapter restore`"
         );
@@ -98,10 +116,21 @@ impl Selection {
 
     /// A namespace, key or prefix that the operator has named, and that has none of these keys.
     pub(super) fn part_without(&self, items: &Items) -> Option<&str> {
-        let in_namespace =
-            |name: &str, place: Place<'_>| name == if place.kind == NAMESPACES { place.name } else { place.namespace };
-        let namespace = self.namespaces.iter().find(|it| !items.keys().any(|key| in_namespace(it, self.place(key))));
-        let key = self.keys.iter().find(|it| !items.contains_key(it.as_bytes()));
+        let in_namespace = |name: &str, place: Place<'_>| {
+            name == if place.kind == NAMESPACES {
+                place.name
+            } else {
+                place.namespace
+            }
+        };
+        let namespace = self
+            .namespaces
+            .iter()
+            .find(|it| !items.keys().any(|key| in_namespace(it, self.place(key))));
+        let key = self
+            .keys
+            .iter()
+            .find(|it| !items.contains_key(it.as_bytes()));
         let mut prefixes = self.prefixes.iter().take(self.named_prefixes);
         let prefix = prefixes.find(|it| !items.keys().any(|key| key.starts_with(it.as_bytes())));
         namespace.or(key).or(prefix).map(String::as_str)
@@ -112,18 +141,31 @@ impl Selection {
         self.names(key) || !self.namespaces.is_empty() && self.is_in_namespace(self.place(key))
     }
 
-    /// The key of a cluster-wide object can look like a key in a namespace, so a readable value must agree with it.
+    /// The key of a cluster-wide object can look like a key in a namespace, so a readable value
+    /// must agree with it.
     pub(super) fn has(&self, key: &[u8], item: &Item) -> bool {
         let place = self.place(key);
-        self.names(key) || self.is_in_namespace(place) && item.object().is_none_or(|it| it.namespace == place.namespace)
+        self.names(key)
+            || self.is_in_namespace(place)
+                && item
+                    .object()
+                    .is_none_or(|it| it.namespace == place.namespace)
     }
 
     fn names(&self, key: &[u8]) -> bool {
-        self.keys.iter().any(|it| it.as_bytes() == key) || self.prefixes.iter().any(|it| key.starts_with(it.as_bytes()))
+        self.keys.iter().any(|it| it.as_bytes() == key)
+            || self
+                .prefixes
+                .iter()
+                .any(|it| key.starts_with(it.as_bytes()))
     }
 
     fn is_in_namespace(&self, place: Place<'_>) -> bool {
-        let namespace = if place.kind == NAMESPACES { place.name } else { place.namespace };
+        let namespace = if place.kind == NAMESPACES {
+            place.name
+        } else {
+            place.namespace
+        };
         self.namespaces.iter().any(|it| it == namespace)
     }
 
@@ -133,32 +175,46 @@ impl Selection {
             let path = std::str::from_utf8(key).ok()?.strip_prefix(&self.root)?;
             let (first, rest) = path.split_once('/')?;
             // The name of an API group has a dot, and the name of a resource has none.
-            let rest = if first.contains('.') || first == "services" { rest.split_once('/')?.1 } else { rest };
+            let rest = if first.contains('.') || first == "services" {
+                rest.split_once('/')?.1
+            } else {
+                rest
+            };
             let (namespace, name) = rest.split_once('/').unwrap_or(("", rest));
             let kind = path.strip_suffix(rest)?.strip_suffix('/')?;
-            (!name.contains('/')).then_some(Place { kind, namespace, name })
+            (!name.contains('/')).then_some(Place {
+                kind,
+                namespace,
+                name,
+            })
         };
         parse().unwrap_or_default()
     }
 
-    /// The key of a cluster-wide object. With an empty name, it is the prefix of all objects of the kind.
+    /// The key of a cluster-wide object. With an empty name, it is the prefix of all objects of the
+    /// kind.
     pub(super) fn key(&self, kind: &str, name: &str) -> Bytes {
         format!("{}{kind}/{name}", self.root).into()
     }
 
     pub(super) fn namespace_of(&self, key: &[u8]) -> Option<Bytes> {
-        Some(self.place(key).namespace).filter(|name| !name.is_empty()).map(|name| self.key(NAMESPACES, name))
+        Some(self.place(key).namespace)
+            .filter(|name| !name.is_empty())
+            .map(|name| self.key(NAMESPACES, name))
     }
 
     /// The key of the definition, if this is the key of a custom resource.
     pub(super) fn definition_of(&self, key: &[u8]) -> Option<Bytes> {
         let (group, plural) = self.place(key).kind.split_once('/')?;
-        let is_built_in = ["services", "apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&group);
+        let is_built_in =
+            ["services", "apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&group);
         (!is_built_in).then(|| self.key(DEFINITIONS, &format!("{plural}.{group}")))
     }
 
     pub(super) fn volume_of(&self, item: &Item) -> Option<Bytes> {
-        item.object().filter(|claim| !claim.volume.is_empty()).map(|claim| self.key(VOLUMES, &claim.volume))
+        item.object()
+            .filter(|claim| !claim.volume.is_empty())
+            .map(|claim| self.key(VOLUMES, &claim.volume))
     }
 
     /// Whether this is a namespace or a definition, whose deletion takes other objects with it.
@@ -170,7 +226,9 @@ impl Selection {
     pub(super) fn transient_kind(&self, key: &[u8], item: &Item) -> Option<&'static str> {
         // No controller makes the endpoints of a Service without a selector.
         let is_by_hand = item.object().is_some_and(|it| {
-            it.owners.is_empty() && !it.managers.is_empty() && !it.managers.contains(&"kube-controller-manager".into())
+            it.owners.is_empty()
+                && !it.managers.is_empty()
+                && !it.managers.contains(&"kube-controller-manager".into())
         });
         match self.place(key).kind {
             "pods" => Some("pods"),
@@ -183,12 +241,23 @@ impl Selection {
 
 impl Item {
     pub fn new(bytes: Bytes, created: Revision, modified: Revision, lease: i64) -> Item {
-        Item { value: Value::read(&bytes), bytes, created, modified, has_lease: lease != 0 }
+        Item {
+            value: Value::read(&bytes),
+            bytes,
+            created,
+            modified,
+            has_lease: lease != 0,
+        }
     }
 
     pub fn of_row(row: &Row) -> Item {
         // A copy, because the row's value may be a slice that keeps a whole entry in memory.
-        Item::new(Bytes::copy_from_slice(&row.value), row.create, row.at.main, row.lease)
+        Item::new(
+            Bytes::copy_from_slice(&row.value),
+            row.create,
+            row.at.main,
+            row.lease,
+        )
     }
 
     pub fn object(&self) -> Option<&Object> {
@@ -201,13 +270,25 @@ impl Item {
 
     /// Whether both are versions of one object, as far as the values show it.
     pub fn is_same_object(&self, other: &Item) -> bool {
-        let has_same_uid = self.object().zip(other.object()).is_some_and(|(a, b)| !a.uid.is_empty() && a.uid == b.uid);
+        let has_same_uid = self
+            .object()
+            .zip(other.object())
+            .is_some_and(|(a, b)| !a.uid.is_empty() && a.uid == b.uid);
         has_same_uid || self.bytes == other.bytes
     }
 }
 
 /// A key, or a text from a value, without the characters that would control a terminal.
 pub fn printable(bytes: impl AsRef<[u8]>) -> String {
-    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
-    String::from_utf8_lossy(bytes.as_ref()).chars().map(escape).collect()
+    let escape = |c: char| {
+        if c.is_control() {
+            c.escape_default().to_string()
+        } else {
+            c.to_string()
+        }
+    };
+    String::from_utf8_lossy(bytes.as_ref())
+        .chars()
+        .map(escape)
+        .collect()
 }

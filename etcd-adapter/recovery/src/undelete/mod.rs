@@ -1,14 +1,19 @@
-//! The work of `etcd-adapter history` and `etcd-adapter undelete`: brings old keys back while the cluster runs.
+//! The work of `etcd-adapter history` and `etcd-adapter undelete`: brings old keys back while the
+//! cluster runs.
 //!
-//! One replay of the [`Source`] gives the selected keys as they were. A [`Plan`] compares them with the live keys, and
-//! the [`Target`] gets the plan's Txns. These invariants hold:
+//! One replay of the [`Source`] gives the selected keys as they were. A [`Plan`] compares them with
+//! the live keys, and the [`Target`] gets the plan's Txns. These invariants hold:
 //!
-//! 1. All writes are ordinary Txns through an adapter, so permissions, quotas and watches work as always.
-//! 2. Each write compares the revision that the plan saw. Unless the undelete is exact, that revision is 0, so a live
-//!    key is never overwritten.
-//! 3. Keys and values are the old bytes. An encrypted value is bound to its key, so nothing can be renamed or edited.
-//! 4. There is no state between runs. After an interruption, the same command plans what is still missing.
-//! 5. A run succeeds only if the selected keys are back, and are all still there at the final check.
+//! 1. All writes are ordinary Txns through an adapter, so permissions, quotas and watches work as
+//!    always.
+//! 2. Each write compares the revision that the plan saw. Unless the undelete is exact, that
+//!    revision is 0, so a live key is never overwritten.
+//! 3. Keys and values are the old bytes. An encrypted value is bound to its key, so nothing can be
+//!    renamed or edited.
+//! 4. There is no state between runs. After an interruption, the same command plans what is still
+//!    missing.
+//! 5. A run succeeds only if the selected keys are back, and are all still there at the final
+//!    check.
 
 pub mod history;
 mod keys;
@@ -36,21 +41,22 @@ pub use self::target::Target;
 use crate::archive::moment::End;
 use crate::transfer::Content;
 
-/// The pause after the definitions, in which the API servers begin to serve them. Until then they answer "not found"
-/// for a custom resource, and the garbage collector would delete its dependents.
+/// The pause after the definitions, in which the API servers begin to serve them. Until then they
+/// answer "not found" for a custom resource, and the garbage collector would delete its dependents.
 const DEFINITIONS_PAUSE: Duration = Duration::from_secs(2);
 /// How often a run plans again because another client has created a planned key.
 const PLANS_MAX: u32 = 10;
 /// Each running API server keeps a key with a lease below this part of its prefix.
 const SERVER_LEASES: &str = "masterleases/";
-/// API servers that run without an endpoint reconciler keep no such key. But each renews an object whose key contains
-/// this text, every ten seconds.
+/// API servers that run without an endpoint reconciler keep no such key. But each renews an object
+/// whose key contains this text, every ten seconds.
 const SERVER_IDENTITIES: &str = "/leases/kube-system/apiserver-";
 const SERVER_RENEWAL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Creates the keys that are missing. `is_unverified` admits kinds that have no live value to compare with.
+    /// Creates the keys that are missing. `is_unverified` admits kinds that have no live value to
+    /// compare with.
     Missing { is_unverified: bool },
     /// Also overwrites and deletes. The selection must be one prefix that ends with a slash.
     Exact,
@@ -61,7 +67,8 @@ pub struct Undelete {
     selection: Selection,
     mode: Mode,
     old: Items,
-    /// The keys that have the names of owners. A reference names a kind, from which the key does not follow.
+    /// The keys that have the names of owners. A reference names a kind, from which the key does
+    /// not follow.
     owners: BTreeSet<Bytes>,
 }
 
@@ -97,7 +104,10 @@ impl Undelete {
         mode: Mode,
     ) -> anyhow::Result<Undelete> {
         let rows = content.live_rows(|key| selection.contains(key))?;
-        let mut old: Items = rows.into_iter().map(|row| (row.key.to_vec().into(), Item::of_row(&row))).collect();
+        let mut old: Items = rows
+            .into_iter()
+            .map(|row| (row.key.to_vec().into(), Item::of_row(&row)))
+            .collect();
         for (key, item) in deletions.into_iter().flat_map(|deletions| deletions.before) {
             match item {
                 Some(item) => old.insert(key.to_vec().into(), item),
@@ -105,7 +115,8 @@ impl Undelete {
             };
         }
         old.retain(|key, item| selection.has(key, item));
-        // Otherwise a mistyped name would look like a success, and an exact undelete would delete the whole prefix.
+        // Otherwise a mistyped name would look like a success, and an exact undelete would delete
+        // the whole prefix.
         if let Some(part) = selection.part_without(&old) {
             bail!(
                 "the selection had no keys at that moment for {part}: check the moment, the names and --etcd-prefix. \
@@ -115,24 +126,39 @@ impl Undelete {
         let mut names = BTreeSet::new();
         for (key, item) in &old {
             for owner in plan::owners(item) {
-                names.extend([(selection.place(key).namespace, &owner.name[..]), ("", &owner.name[..])]);
+                names.extend([
+                    (selection.place(key).namespace, &owner.name[..]),
+                    ("", &owner.name[..]),
+                ]);
             }
         }
         let is_named = |key: &[u8]| {
             let place = selection.place(key);
             !place.name.is_empty() && names.contains(&(place.namespace, place.name))
         };
-        let rows = if names.is_empty() { Vec::new() } else { content.live_rows(is_named)? };
+        let rows = if names.is_empty() {
+            Vec::new()
+        } else {
+            content.live_rows(is_named)?
+        };
         let owners = rows.iter().map(|row| row.key.to_vec().into()).collect();
-        Ok(Undelete { selection, mode, old, owners })
+        Ok(Undelete {
+            selection,
+            mode,
+            old,
+            owners,
+        })
     }
 
     /// Reads the live keys that matter, and plans the writes.
     pub async fn plan(&self, target: &Target) -> anyhow::Result<Plan> {
         match self.mode {
-            Mode::Missing { is_unverified } => {
-                Ok(plan::missing(&self.selection, &self.old, &self.read_live(target).await?, is_unverified))
-            }
+            Mode::Missing { is_unverified } => Ok(plan::missing(
+                &self.selection,
+                &self.old,
+                &self.read_live(target).await?,
+                is_unverified,
+            )),
             Mode::Exact => {
                 let mut plan = self.plan_exact(target).await?;
                 if plan.refusals.is_empty() {
@@ -147,15 +173,29 @@ impl Undelete {
     }
 
     async fn plan_exact(&self, target: &Target) -> anyhow::Result<Plan> {
-        let prefix = self.selection.only_prefix().context("an exact undelete takes one prefix")?;
+        let prefix = self
+            .selection
+            .only_prefix()
+            .context("an exact undelete takes one prefix")?;
         let mut live = Items::new();
-        target.scan(prefix.as_bytes(), |key, item| live.insert(key, item).is_none()).await?;
+        target
+            .scan(prefix.as_bytes(), |key, item| {
+                live.insert(key, item).is_none()
+            })
+            .await?;
         let mut plan = plan::exact(&self.old, &live);
         // The API servers' own prefix may be longer or shorter than this one.
-        let mut server = live.keys().map(printable).find(|key| key.contains(&format!("/{SERVER_LEASES}")));
+        let mut server = live
+            .keys()
+            .map(printable)
+            .find(|key| key.contains(&format!("/{SERVER_LEASES}")));
         for (slash, _) in prefix.match_indices('/') {
             let leases = format!("{}/{SERVER_LEASES}", &prefix[..slash]);
-            target.scan(leases.as_bytes(), |key, _| server.insert(printable(key)).is_empty()).await?;
+            target
+                .scan(leases.as_bytes(), |key, _| {
+                    server.insert(printable(key)).is_empty()
+                })
+                .await?;
         }
         plan.refusals.extend(server.map(|key| {
             format!(
@@ -172,17 +212,32 @@ impl Undelete {
         let mut kinds = BTreeMap::<_, BTreeSet<_>>::new();
         for (key, item) in old {
             let kind = selection.place(key).kind;
-            if !kind.is_empty() && !live.contains_key(key) && selection.transient_kind(key, item).is_none() {
-                let keys = [selection.namespace_of(key), selection.definition_of(key), selection.volume_of(item)];
+            if !kind.is_empty()
+                && !live.contains_key(key)
+                && selection.transient_kind(key, item).is_none()
+            {
+                let keys = [
+                    selection.namespace_of(key),
+                    selection.definition_of(key),
+                    selection.volume_of(item),
+                ];
                 related.extend(keys.into_iter().flatten());
-                kinds.entry(kind).or_default().extend(plan::encoding(selection, key, item));
+                kinds
+                    .entry(kind)
+                    .or_default()
+                    .extend(plan::encoding(selection, key, item));
             }
         }
-        live.extend(target.get(related.iter().filter(|key| !old.contains_key(*key))).await?);
+        live.extend(
+            target
+                .get(related.iter().filter(|key| !old.contains_key(*key)))
+                .await?,
+        );
         for (kind, mut unseen) in kinds {
             let mut has_sample = false;
             let visit = |key: Bytes, item: Item| {
-                let is_needed = plan::encoding(selection, &key, &item).is_some_and(|it| unseen.remove(&it));
+                let is_needed =
+                    plan::encoding(selection, &key, &item).is_some_and(|it| unseen.remove(&it));
                 if !old.contains_key(&key) && (is_needed || !has_sample || kind == SERVICES) {
                     live.insert(key, item);
                     has_sample = true;
@@ -195,23 +250,41 @@ impl Undelete {
     }
 
     /// Carries out a plan, and records in `done` how far it has come.
-    pub async fn write(&self, target: &Target, mut plan: Plan, done: &mut Done) -> anyhow::Result<()> {
+    pub async fn write(
+        &self,
+        target: &Target,
+        mut plan: Plan,
+        done: &mut Done,
+    ) -> anyhow::Result<()> {
         let promised: Vec<Bytes> = plan.writes().map(|write| write.key.clone()).collect();
-        (done.restored, done.kept) = (std::mem::take(&mut plan.restored), std::mem::take(&mut plan.kept));
+        (done.restored, done.kept) = (
+            std::mem::take(&mut plan.restored),
+            std::mem::take(&mut plan.kept),
+        );
         for _ in 0..PLANS_MAX {
             if let Some(refusal) = plan.refusals.first() {
                 bail!("{}", printable(refusal));
             }
             if take_steps(target, plan.steps, done).await? {
                 let lost = plan.skipped.into_iter().filter(|(_, skip)| skip.is_loss());
-                done.lost.extend(lost.map(|(key, skip)| (key, skip.reason())));
-                for key in promised.into_iter().filter(|key| !done.written.contains_key(key)) {
-                    done.lost.entry(key).or_insert("another client created this key first");
+                done.lost
+                    .extend(lost.map(|(key, skip)| (key, skip.reason())));
+                for key in promised
+                    .into_iter()
+                    .filter(|key| !done.written.contains_key(key))
+                {
+                    done.lost
+                        .entry(key)
+                        .or_insert("another client created this key first");
                 }
                 return Ok(());
             }
-            ensure!(self.mode != Mode::Exact, "another client has changed a key of this prefix: stop that client");
-            // The dependents of the other client's object must not be written, so plan everything again.
+            ensure!(
+                self.mode != Mode::Exact,
+                "another client has changed a key of this prefix: stop that client"
+            );
+            // The dependents of the other client's object must not be written, so plan everything
+            // again.
             plan = self.plan(target).await?;
         }
         bail!("other clients keep creating the planned keys: stop the tool that deploys them")
@@ -221,31 +294,50 @@ impl Undelete {
     pub async fn check(&self, target: &Target, done: &mut Done) -> anyhow::Result<()> {
         if self.mode == Mode::Exact {
             for write in self.plan_exact(target).await?.writes() {
-                done.lost.entry(write.key.clone()).or_insert("another client has changed it since");
+                done.lost
+                    .entry(write.key.clone())
+                    .or_insert("another client has changed it since");
             }
             return Ok(());
         }
         let again = "it was deleted again";
-        for (keys, why) in [(&done.written, again), (&done.restored, again), (&done.kept, "it was deleted meanwhile")] {
+        for (keys, why) in [
+            (&done.written, again),
+            (&done.restored, again),
+            (&done.kept, "it was deleted meanwhile"),
+        ] {
             let live = target.get(keys.keys()).await?;
-            let stays = |key, created| live.get(key).is_some_and(|now| now.created == created && !now.is_deleting());
+            let stays = |key, created| {
+                live.get(key)
+                    .is_some_and(|now| now.created == created && !now.is_deleting())
+            };
             let vanished = keys.iter().filter(|(key, created)| !stays(*key, **created));
-            done.lost.extend(vanished.map(|(key, _)| (key.clone(), why)));
+            done.lost
+                .extend(vanished.map(|(key, _)| (key.clone(), why)));
         }
         Ok(())
     }
 }
 
-/// If the plan replaces the identities of API servers, waits for their next renewal. Returns a key that was renewed.
+/// If the plan replaces the identities of API servers, waits for their next renewal. Returns a key
+/// that was renewed.
 async fn renewed_identity(plan: &Plan, target: &Target) -> anyhow::Result<Option<String>> {
-    let is_identity = |write: &&Write| write.revision != 0 && printable(&write.key).contains(SERVER_IDENTITIES);
-    let identities: BTreeMap<_, _> = plan.writes().filter(is_identity).map(|it| (&it.key, it.revision)).collect();
+    let is_identity =
+        |write: &&Write| write.revision != 0 && printable(&write.key).contains(SERVER_IDENTITIES);
+    let identities: BTreeMap<_, _> = plan
+        .writes()
+        .filter(is_identity)
+        .map(|it| (&it.key, it.revision))
+        .collect();
     if identities.is_empty() {
         return Ok(None);
     }
     sleep(SERVER_RENEWAL).await;
     let live = target.get(identities.keys().copied()).await?;
-    Ok(live.iter().find(|(key, now)| identities.get(key) != Some(&now.modified)).map(|(key, _)| printable(key)))
+    Ok(live
+        .iter()
+        .find(|(key, now)| identities.get(key) != Some(&now.modified))
+        .map(|(key, _)| printable(key)))
 }
 
 /// Returns false as soon as a Txn finds that a key has changed since the plan was made.
@@ -256,17 +348,26 @@ async fn take_steps(target: &Target, steps: Vec<Step>, done: &mut Done) -> anyho
             sleep(DEFINITIONS_PAUSE).await;
         }
         match target.commit(&writes).await {
-            Ok(Some(revision)) => done.written.extend(writes.into_iter().map(|write| (write.key, revision))),
+            Ok(Some(revision)) => done
+                .written
+                .extend(writes.into_iter().map(|write| (write.key, revision))),
             Ok(None) => return Ok(false),
             Err(error) if !is_too_large(&error) => return Err(error),
             // The adapter's limits may be below the defaults.
             Err(_) if writes.len() > 1 => {
-                steps.push_front(Step { writes: writes.split_off(writes.len() / 2), waits: false });
-                steps.push_front(Step { writes, waits: false });
+                steps.push_front(Step {
+                    writes: writes.split_off(writes.len() / 2),
+                    waits: false,
+                });
+                steps.push_front(Step {
+                    writes,
+                    waits: false,
+                });
             }
             Err(_) => {
                 let why = "it is too large for a Txn: raise the adapter's --max-request-bytes";
-                done.lost.extend(writes.into_iter().map(|write| (write.key, why)));
+                done.lost
+                    .extend(writes.into_iter().map(|write| (write.key, why)));
             }
         }
     }
@@ -275,5 +376,11 @@ async fn take_steps(target: &Target, steps: Vec<Step>, done: &mut Done) -> anyho
 
 /// Whether the adapter has refused a request for its size, without any effect.
 fn is_too_large(error: &anyhow::Error) -> bool {
-    ["request is too large", "too many operations", "larger than max"].iter().any(|it| error.to_string().contains(it))
+    [
+        "request is too large",
+        "too many operations",
+        "larger than max",
+    ]
+    .iter()
+    .any(|it| error.to_string().contains(it))
 }

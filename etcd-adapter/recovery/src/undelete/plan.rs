@@ -1,9 +1,11 @@
-//! A pure function from old and live keys to ordered writes, and to the reasons for everything that is left out.
+//! A pure function from old and live keys to ordered writes, and to the reasons for everything that
+//! is left out.
 //!
-//! An owner and its dependents form a *family*, which is written in one Txn if it fits, owners first. With a pause
-//! between them, the owner's controller would create the dependents anew, with other UIDs. With a dependent before its
-//! owner, the garbage collector would delete the dependent. No order protects a dependent from the collector's cache of
-//! absent owners ([`Plan::has_dependents`], and ADR 39).
+//! An owner and its dependents form a *family*, which is written in one Txn if it fits, owners
+//! first. With a pause between them, the owner's controller would create the dependents anew, with
+//! other UIDs. With a dependent before its owner, the garbage collector would delete the dependent.
+//! No order protects a dependent from the collector's cache of absent owners
+//! ([`Plan::has_dependents`], and ADR 39).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,17 +17,22 @@ use super::keys::{DEFINITIONS, Item, Items, NAMESPACES, SERVICES, Selection, pri
 
 /// The most writes in one Txn, which is the default of `--max-txn-ops`.
 const TXN_WRITES_MAX: usize = 128;
-/// The most bytes of keys and values in a Txn of several writes. The default of `--max-request-bytes` is 1.5 MiB.
+/// The most bytes of keys and values in a Txn of several writes. The default of
+/// `--max-request-bytes` is 1.5 MiB.
 const TXN_BYTES_MAX: usize = 1 << 20;
 /// Controllers create these objects as soon as they see a namespace, so they belong to its family.
-const WITH_NAMESPACE: [(&str, &str); 2] = [("serviceaccounts", "default"), ("configmaps", "kube-root-ca.crt")];
+const WITH_NAMESPACE: [(&str, &str); 2] = [
+    ("serviceaccounts", "default"),
+    ("configmaps", "kube-root-ca.crt"),
+];
 
 #[derive(Clone, Debug)]
 pub struct Write {
     pub key: Bytes,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
-    /// The write happens only if the key was last changed at this revision. 0 means that the key must not exist.
+    /// The write happens only if the key was last changed at this revision. 0 means that the key
+    /// must not exist.
     pub revision: Revision,
 }
 
@@ -59,19 +66,22 @@ pub struct Plan {
     pub existing: usize,
     /// The keys that an earlier run has brought back, with the revisions of their creation.
     pub restored: BTreeMap<Bytes, Revision>,
-    /// The other keys that exist, and must still exist at the final check, with the revisions of their creation.
+    /// The other keys that exist, and must still exist at the final check, with the revisions of
+    /// their creation.
     pub kept: BTreeMap<Bytes, Revision>,
-    /// The namespaces and definitions that an exact plan writes although they were being deleted at the moment.
+    /// The namespaces and definitions that an exact plan writes although they were being deleted at
+    /// the moment.
     pub doomed: Vec<Bytes>,
     pub skipped: BTreeMap<Bytes, Skip>,
     /// The numbers of the skipped keys that are not listed, by kind.
     pub transient: BTreeMap<&'static str, usize>,
     /// The claims to be created whose volumes were deleted.
     pub without_volume: Vec<Bytes>,
-    /// The number of Kubernetes' values to be created whose owners and deletion times cannot be read.
+    /// The number of Kubernetes' values to be created whose owners and deletion times cannot be
+    /// read.
     pub opaque: usize,
-    /// Whether an object to be created has or had dependents, or is one. The garbage collector may then remember an
-    /// owner as absent, and only its restart ends that.
+    /// Whether an object to be created has or had dependents, or is one. The garbage collector may
+    /// then remember an owner as absent, and only its restart ends that.
     pub has_dependents: bool,
 }
 
@@ -79,10 +89,16 @@ impl Skip {
     pub fn reason(self) -> &'static str {
         match self {
             Skip::BarePod => "it is a Pod without a controller, and would run a second time",
-            Skip::WasDeleting => "it was being deleted at that moment already: pass an earlier --at",
+            Skip::WasDeleting => {
+                "it was being deleted at that moment already: pass an earlier --at"
+            }
             Skip::OfPod => "it belongs to a Pod",
-            Skip::Replaced => "the key was created anew, and holds another value now: to get the old one, delete it",
-            Skip::StillDeleting => "it is still being deleted: run this command again once it is gone",
+            Skip::Replaced => {
+                "the key was created anew, and holds another value now: to get the old one, delete it"
+            }
+            Skip::StillDeleting => {
+                "it is still being deleted: run this command again once it is gone"
+            }
             Skip::NoOwner => "its owner neither exists nor comes back: add the owner's key",
             Skip::NoNamespace => "its namespace neither exists nor comes back: add --namespace",
             Skip::AddressInUse => "another Service has its address or node port now",
@@ -108,14 +124,22 @@ impl Plan {
                 && step.writes.iter().chain(more).map(size).sum::<usize>() <= TXN_BYTES_MAX
         };
         if waits || !self.steps.last().is_some_and(|step| fits(step, &family)) {
-            self.steps.push(Step { writes: Vec::new(), waits });
+            self.steps.push(Step {
+                writes: Vec::new(),
+                waits,
+            });
         }
         for write in family {
             match self.steps.last_mut() {
-                Some(step) if step.writes.is_empty() || fits(step, std::slice::from_ref(&write)) => {
+                Some(step)
+                    if step.writes.is_empty() || fits(step, std::slice::from_ref(&write)) =>
+                {
                     step.writes.push(write);
                 }
-                _ => self.steps.push(Step { writes: vec![write], waits: false }),
+                _ => self.steps.push(Step {
+                    writes: vec![write],
+                    waits: false,
+                }),
             }
         }
     }
@@ -129,22 +153,37 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
         let now = live.get(key);
         if then.or(now).is_some_and(|item| item.has_lease) {
             *plan.transient.entry("keys with leases").or_default() += 1;
-        } else if then.zip(now).is_some_and(|(then, now)| then.bytes == now.bytes && !now.has_lease) {
+        } else if then
+            .zip(now)
+            .is_some_and(|(then, now)| then.bytes == now.bytes && !now.has_lease)
+        {
             plan.existing += 1;
         } else {
-            let is_doomed =
-                |it: &Object| it.is_deleting && ["Namespace", "CustomResourceDefinition"].contains(&&*it.kind);
-            plan.doomed.extend(then.and_then(Item::object).is_some_and(is_doomed).then(|| key.clone()));
+            let is_doomed = |it: &Object| {
+                it.is_deleting && ["Namespace", "CustomResourceDefinition"].contains(&&*it.kind)
+            };
+            plan.doomed.extend(
+                then.and_then(Item::object)
+                    .is_some_and(is_doomed)
+                    .then(|| key.clone()),
+            );
             let value = then.map(|it| it.bytes.clone());
             let revision = now.map_or(0, |it| it.modified);
-            plan.add(vec![Write { key: key.clone(), value, revision }], false);
+            plan.add(
+                vec![Write {
+                    key: key.clone(),
+                    value,
+                    revision,
+                }],
+                false,
+            );
         }
     }
     plan
 }
 
-/// What the API server needs in order to decode this value. A custom resource's version is checked against its
-/// definition instead.
+/// What the API server needs in order to decode this value. A custom resource's version is checked
+/// against its definition instead.
 pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option<String> {
     match &item.value {
         Value::Encrypted(name) => Some(format!("the encryption key {name}")),
@@ -155,10 +194,22 @@ pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option
     }
 }
 
-/// Creates the old keys that do not exist. Besides the selected keys, `live` must have the namespaces, definitions,
-/// owners and volumes of the missing ones, all Services, and samples of their kinds.
-pub(super) fn missing(selection: &Selection, old: &Items, live: &Items, is_unverified: bool) -> Plan {
-    let mut planner = Planner { selection, old, live, wanted: BTreeMap::new(), plan: Plan::default() };
+/// Creates the old keys that do not exist. Besides the selected keys, `live` must have the
+/// namespaces, definitions, owners and volumes of the missing ones, all Services, and samples of
+/// their kinds.
+pub(super) fn missing(
+    selection: &Selection,
+    old: &Items,
+    live: &Items,
+    is_unverified: bool,
+) -> Plan {
+    let mut planner = Planner {
+        selection,
+        old,
+        live,
+        wanted: BTreeMap::new(),
+        plan: Plan::default(),
+    };
     planner.choose();
     let parents = planner.drop_orphans();
     planner.check(is_unverified);
@@ -181,8 +232,15 @@ type Parents<'a> = BTreeMap<&'a Bytes, Vec<&'a Bytes>>;
 impl<'a> Planner<'a> {
     /// Decides about each key, as far as its owners do not matter.
     fn choose(&mut self) {
-        let Planner { selection, old, live, .. } = *self;
-        let services = live.iter().filter(|(key, _)| selection.place(key).kind == SERVICES);
+        let Planner {
+            selection,
+            old,
+            live,
+            ..
+        } = *self;
+        let services = live
+            .iter()
+            .filter(|(key, _)| selection.place(key).kind == SERVICES);
         let services = services.filter_map(|(_, item)| item.object());
         let addresses: BTreeSet<_> = services.clone().flat_map(|it| &it.addresses).collect();
         let ports: BTreeSet<_> = services.flat_map(|it| &it.node_ports).collect();
@@ -192,9 +250,11 @@ impl<'a> Planner<'a> {
                     || it.node_ports.iter().any(|it| ports.contains(it))
             });
             let is_bare = !owners(item).iter().any(|owner| owner.is_controller);
-            // A new namespace or definition serves as well as the old one, and so does what controllers put into it.
+            // A new namespace or definition serves as well as the old one, and so does what
+            // controllers put into it.
             let place = selection.place(key);
-            let is_routine = selection.is_container(key) || WITH_NAMESPACE.contains(&(place.kind, place.name));
+            let is_routine =
+                selection.is_container(key) || WITH_NAMESPACE.contains(&(place.kind, place.name));
             if item.is_deleting() && selection.is_container(key) {
                 self.plan.refusals.insert(format!(
                     "{} was being deleted at that moment already, and would be deleted again: find the position of \
@@ -214,15 +274,23 @@ impl<'a> Planner<'a> {
                     self.wanted.insert(key, item);
                     continue;
                 }
-                (Some(now), None) if now.is_deleting() && !item.is_deleting() => Skip::StillDeleting,
-                (Some(now), None) if now.created != item.created && !now.is_same_object(item) && !is_routine => {
+                (Some(now), None) if now.is_deleting() && !item.is_deleting() => {
+                    Skip::StillDeleting
+                }
+                (Some(now), None)
+                    if now.created != item.created && !now.is_same_object(item) && !is_routine =>
+                {
                     Skip::Replaced
                 }
                 (Some(now), transient) => {
                     self.plan.existing += 1;
                     if transient.is_none() && !now.is_deleting() {
                         let is_restored = now.created != item.created && now.is_same_object(item);
-                        let keys = if is_restored { &mut self.plan.restored } else { &mut self.plan.kept };
+                        let keys = if is_restored {
+                            &mut self.plan.restored
+                        } else {
+                            &mut self.plan.kept
+                        };
                         keys.insert(key.clone(), now.created);
                     }
                     continue;
@@ -232,18 +300,35 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Drops the objects that Kubernetes would delete again. The garbage collector keeps an object while any of its
-    /// owners exists. Objects that own each other stay, because nothing drops the first of them.
+    /// Drops the objects that Kubernetes would delete again. The garbage collector keeps an object
+    /// while any of its owners exists. Objects that own each other stay, because nothing drops the
+    /// first of them.
     fn drop_orphans(&mut self) -> Parents<'a> {
-        let Planner { selection, old, live, .. } = *self;
+        let Planner {
+            selection,
+            old,
+            live,
+            ..
+        } = *self;
         let then = Owners::among(selection, old);
         let now = Owners::among(selection, live);
-        let parents: Parents<'a> = old.iter().map(|(key, item)| (key, then.of(key, item))).collect();
+        let parents: Parents<'a> = old
+            .iter()
+            .map(|(key, item)| (key, then.of(key, item)))
+            .collect();
         loop {
             let why = |key: &Bytes, item: &Item| {
-                let has_owner = parents[key].iter().any(|owner| self.wanted.contains_key(owner))
-                    || now.of(key, item).iter().any(|owner| !live[*owner].is_deleting());
-                if selection.namespace_of(key).is_some_and(|namespace| self.future(&namespace).is_none()) {
+                let has_owner = parents[key]
+                    .iter()
+                    .any(|owner| self.wanted.contains_key(owner))
+                    || now
+                        .of(key, item)
+                        .iter()
+                        .any(|owner| !live[*owner].is_deleting());
+                if selection
+                    .namespace_of(key)
+                    .is_some_and(|namespace| self.future(&namespace).is_none())
+                {
                     Some(Skip::NoNamespace)
                 } else if has_owner || owners(item).is_empty() {
                     None
@@ -253,7 +338,11 @@ impl<'a> Planner<'a> {
                     Some(Skip::NoOwner)
                 }
             };
-            let dropped: Vec<_> = self.wanted.iter().filter_map(|(key, item)| Some((*key, why(key, item)?))).collect();
+            let dropped: Vec<_> = self
+                .wanted
+                .iter()
+                .filter_map(|(key, item)| Some((*key, why(key, item)?)))
+                .collect();
             if dropped.is_empty() {
                 break;
             }
@@ -263,7 +352,10 @@ impl<'a> Planner<'a> {
             }
         }
         self.plan.has_dependents = self.wanted.values().any(|item| !owners(item).is_empty())
-            || parents.values().flatten().any(|owner| self.wanted.contains_key(owner));
+            || parents
+                .values()
+                .flatten()
+                .any(|owner| self.wanted.contains_key(owner));
         parents
     }
 
@@ -274,16 +366,31 @@ impl<'a> Planner<'a> {
 
     /// Finds the reasons to write nothing at all.
     fn check(&mut self, is_unverified: bool) {
-        let Planner { selection, old, live, .. } = *self;
-        let mut containers: BTreeSet<Bytes> = old.keys().filter(|key| selection.is_container(key)).cloned().collect();
-        let known: BTreeSet<_> =
-            live.iter().map(|(key, item)| (selection.place(key).kind, encoding(selection, key, item))).collect();
+        let Planner {
+            selection,
+            old,
+            live,
+            ..
+        } = *self;
+        let mut containers: BTreeSet<Bytes> = old
+            .keys()
+            .filter(|key| selection.is_container(key))
+            .cloned()
+            .collect();
+        let known: BTreeSet<_> = live
+            .iter()
+            .map(|(key, item)| (selection.place(key).kind, encoding(selection, key, item)))
+            .collect();
         // What an interrupted run has written does not count, so that the same command works again.
         let is_restored = |key: &Bytes, now: &Item| {
-            old.get(key).is_some_and(|then| then.created != now.created && then.bytes == now.bytes)
+            old.get(key)
+                .is_some_and(|then| then.created != now.created && then.bytes == now.bytes)
         };
-        let inhabited: BTreeSet<_> =
-            live.iter().filter(|(key, now)| !is_restored(key, now)).map(|(key, _)| selection.place(key).kind).collect();
+        let inhabited: BTreeSet<_> = live
+            .iter()
+            .filter(|(key, now)| !is_restored(key, now))
+            .map(|(key, _)| selection.place(key).kind)
+            .collect();
         let mut refusals = Vec::new();
         for (key, item) in &self.wanted {
             let kind = selection.place(key).kind;
@@ -296,12 +403,17 @@ impl<'a> Planner<'a> {
                 continue;
             }
             self.plan.opaque += usize::from(item.object().is_none());
-            if selection.volume_of(item).is_some_and(|volume| live.get(&volume).is_none_or(Item::is_deleting)) {
+            if selection
+                .volume_of(item)
+                .is_some_and(|volume| live.get(&volume).is_none_or(Item::is_deleting))
+            {
                 self.plan.without_volume.push((*key).clone());
             }
             containers.extend(selection.namespace_of(key));
             if let Some(definition) = selection.definition_of(key) {
-                let version = item.object().and_then(|it| Some(it.api_version.split_once('/')?.1.to_owned()));
+                let version = item
+                    .object()
+                    .and_then(|it| Some(it.api_version.split_once('/')?.1.to_owned()));
                 let name = printable(&definition);
                 let found = self.future(&definition);
                 match (found.map(Item::object), version) {
@@ -315,8 +427,12 @@ impl<'a> Planner<'a> {
                 containers.insert(definition);
             }
             let needed = encoding(selection, key, item);
-            if let Some(needed) = needed.as_ref().filter(|_| !known.contains(&(kind, needed.clone()))) {
-                let risk = "and one value that the API servers cannot decode breaks all lists of its kind";
+            if let Some(needed) = needed
+                .as_ref()
+                .filter(|_| !known.contains(&(kind, needed.clone())))
+            {
+                let risk =
+                    "and one value that the API servers cannot decode breaks all lists of its kind";
                 if inhabited.contains(kind) {
                     refusals.push(format!(
                         "no live value of {kind} has {needed}, {risk}: let the API servers write one such value first"
@@ -329,13 +445,20 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        let terminating = containers.iter().filter(|key| live.get(*key).is_some_and(Item::is_deleting));
-        refusals
-            .extend(terminating.map(|key| format!("{} is still terminating: wait until it is gone", printable(key))));
+        let terminating = containers
+            .iter()
+            .filter(|key| live.get(*key).is_some_and(Item::is_deleting));
+        refusals.extend(terminating.map(|key| {
+            format!(
+                "{} is still terminating: wait until it is gone",
+                printable(key)
+            )
+        }));
         self.plan.refusals.extend(refusals);
     }
 
-    /// Packs the families into Txns: definitions, namespaces, service accounts, other objects, and opaque values.
+    /// Packs the families into Txns: definitions, namespaces, service accounts, other objects, and
+    /// opaque values.
     fn order(&mut self, parents: &Parents<'a>) {
         let selection = self.selection;
         let keys: Vec<&Bytes> = self.wanted.keys().copied().collect();
@@ -344,7 +467,9 @@ impl<'a> Planner<'a> {
         let mut edges = Vec::new();
         for (number, key) in keys.iter().enumerate() {
             let place = selection.place(key);
-            let namespace = selection.namespace_of(key).filter(|_| WITH_NAMESPACE.contains(&(place.kind, place.name)));
+            let namespace = selection
+                .namespace_of(key)
+                .filter(|_| WITH_NAMESPACE.contains(&(place.kind, place.name)));
             let namespace = namespace.and_then(|namespace| index(&namespace));
             let owners = parents[key].iter().filter_map(|owner| index(owner));
             edges.extend(owners.chain(namespace).map(|owner| (owner, number)));
@@ -360,14 +485,22 @@ impl<'a> Planner<'a> {
         let mut families = families(keys.len(), &edges);
         let rank = |family: &Vec<usize>| {
             let ranks = family.iter().map(|member| ranks[*member]);
-            ranks.clone().filter(|rank| *rank <= Rank::Namespace).min().or(ranks.max())
+            ranks
+                .clone()
+                .filter(|rank| *rank <= Rank::Namespace)
+                .min()
+                .or(ranks.max())
         };
         families.sort_by_cached_key(rank);
         let mut previous = None;
         for family in families {
             let waits = previous == Some(Rank::Definition) && rank(&family) != previous;
             previous = rank(&family);
-            let write = |key: &Bytes| Write { key: key.clone(), value: Some(self.old[key].bytes.clone()), revision: 0 };
+            let write = |key: &Bytes| Write {
+                key: key.clone(),
+                value: Some(self.old[key].bytes.clone()),
+                revision: 0,
+            };
             let writes = family.iter().map(|member| write(keys[*member])).collect();
             self.plan.add(writes, waits);
         }
@@ -385,8 +518,8 @@ enum Rank {
     Opaque,
 }
 
-/// The connected components of a graph whose edges lead from owners to dependents. Within each, owners come first, and
-/// the members of cycles come last, with their dependents.
+/// The connected components of a graph whose edges lead from owners to dependents. Within each,
+/// owners come first, and the members of cycles come last, with their dependents.
 fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
     let mut dependents = vec![Vec::new(); count];
     let mut relatives = vec![Vec::new(); count];
@@ -441,7 +574,10 @@ impl<'a> Owners<'a> {
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, item) in items {
             let place = selection.place(key);
-            by_name.entry(format!("{}/{}", place.namespace, place.name)).or_default().push((key, item));
+            by_name
+                .entry(format!("{}/{}", place.namespace, place.name))
+                .or_default()
+                .push((key, item));
         }
         Owners { selection, by_name }
     }
@@ -450,17 +586,25 @@ impl<'a> Owners<'a> {
         let mut found = Vec::new();
         let namespaces = BTreeSet::from(["", self.selection.place(key).namespace]);
         for owner in owners(item) {
-            // An opaque value hides its UID, so compare the kind with the resource, which is its plural.
+            // An opaque value hides its UID, so compare the kind with the resource, which is its
+            // plural.
             let stem = owner.kind.to_lowercase();
             let is_owner = |(key, item): &&(&Bytes, &Item)| match item.object() {
                 Some(object) => object.uid == owner.uid,
                 None => {
-                    let resource = self.selection.place(key).kind.rsplit('/').next().unwrap_or_default();
+                    let resource = self
+                        .selection
+                        .place(key)
+                        .kind
+                        .rsplit('/')
+                        .next()
+                        .unwrap_or_default();
                     resource.starts_with(stem.trim_end_matches('y'))
                 }
             };
-            let named =
-                namespaces.iter().filter_map(|namespace| self.by_name.get(&format!("{namespace}/{}", owner.name)));
+            let named = namespaces
+                .iter()
+                .filter_map(|namespace| self.by_name.get(&format!("{namespace}/{}", owner.name)));
             found.extend(named.flatten().filter(is_owner).map(|(key, _)| *key));
         }
         found

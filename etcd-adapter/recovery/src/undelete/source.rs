@@ -22,7 +22,8 @@ pub struct Source {
     /// The positions after which a replay can begin and reach `end`, oldest first.
     bases: Vec<Position>,
     pub end: End,
-    /// The periods whose moments can be read, in milliseconds since 1970. An archive with gaps has several.
+    /// The periods whose moments can be read, in milliseconds since 1970. An archive with gaps has
+    /// several.
     periods: Vec<(u64, u64)>,
 }
 
@@ -46,16 +47,32 @@ impl Source {
         let end = end_in_journal(&*journal, Moment::Newest).await?;
         let description = journal.describe().await?;
         let start = bounds(&*journal).await?.start;
-        let checkpoints = description.checkpoints.iter().filter_map(|it| Some(it.registered?.position));
+        let checkpoints = description
+            .checkpoints
+            .iter()
+            .filter_map(|it| Some(it.registered?.position));
         let mut bases: Vec<_> = checkpoints.chain([Position::NONE]).collect();
         bases.retain(|base| (start..=end.until).contains(&base.next()));
         bases.sort();
-        let oldest = bases.first().context("the journal has no checkpoint from which its entries can be replayed")?;
-        let periods = time_at(&*journal, oldest.next(), end.until).await?.zip(end.time_ms).into_iter().collect();
-        Ok(Source { kept: Kept::Journal(journal), description, bases, end, periods })
+        let oldest = bases
+            .first()
+            .context("the journal has no checkpoint from which its entries can be replayed")?;
+        let periods = time_at(&*journal, oldest.next(), end.until)
+            .await?
+            .zip(end.time_ms)
+            .into_iter()
+            .collect();
+        Ok(Source {
+            kept: Kept::Journal(journal),
+            description,
+            bases,
+            end,
+            periods,
+        })
     }
 
-    /// Without a `timeline`, takes the one that a restore of the journal `name` at this moment would take.
+    /// Without a `timeline`, takes the one that a restore of the journal `name` at this moment
+    /// would take.
     pub async fn of_archive(
         archive: Archive,
         timeline: Option<&str>,
@@ -64,42 +81,82 @@ impl Source {
     ) -> anyhow::Result<Source> {
         let (timeline, contents) = named_or_chosen(&archive, timeline, name, moment).await?;
         let end = end_in_archive(&archive, &contents, Moment::Newest).await?;
-        let (_, description) = ArchivedJournal::after(&archive, timeline, end.until..end.until, end.until).await?;
+        let (_, description) =
+            ArchivedJournal::after(&archive, timeline, end.until..end.until, end.until).await?;
         let bases = contents.bases_before(end.until).collect();
-        let periods = contents.stretches().iter().map(|stretch| (stretch.from_ms, stretch.to_ms)).collect();
-        Ok(Source { kept: Kept::Archive(archive, timeline, contents), description, bases, end, periods })
+        let periods = contents
+            .stretches()
+            .iter()
+            .map(|stretch| (stretch.from_ms, stretch.to_ms))
+            .collect();
+        Ok(Source {
+            kept: Kept::Archive(archive, timeline, contents),
+            description,
+            bases,
+            end,
+            periods,
+        })
     }
 
     /// The timeline of an archive. A position means a moment only together with it.
     pub fn timeline(&self) -> Option<Timeline> {
-        if let Kept::Archive(_, timeline, _) = &self.kept { Some(*timeline) } else { None }
+        if let Kept::Archive(_, timeline, _) = &self.kept {
+            Some(*timeline)
+        } else {
+            None
+        }
     }
 
     /// Says how far back this source goes, and where else to look.
     pub fn reach(&self) -> String {
-        let periods: Vec<_> =
-            self.periods.iter().map(|(from, to)| format!("{} to {}", time(*from), time(*to))).collect();
-        let periods = if periods.is_empty() { "no moment".into() } else { format!("{} UTC", periods.join(", and ")) };
+        let periods: Vec<_> = self
+            .periods
+            .iter()
+            .map(|(from, to)| format!("{} to {}", time(*from), time(*to)))
+            .collect();
+        let periods = if periods.is_empty() {
+            "no moment".into()
+        } else {
+            format!("{} UTC", periods.join(", and "))
+        };
         let is_restored = self.description.generation > 0;
         let (source, advice) = match (&self.kept, is_restored) {
-            (Kept::Journal(_), false) => ("journal", " For earlier moments, name an archive with --from."),
+            (Kept::Journal(_), false) => (
+                "journal",
+                " For earlier moments, name an archive with --from.",
+            ),
             (Kept::Journal(_), true) => (
                 "journal",
                 " For earlier moments, name an archive with --from, or the journal that a restore has closed, as \
                  `--from journal:NAME`.",
             ),
             (Kept::Archive(..), false) => ("archive", ""),
-            (Kept::Archive(..), true) => ("archive", " For moments before its restore, pass --timeline."),
+            (Kept::Archive(..), true) => (
+                "archive",
+                " For moments before its restore, pass --timeline.",
+            ),
         };
-        format!("The {source} holds {periods}, up to position {}.{advice}", self.end.until)
+        format!(
+            "The {source} holds {periods}, up to position {}.{advice}",
+            self.end.until
+        )
     }
 
     /// Finds a moment, and fails unless the state at exactly that moment can be read.
     pub async fn find(&self, moment: Moment) -> anyhow::Result<End> {
-        let lacks = || format!("{moment} is trimmed, in a gap, or not recorded yet. {}", self.reach());
-        // The search for a time would silently end at the last entry before a gap, or at the last entry of all.
+        let lacks = || {
+            format!(
+                "{moment} is trimmed, in a gap, or not recorded yet. {}",
+                self.reach()
+            )
+        };
+        // The search for a time would silently end at the last entry before a gap, or at the last
+        // entry of all.
         let is_held = match moment {
-            Moment::Time(time_ms) => self.periods.iter().any(|(from, to)| (*from..=*to).contains(&time_ms)),
+            Moment::Time(time_ms) => self
+                .periods
+                .iter()
+                .any(|(from, to)| (*from..=*to).contains(&time_ms)),
             Moment::Position(position) => self.has_base_for(position) && position <= self.end.until,
             Moment::Newest => true,
         };
@@ -123,24 +180,45 @@ impl Source {
         }
     }
 
-    /// The changes from `since` to the end, or as many of them as follow each other without a gap. The default is all
-    /// of a journal, and an archive since its second-newest checkpoint, because an archive may hold weeks.
+    /// The changes from `since` to the end, or as many of them as follow each other without a gap.
+    /// The default is all of a journal, and an archive since its second-newest checkpoint, because
+    /// an archive may hold weeks.
     pub async fn window(&self, since: Option<Moment>) -> anyhow::Result<Window> {
-        let lacks = || format!("the newest entries have no checkpoint before them yet. {}", self.reach());
+        let lacks = || {
+            format!(
+                "the newest entries have no checkpoint before them yet. {}",
+                self.reach()
+            )
+        };
         let oldest = *self.bases.first().with_context(lacks)?;
         let earliest_ms = self.periods.last().map_or(u64::MAX, |(from, _)| *from);
         let start = match since {
-            None if self.timeline().is_some() => self.bases.iter().rev().nth(1).unwrap_or(&oldest).next(),
+            None if self.timeline().is_some() => {
+                self.bases.iter().rev().nth(1).unwrap_or(&oldest).next()
+            }
             Some(Moment::Position(position)) => position.min(self.end.until),
-            Some(Moment::Time(time_ms)) if time_ms > earliest_ms => self.search(Moment::Time(time_ms)).await?.until,
+            Some(Moment::Time(time_ms)) if time_ms > earliest_ms => {
+                self.search(Moment::Time(time_ms)).await?.until
+            }
             _ => oldest.next(),
         };
         let until = start.max(oldest.next());
-        let base = self.bases.iter().copied().rfind(|base| *base < until).unwrap_or(oldest);
+        let base = self
+            .bases
+            .iter()
+            .copied()
+            .rfind(|base| *base < until)
+            .unwrap_or(oldest);
         let entries = self.cut(Some(base), self.end.until).await?;
         let time_ms = time_at(&*entries, until, self.end.until).await?;
-        let base_ms = time_at(&*entries, base.next(), self.end.until).await?.filter(|_| base != Position::NONE);
-        Ok(Window { base, base_ms, start: End { until, time_ms } })
+        let base_ms = time_at(&*entries, base.next(), self.end.until)
+            .await?
+            .filter(|_| base != Position::NONE);
+        Ok(Window {
+            base,
+            base_ms,
+            start: End { until, time_ms },
+        })
     }
 
     /// Replays up to a moment from its newest checkpoint.
@@ -153,25 +231,42 @@ impl Source {
         self.replay(Some(window.base), self.end.until, env).await
     }
 
-    async fn replay(&self, base: Option<Position>, until: Position, env: &Env) -> anyhow::Result<Content> {
+    async fn replay(
+        &self,
+        base: Option<Position>,
+        until: Position,
+        env: &Env,
+    ) -> anyhow::Result<Content> {
         let replayed = restore(self.cut(base, until).await?, &self.description, env).await;
         if let (Err(_), Kept::Journal(journal)) = (&replayed, &self.kept)
-            && bounds(&**journal).await.is_ok_and(|now| self.bases.first().is_some_and(|it| now.start > it.next()))
+            && bounds(&**journal)
+                .await
+                .is_ok_and(|now| self.bases.first().is_some_and(|it| now.start > it.next()))
         {
-            return replayed.context("the journal was trimmed during the replay: try again, or use an archive");
+            return replayed.context(
+                "the journal was trimmed during the replay: try again, or use an archive",
+            );
         }
         replayed
     }
 
     /// The entries before `until`, as a journal whose replay begins after `base`.
-    async fn cut(&self, base: Option<Position>, until: Position) -> anyhow::Result<Arc<dyn ReadJournal>> {
+    async fn cut(
+        &self,
+        base: Option<Position>,
+        until: Position,
+    ) -> anyhow::Result<Arc<dyn ReadJournal>> {
         Ok(match (&self.kept, base) {
-            (Kept::Journal(journal), _) => {
-                Arc::new(AsOf::new(journal.clone(), until).await?.with_base(base.unwrap_or(until)))
-            }
-            (Kept::Archive(archive, timeline, _), Some(base)) => {
-                Arc::new(ArchivedJournal::after(archive, *timeline, base..base.next(), until).await?.0)
-            }
+            (Kept::Journal(journal), _) => Arc::new(
+                AsOf::new(journal.clone(), until)
+                    .await?
+                    .with_base(base.unwrap_or(until)),
+            ),
+            (Kept::Archive(archive, timeline, _), Some(base)) => Arc::new(
+                ArchivedJournal::after(archive, *timeline, base..base.next(), until)
+                    .await?
+                    .0,
+            ),
             (Kept::Archive(archive, timeline, _), None) => {
                 Arc::new(ArchivedJournal::open(archive, *timeline, until).await?.0)
             }
@@ -180,10 +275,17 @@ impl Source {
 }
 
 /// The time of the first entry at or after `from`, unless there is none before `until`.
-async fn time_at(journal: &dyn ReadJournal, mut from: Position, until: Position) -> anyhow::Result<Option<u64>> {
+async fn time_at(
+    journal: &dyn ReadJournal,
+    mut from: Position,
+    until: Position,
+) -> anyhow::Result<Option<u64>> {
     let mut runs = journal.tail(from).await?;
     while from < until {
-        let run = runs.next().await.context("the stream of the journal's entries ended early")??;
+        let run = runs
+            .next()
+            .await
+            .context("the stream of the journal's entries ended early")??;
         if let Some(entry) = run.entries.first() {
             return Ok(Some(entry.time_ms));
         }

@@ -1,5 +1,6 @@
-//! Logs one line when an alarm is raised and one when it ends, each with the name of the alarm's member. Alarms are
-//! raised and ended by journal entries, so every adapter logs these changes, whichever adapter or operator caused them.
+//! Logs one line when an alarm is raised and one when it ends, each with the name of the alarm's
+//! member. Alarms are raised and ended by journal entries, so every adapter logs these changes,
+//! whichever adapter or operator caused them.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ impl Alarms {
         let now: BTreeSet<Alarm> = state.alarms().collect();
         let member = |alarm: &Alarm| {
             let name = state.member(alarm.member).map(|member| member.name.clone());
-            name.filter(|name| !name.is_empty()).unwrap_or_else(|| format!("{:x}", alarm.member))
+            name.filter(|name| !name.is_empty())
+                .unwrap_or_else(|| format!("{:x}", alarm.member))
         };
         for alarm in now.difference(&self.0) {
             let trouble = match alarm.kind {
@@ -35,7 +37,11 @@ impl Alarms {
             );
         }
         for alarm in self.0.difference(&now) {
-            tracing::info!(member = member(alarm), "alarm {} ended", name_of(alarm.kind));
+            tracing::info!(
+                member = member(alarm),
+                "alarm {} ended",
+                name_of(alarm.kind)
+            );
         }
         self.0 = now;
     }

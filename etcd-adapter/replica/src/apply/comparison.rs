@@ -1,5 +1,5 @@
-//! Compares this adapter's state with the status reports of other adapters: with old reports during a replay, and with
-//! current reports afterwards.
+//! Compares this adapter's state with the status reports of other adapters: with old reports during
+//! a replay, and with current reports afterwards.
 
 use proto::{Position, Trouble};
 use tokio::time::Instant;
@@ -12,13 +12,13 @@ use crate::env::Hashes;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 
-/// Maximum number of replays in a row that this adapter tries in order to end a disagreement about the state. A
-/// disagreement that survives this many replays would survive further replays too.
+/// Maximum number of replays in a row that this adapter tries in order to end a disagreement about
+/// the state. A disagreement that survives this many replays would survive further replays too.
 const REPLAYS_MAX: u32 = 2;
 
 impl Applier {
-    /// The dispute, if the replayed state differs from the state that adapters reported when they first applied the
-    /// same entries.
+    /// The dispute, if the replayed state differs from the state that adapters reported when they
+    /// first applied the same entries.
     pub fn dispute(&self) -> Option<Dispute> {
         self.history.dispute()
     }
@@ -27,13 +27,14 @@ impl Applier {
         self.history.evidence()
     }
 
-    /// The first replayed entry that belongs to another history, because its producer never existed in this one.
+    /// The first replayed entry that belongs to another history, because its producer never existed
+    /// in this one.
     pub fn foreign_entry(&self) -> Option<Position> {
         self.history.foreign()
     }
 
-    /// Sets the dispute with which the replay continues. The caller passes the dispute that an earlier process found,
-    /// or `None` if an operator has accepted the replayed state.
+    /// Sets the dispute with which the replay continues. The caller passes the dispute that an
+    /// earlier process found, or `None` if an operator has accepted the replayed state.
     pub fn resume(&mut self, dispute: Option<Dispute>) {
         self.history.resume(dispute);
         self.apply_status.lock().dispute = dispute;
@@ -41,31 +42,40 @@ impl Applier {
 
     /// Makes the replay note its state hashes in `hashes`, from the present position on.
     pub fn note_hashes(&mut self, hashes: Hashes) {
-        self.view.with_state(|state| hashes.note(state.applied(), state.hash(), state.revision()));
+        self.view
+            .with_state(|state| hashes.note(state.applied(), state.hash(), state.revision()));
         self.hashes = Some(hashes);
     }
 
-    /// Compares the replayed state with the state hashes that adapters reported in the journal when they first applied
-    /// these entries.
+    /// Compares the replayed state with the state hashes that adapters reported in the journal when
+    /// they first applied these entries.
     pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
         for (body, applied) in all {
-            self.agreement.record_hash(applied.position.next(), applied.hash);
-            self.hashes.iter().for_each(|hashes| hashes.note(applied.position.next(), applied.hash, applied.revision));
+            self.agreement
+                .record_hash(applied.position.next(), applied.hash);
+            self.hashes.iter().for_each(|hashes| {
+                hashes.note(applied.position.next(), applied.hash, applied.revision)
+            });
             self.history.on_entry(applied.position, body.producer);
-            applied.ended.iter().for_each(|producer| self.history.remove_producer(*producer));
+            applied
+                .ended
+                .iter()
+                .for_each(|producer| self.history.remove_producer(*producer));
             if begins_producer(applied) {
                 self.history.add_producer(applied.position);
             }
             if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
                 && let Some(agrees) = self.agreement.agrees(status_report)
             {
-                self.history.on_report(body.producer, status_report.applied, agrees);
+                self.history
+                    .on_report(body.producer, status_report.applied, agrees);
             }
         }
         self.apply_status.lock().dispute = self.history.dispute();
     }
 
-    /// Remembers this adapter's state hashes, and compares them with the status reports of other adapters.
+    /// Remembers this adapter's state hashes, and compares them with the status reports of other
+    /// adapters.
     pub(super) fn compare_with_others(
         &mut self,
         all: &[(EntryBody, Applied)],
@@ -73,15 +83,16 @@ impl Applier {
         hash: u128,
     ) -> Result<(), End> {
         for (_, applied) in all {
-            self.agreement.record_hash(applied.position.next(), applied.hash);
+            self.agreement
+                .record_hash(applied.position.next(), applied.hash);
         }
         self.agreement.record_hash(end, hash);
         if all.iter().any(|(_, applied)| !applied.ended.is_empty()) {
             self.update_agreement_status();
         }
         for (body, applied) in all {
-            // Compare only reports of other producers, and only once this process's `Hello` has set `own`. Older
-            // reports are the job of `compare_with_history`.
+            // Compare only reports of other producers, and only once this process's `Hello` has set
+            // `own`. Older reports are the job of `compare_with_history`.
             if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
                 && self.own.is_some_and(|own| own != body.producer)
             {
@@ -92,7 +103,10 @@ impl Applier {
             }
             if begins_producer(applied) {
                 let mut votes = self.votes.lock();
-                applied.ended.iter().for_each(|replaced| votes.replace_producer(*replaced, applied.position));
+                applied
+                    .ended
+                    .iter()
+                    .for_each(|replaced| votes.replace_producer(*replaced, applied.position));
             }
         }
         Ok(())
@@ -100,20 +114,34 @@ impl Applier {
 
     /// Compares another adapter's status report with this adapter's state hash at that position.
     fn compare(&mut self, reporter: Position, status_report: StatusReport) -> Result<(), End> {
-        let verdict = self.agreement.compare(self.own, reporter, status_report, Instant::now());
+        let verdict = self
+            .agreement
+            .compare(self.own, reporter, status_report, Instant::now());
         self.act_on(verdict, reporter, status_report.applied)
     }
 
-    /// Acts on the verdict from comparing this adapter's state at `position` with the state of `reporter`.
-    pub(super) fn act_on(&mut self, verdict: Verdict, reporter: Position, position: Position) -> Result<(), End> {
+    /// Acts on the verdict from comparing this adapter's state at `position` with the state of
+    /// `reporter`.
+    pub(super) fn act_on(
+        &mut self,
+        verdict: Verdict,
+        reporter: Position,
+        position: Position,
+    ) -> Result<(), End> {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
         if let Verdict::Disagrees { rebuild } = verdict {
-            // After `REPLAYS_MAX` replays that did not end the disagreement, do not replay again. The adapter then
-            // keeps running but reports that it is not ready, because an operator must investigate.
+            // After `REPLAYS_MAX` replays that did not end the disagreement, do not replay again.
+            // The adapter then keeps running but reports that it is not ready, because an operator
+            // must investigate.
             replay = rebuild && self.replays.begin(REPLAYS_MAX);
             let is_other = |member: &&Member| member.producer == Some(reporter);
-            let member = self.state.read().members().find(is_other).map(|member| member.name.clone());
+            let member = self
+                .state
+                .read()
+                .members()
+                .find(is_other)
+                .map(|member| member.name.clone());
             tracing::error!(
                 trouble = %Trouble::DISAGREES,
                 member,
@@ -127,22 +155,28 @@ impl Applier {
             apply_status.disagrees = Some(position);
         }
         self.update_agreement_status();
-        // Reset the count of replays only once all other adapters have been compared and agree. One agreeing adapter is
-        // not enough: it may run the same release as this one, while the others run a release that computes a different
-        // state. If its report reset the count after each replay, this adapter would replay for ever.
+        // Reset the count of replays only once all other adapters have been compared and agree. One
+        // agreeing adapter is not enough: it may run the same release as this one, while the others
+        // run a release that computes a different state. If its report reset the count after each
+        // replay, this adapter would replay for ever.
         if self.agreement.is_unanimous()
             && self.agreement.compared_producers() + 1 >= self.state.read().producers().len()
         {
             self.replays.reset();
         }
-        if replay { Err(End::Diverged { position }) } else { Ok(()) }
+        if replay {
+            Err(End::Diverged { position })
+        } else {
+            Ok(())
+        }
     }
 
     /// Updates the status from all comparisons. Producers that are gone no longer count.
     fn update_agreement_status(&mut self) {
         {
             let state = self.state.read();
-            self.agreement.retain(|producer| state.producer(producer).is_some());
+            self.agreement
+                .retain(|producer| state.producer(producer).is_some());
         }
         let mut apply_status = self.apply_status.lock();
         apply_status.doubtful = self.agreement.is_doubtful();
@@ -156,5 +190,11 @@ impl Applier {
 
 /// Whether the entry is a `Hello` that was accepted.
 fn begins_producer(applied: &Applied) -> bool {
-    matches!(applied.replies[..], [Reply { result: Ok(Answer::Hello { .. }), .. }])
+    matches!(
+        applied.replies[..],
+        [Reply {
+            result: Ok(Answer::Hello { .. }),
+            ..
+        }]
+    )
 }

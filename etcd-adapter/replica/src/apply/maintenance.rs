@@ -1,12 +1,15 @@
-//! Maintenance between entries: apply flushes the store, opens snapshots, and drops compacted versions.
+//! Maintenance between entries: apply flushes the store, opens snapshots, and drops compacted
+//! versions.
 //!
 //! A compaction frees nothing at once. Its versions are dropped in two steps:
 //!
-//! 1. The index forgets them, which frees memory. This begins 10 s after the compaction (`FORGET_AFTER` in `config/`),
-//!    so that reads under way can finish, and only once the compaction is flushed. Forgetting pauses while another task
-//!    reads through the whole index, for a snapshot or a content hash. Defragment skips the 10 s.
-//! 2. A sweep deletes their rows, which frees space in the store. It skips the parts of the store that hold little
-//!    garbage, unless the store is short of space or a client has called Defragment.
+//! 1. The index forgets them, which frees memory. This begins 10 s after the compaction
+//!    (`FORGET_AFTER` in `config/`), so that reads under way can finish, and only once the
+//!    compaction is flushed. Forgetting pauses while another task reads through the whole index,
+//!    for a snapshot or a content hash. Defragment skips the 10 s.
+//! 2. A sweep deletes their rows, which frees space in the store. It skips the parts of the store
+//!    that hold little garbage, unless the store is short of space or a client has called
+//!    Defragment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,42 +31,52 @@ use etcd_state::mvcc::State;
 const FLUSH_BYTES: u64 = 64 << 20;
 /// The store is also flushed when the last flush is longer ago than this.
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
-/// Maximum number of keys that forgetting visits before it releases the index lock. Each visit (a step) forgets about
-/// one version.
+/// Maximum number of keys that forgetting visits before it releases the index lock. Each visit (a
+/// step) forgets about one version.
 pub(super) const FORGET_STEPS: usize = 256;
 /// Interval between two rounds of background maintenance.
 pub(super) const FORGET_EVERY: Duration = Duration::from_millis(20);
 /// Forgetting takes at most `1 / FORGET_SHARE` of the apply task's time.
 const FORGET_SHARE: u32 = 8;
-/// Time limit for one round of forgetting while no entries arrive. While entries arrive, a round locks the index only
-/// once. Without entries there is no write to delay, so a round locks the index repeatedly until this time is up.
+/// Time limit for one round of forgetting while no entries arrive. While entries arrive, a round
+/// locks the index only once. Without entries there is no write to delay, so a round locks the
+/// index repeatedly until this time is up.
 const FORGET_AT_ONCE: Duration = Duration::from_millis(2);
-/// During a replay, compacted data is dropped each time that the store has grown by this many bytes and also by half of
-/// its size. The second condition makes drops rarer in a large store, because each drop walks the whole index.
-/// While the free space is below the reserve, the data is dropped after every compaction.
+/// During a replay, compacted data is dropped each time that the store has grown by this many bytes
+/// and also by half of its size. The second condition makes drops rarer in a large store, because
+/// each drop walks the whole index. While the free space is below the reserve, the data is dropped
+/// after every compaction.
 const GROWN_BYTES: u64 = 64 << 20;
 /// Shortest pause between two pieces of a sweep.
 pub(super) const REST_MIN: Duration = Duration::from_millis(1);
-/// Longest pause between two pieces of a sweep, or between two rounds of forgetting. Each pause is proportional to the
-/// duration of the work before it. Without this limit, work that was slow for an unrelated reason would cause a very
-/// long pause.
+/// Longest pause between two pieces of a sweep, or between two rounds of forgetting. Each pause is
+/// proportional to the duration of the work before it. Without this limit, work that was slow for
+/// an unrelated reason would cause a very long pause.
 const REST_MAX: Duration = Duration::from_secs(1);
 
 impl Applier {
-    /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before the adapter serves
-    /// clients, because afterwards a client might still be reading that data.
+    /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before
+    /// the adapter serves clients, because afterwards a client might still be reading that data.
     pub async fn clear(&mut self) -> Result<(), End> {
-        let Some((_, floor)) = self.compactions.drain(..).next_back() else { return Ok(()) };
+        let Some((_, floor)) = self.compactions.drain(..).next_back() else {
+            return Ok(());
+        };
         let state = self.state.clone();
         let store = self.store.clone();
         let metrics = self.metrics.clone();
-        let depth = if self.is_short_of_space() { Depth::Full } else { Depth::Normal };
+        let depth = if self.is_short_of_space() {
+            Depth::Full
+        } else {
+            Depth::Normal
+        };
         self.view.will_forget(floor);
         let cleared = self.drive.run(move || {
-            // Flush first, so that the compaction is durable before its rows are deleted. Otherwise a crash could undo
-            // the compaction, and leave revisions readable whose rows are gone.
+            // Flush first, so that the compaction is durable before its rows are deleted. Otherwise
+            // a crash could undo the compaction, and leave revisions readable whose rows are gone.
             store.flush()?;
-            metrics.forgotten.add(state.write().forget(floor, usize::MAX) as u64);
+            metrics
+                .forgotten
+                .add(state.write().forget(floor, usize::MAX) as u64);
             while store.sweep(floor, depth)? {}
             Ok::<_, StoreError>(())
         });
@@ -72,8 +85,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Whether a replay should call [`Applier::clear`] now. Nothing else drops compacted data until the adapter serves
-    /// clients, so a long replay could otherwise fill the disk.
+    /// Whether a replay should call [`Applier::clear`] now. Nothing else drops compacted data until
+    /// the adapter serves clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
         self.subscribers.is_none()
@@ -82,7 +95,9 @@ impl Applier {
     }
 
     fn is_short_of_space(&self) -> bool {
-        self.store_space.as_ref().is_some_and(|space| space.falls_short(1).unwrap_or(false))
+        self.store_space
+            .as_ref()
+            .is_some_and(|space| space.falls_short(1).unwrap_or(false))
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.
@@ -91,7 +106,8 @@ impl Applier {
             // The store failed in another task: one that answers a client, flushes or sweeps.
             return Err(End::Failed(anyhow::anyhow!("the store failed: {why}")));
         }
-        let due = self.store.unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
+        let due =
+            self.store.unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
         if due && !self.flushing.swap(true, Ordering::AcqRel) {
             self.last_flush = Instant::now();
             let store = self.store.clone();
@@ -105,38 +121,53 @@ impl Applier {
                 let flushed = store.flush().and_then(|()| store.flushed());
                 metrics.flush.observe(began.elapsed());
                 if let Ok(flushed) = view.record_failure(flushed.map_err(ReadError::from)) {
-                    apply_status.lock().flushed = flushed.map_or(Position::NONE.next(), |flushed| flushed.applied);
+                    apply_status.lock().flushed =
+                        flushed.map_or(Position::NONE.next(), |flushed| flushed.applied);
                 }
                 flushing.store(false, Ordering::Release);
             });
         }
-        // There are no subscribers until the adapter serves clients. Until then, `clear` does the forgetting and
-        // sweeping.
+        // There are no subscribers until the adapter serves clients. Until then, `clear` does the
+        // forgetting and sweeping.
         if self.subscribers.is_none() {
             return Ok(());
         }
-        // Open requested snapshots here, because a snapshot needs a store that holds everything that was applied, which
-        // is true between two batches.
+        // Open requested snapshots here, because a snapshot needs a store that holds everything
+        // that was applied, which is true between two batches.
         self.snapshots.serve(None, &self.view)?;
         if self.snapshots.may_forget() {
             self.forget()?;
         }
-        // Only one sweep runs at a time. Versions that the index forgets during a sweep wait for the next one.
+        // Only one sweep runs at a time. Versions that the index forgets during a sweep wait for
+        // the next one.
         if self.sweep.as_ref().is_none_or(|sweep| sweep.is_finished())
             && let Some((since, floor, depth)) = self.next_sweep()
         {
             let flushing = self.flushing.clone();
             let metrics = self.metrics.clone();
-            let sweep = sweep(self.view.clone(), (floor, depth), since, flushing, metrics, self.drive);
+            let sweep = sweep(
+                self.view.clone(),
+                (floor, depth),
+                since,
+                flushing,
+                metrics,
+                self.drive,
+            );
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
         Ok(())
     }
 
-    /// The sweep that should begin now, if any: when the work for it began, its floor, and its depth.
+    /// The sweep that should begin now, if any: when the work for it began, its floor, and its
+    /// depth.
     fn next_sweep(&mut self) -> Option<(Instant, i64, Depth)> {
-        let floor = self.forgotten.map_or(self.store.swept(), |(_, floor)| floor);
-        let is_short = self.store_space.as_ref().is_some_and(|space| space.is_below_reserve());
+        let floor = self
+            .forgotten
+            .map_or(self.store.swept(), |(_, floor)| floor);
+        let is_short = self
+            .store_space
+            .as_ref()
+            .is_some_and(|space| space.is_below_reserve());
         let depth = if self.snapshots.any_open() {
             Depth::Shallow
         } else if is_short || self.store.is_full_sweep_requested(floor) {
@@ -144,10 +175,16 @@ impl Applier {
         } else {
             Depth::Normal
         };
-        // A full sweep does not wait for the next compaction to drop the garbage that earlier sweeps have skipped. It
-        // is tried once for each floor, because it may fail for lack of space.
-        let repeats = depth == Depth::Full && floor > self.store.fully_swept().max(self.full_sweep_floor);
-        let since = self.forgotten.take().map(|(since, _)| since).or_else(|| repeats.then(Instant::now))?;
+        // A full sweep does not wait for the next compaction to drop the garbage that earlier
+        // sweeps have skipped. It is tried once for each floor, because it may fail for lack of
+        // space.
+        let repeats =
+            depth == Depth::Full && floor > self.store.fully_swept().max(self.full_sweep_floor);
+        let since = self
+            .forgotten
+            .take()
+            .map(|(since, _)| since)
+            .or_else(|| repeats.then(Instant::now))?;
         if depth == Depth::Full {
             self.full_sweep_floor = floor;
         }
@@ -158,21 +195,35 @@ impl Applier {
     fn forget(&mut self) -> Result<(), End> {
         let after = self.forget_after;
         let requested = self.store.requested_sweep();
-        let is_due = |&(applied, floor): &(Instant, i64)| applied.elapsed() >= after || floor <= requested;
+        let is_due =
+            |&(applied, floor): &(Instant, i64)| applied.elapsed() >= after || floor <= requested;
         if self.forgetting.is_none() && self.compactions.front().is_some_and(is_due) {
-            // A compaction is ready only once it is flushed. Otherwise a crash could undo the compaction, and leave
-            // revisions readable whose rows are gone.
-            let flushed = self.store.flushed()?.map_or(0, |flushed| flushed.compact_revision);
-            let ready = self.compactions.partition_point(|compaction| is_due(compaction) && compaction.1 <= flushed);
-            // Take only the newest ready compaction, because it covers all earlier ones. If none is ready, the oldest
-            // one is due but not flushed yet, so backdate `last_flush` to make the next round flush.
+            // A compaction is ready only once it is flushed. Otherwise a crash could undo the
+            // compaction, and leave revisions readable whose rows are gone.
+            let flushed = self
+                .store
+                .flushed()?
+                .map_or(0, |flushed| flushed.compact_revision);
+            let ready = self
+                .compactions
+                .partition_point(|compaction| is_due(compaction) && compaction.1 <= flushed);
+            // Take only the newest ready compaction, because it covers all earlier ones. If none is
+            // ready, the oldest one is due but not flushed yet, so backdate `last_flush` to make
+            // the next round flush.
             match self.compactions.drain(..ready).next_back() {
                 Some((_, floor)) => self.forgetting = Some((Instant::now(), floor)),
-                None => self.last_flush = self.last_flush.checked_sub(FLUSH_EVERY).unwrap_or(self.last_flush),
+                None => {
+                    self.last_flush = self
+                        .last_flush
+                        .checked_sub(FLUSH_EVERY)
+                        .unwrap_or(self.last_flush)
+                }
             }
         }
         let began = Instant::now();
-        let Some((_, floor)) = self.forgetting.filter(|_| began >= self.forget_next) else { return Ok(()) };
+        let Some((_, floor)) = self.forgetting.filter(|_| began >= self.forget_next) else {
+            return Ok(());
+        };
         self.view.will_forget(floor);
         let is_quiet = self.apply_status.lock().since.elapsed() >= FORGET_EVERY;
         loop {
@@ -187,14 +238,16 @@ impl Applier {
             }
         }
         self.forget_next = began + (began.elapsed() * FORGET_SHARE).min(REST_MAX);
-        self.metrics.compaction_pause.observe_millis(began.elapsed());
+        self.metrics
+            .compaction_pause
+            .observe_millis(began.elapsed());
         Ok(())
     }
 }
 
-/// Deletes compacted rows from the store, piece by piece. After each piece it pauses for as long as the piece took. It
-/// starts no piece during a flush, because the piece would slow the flush down, and writes may be waiting for the
-/// flush.
+/// Deletes compacted rows from the store, piece by piece. After each piece it pauses for as long as
+/// the piece took. It starts no piece during a flush, because the piece would slow the flush down,
+/// and writes may be waiting for the flush.
 async fn sweep(
     view: View,
     (floor, depth): (i64, Depth),
@@ -214,13 +267,15 @@ async fn sweep(
         match swept {
             // At least `REST_MIN`, because a sleep of zero would be no pause.
             Some(Ok(true)) => sleep(began.elapsed().clamp(REST_MIN, REST_MAX)).await,
-            Some(Ok(false)) if view.store().swept() >= floor => return metrics.compacted(since.elapsed()),
+            Some(Ok(false)) if view.store().swept() >= floor => {
+                return metrics.compacted(since.elapsed());
+            }
             Some(Err(error)) => {
                 let _ = view.record_failure::<()>(Err(error.into()));
                 return;
             }
-            // The sweep stopped before it reached `floor`. The sweep after the next compaction deletes the remaining
-            // rows.
+            // The sweep stopped before it reached `floor`. The sweep after the next compaction
+            // deletes the remaining rows.
             Some(Ok(false)) | None => return,
         }
     }

@@ -1,9 +1,11 @@
-//! Apply loop: the one task that follows the journal's tail and executes its entries (state machine replication).
+//! Apply loop: the one task that follows the journal's tail and executes its entries (state machine
+//! replication).
 //!
-//! It decodes entries, lets the `mvcc` state machine compute their effects, and writes the changes in one batch (group
-//! commit). Then it publishes the new revision to readers, notifies the watchers, and answers the waiting clients,
-//! always in this order. A store failure ends the process. If an entry needs a higher feature level than this program
-//! supports, apply stops before that entry.
+//! It decodes entries, lets the `mvcc` state machine compute their effects, and writes the changes
+//! in one batch (group commit). Then it publishes the new revision to readers, notifies the
+//! watchers, and answers the waiting clients, always in this order. A store failure ends the
+//! process. If an entry needs a higher feature level than this program supports, apply stops before
+//! that entry.
 
 mod alarms;
 mod comparison;
@@ -49,21 +51,24 @@ pub use source::JournalSource;
 
 use etcd_state::command::{self, Command, DecodeError, EntryBody};
 use etcd_state::mvcc::{
-    Answer, Application, Applied, MetaKey, Outcome, Refusal, Revision, Skipped, State, Step, ValueLost,
+    Answer, Application, Applied, MetaKey, Outcome, Refusal, Revision, Skipped, State, Step,
+    ValueLost,
 };
 
-/// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply takes only runs that
-/// have already arrived.
+/// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply
+/// takes only runs that have already arrived.
 const RUNS_MAX: usize = 64;
-/// Size in bytes above which a batch is written, even if more entries are ready. The limit counts the bytes to be
-/// written to the store instead of the size of the entries, because a small entry may write a lot.
+/// Size in bytes above which a batch is written, even if more entries are ready. The limit counts
+/// the bytes to be written to the store instead of the size of the entries, because a small entry
+/// may write a lot.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// A long entry is applied in steps, and the state is unlocked for readers between them. One step changes this many
-/// keys. A step of this size takes about a millisecond.
+/// A long entry is applied in steps, and the state is unlocked for readers between them. One step
+/// changes this many keys. A step of this size takes about a millisecond.
 const STEP_KEYS: usize = 1000;
 /// Pause between attempts to read the tail.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
-/// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
+/// If a tail stream delivers no entry for this long although the journal has more entries, apply
+/// opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);
 
 /// The apply task's status, for health checks and metrics.
@@ -76,8 +81,8 @@ pub struct ApplyStatus {
     pub since: Instant,
     /// Feature level of the entry that stopped apply.
     pub stopped_by_level: Option<u32>,
-    /// Set if the replayed state differs from the state that adapters reported when they first applied the same entries
-    /// (a disputed replay). Updated only while the adapter catches up.
+    /// Set if the replayed state differs from the state that adapters reported when they first
+    /// applied the same entries (a disputed replay). Updated only while the adapter catches up.
     pub dispute: Option<Dispute>,
     /// The last position at which another live adapter's state hash differed from ours.
     pub disagrees: Option<Position>,
@@ -95,8 +100,8 @@ pub struct ApplyStatus {
 /// Shared between the apply task and the tasks that report its status.
 pub type SharedApplyStatus = Arc<Mutex<ApplyStatus>>;
 
-/// The services that apply notifies once the adapter proposes commands and serves clients. While the adapter catches up
-/// at its start, apply has no subscribers.
+/// The services that apply notifies once the adapter proposes commands and serves clients. While
+/// the adapter catches up at its start, apply has no subscribers.
 pub struct Subscribers {
     pub name: String,
     pub node: Option<NodeId>,
@@ -104,8 +109,8 @@ pub struct Subscribers {
     pub reads: ReadConfirmation,
     pub hub: Hub,
     pub leases: Arc<Mutex<LeaseClock>>,
-    /// Called with this process's member ID when its `Hello` is applied. Returns `false` if this process has already
-    /// served under a different member ID.
+    /// Called with this process's member ID when its `Hello` is applied. Returns `false` if this
+    /// process has already served under a different member ID.
     pub member: Box<dyn Fn(u64) -> bool + Send>,
 }
 
@@ -119,47 +124,54 @@ pub struct Applier {
     drive: Drive,
     pub apply_status: SharedApplyStatus,
     pub metrics: Arc<Metrics>,
-    /// Reports progress within a long entry, so that the supervisor does not mistake that entry for a hang.
+    /// Reports progress within a long entry, so that the supervisor does not mistake that entry for
+    /// a hang.
     pub work: Work,
     pub snapshots: Snapshots,
     /// The content hashes that adapters report after the markers of checkpoints.
     pub votes: Arc<Mutex<Votes>>,
-    /// The running computation of this adapter's own content hash. Dropping the guard cancels the computation.
+    /// The running computation of this adapter's own content hash. Dropping the guard cancels the
+    /// computation.
     hashing: Option<DropGuard>,
-    /// Content hashes of the checkpoints that were registered at the start, by the positions of their markers.
+    /// Content hashes of the checkpoints that were registered at the start, by the positions of
+    /// their markers.
     registered: BTreeMap<Position, u128>,
     subscribers: Option<Subscribers>,
     /// This adapter's newest producer.
     own: Option<Position>,
     agreement: Agreement,
     alarms: Alarms,
-    /// Compares the replayed state with the hashes that adapters reported earlier. Used until the adapter serves
-    /// clients.
+    /// Compares the replayed state with the hashes that adapters reported earlier. Used until the
+    /// adapter serves clients.
     history: History,
     pub replays: Replays,
     hashes: Option<Hashes>,
     observer: Option<Arc<dyn Observer>>,
-    /// The time and position of the replayed entry that took longest, without the write to the store.
+    /// The time and position of the replayed entry that took longest, without the write to the
+    /// store.
     pub slowest: (Duration, Position),
     last_flush: Instant,
     flushing: Arc<AtomicBool>,
     pub forget_after: Duration,
-    /// The file that records the served position. Apply updates it before clients can see a new state. `None` for an
-    /// ephemeral adapter, and if the environment (`Env`) replaces the data directory, as tests do.
+    /// The file that records the served position. Apply updates it before clients can see a new
+    /// state. `None` for an ephemeral adapter, and if the environment (`Env`) replaces the data
+    /// directory, as tests do.
     pub served_position: Option<ServedPosition>,
     /// The environment's data directory, which records the marks if there is no `served_position`.
     pub data_directory: Option<Arc<dyn DataDirectory>>,
-    /// Compactions whose old versions are still in the index. Holds the time when each was applied, and its revision.
+    /// Compactions whose old versions are still in the index. Holds the time when each was applied,
+    /// and its revision.
     compactions: VecDeque<(Instant, Revision)>,
-    /// The compaction whose versions the index is forgetting now. Holds the time when forgetting began, and the
-    /// compaction's revision.
+    /// The compaction whose versions the index is forgetting now. Holds the time when forgetting
+    /// began, and the compaction's revision.
     forgetting: Option<(Instant, Revision)>,
     /// Earliest time of the next step of forgetting.
     forget_next: Instant,
-    /// A compaction whose versions the index has forgotten, and whose rows still wait for a sweep. Holds the time when
-    /// forgetting began, and the compaction's revision.
+    /// A compaction whose versions the index has forgotten, and whose rows still wait for a sweep.
+    /// Holds the time when forgetting began, and the compaction's revision.
     forgotten: Option<(Instant, Revision)>,
-    /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store open.
+    /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store
+    /// open.
     sweep: Option<AbortOnDropHandle<()>>,
     /// The floor of the last sweep that began with [`Depth::Full`](crate::store::Depth::Full).
     full_sweep_floor: Revision,
@@ -236,19 +248,31 @@ impl Applier {
             let now = Instant::now();
             let state = self.state.read();
             let mut clock = subscribers.leases.lock();
-            state.leases().iter().for_each(|(id, lease)| clock.on_renewal(*id, lease.ttl, lease.renewed_at, now));
-            state.producers().iter().for_each(|(id, producer)| clock.expect_producer(*id, producer.last_entry));
+            state
+                .leases()
+                .iter()
+                .for_each(|(id, lease)| clock.on_renewal(*id, lease.ttl, lease.renewed_at, now));
+            state
+                .producers()
+                .iter()
+                .for_each(|(id, producer)| clock.expect_producer(*id, producer.last_entry));
         }
         self.subscribers = Some(subscribers);
     }
 
-    /// Applies entries until `target` is reached, or until an entry is above this program's feature level.
-    pub async fn catch_up(&mut self, journal: &dyn ReadJournal, target: Position) -> Result<(), End> {
+    /// Applies entries until `target` is reached, or until an entry is above this program's feature
+    /// level.
+    pub async fn catch_up(
+        &mut self,
+        journal: &dyn ReadJournal,
+        target: Position,
+    ) -> Result<(), End> {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
-        // A long replay calls `clear` from time to time, which leaves the store's swept revision above 0. In that case,
-        // call `clear` once more, so that the adapter begins to serve with little compacted data in its store.
+        // A long replay calls `clear` from time to time, which leaves the store's swept revision
+        // above 0. In that case, call `clear` once more, so that the adapter begins to serve with
+        // little compacted data in its store.
         if self.store.swept() > 0 {
             self.clear().await?;
         }
@@ -256,7 +280,11 @@ impl Applier {
     }
 
     /// Applies entries as they arrive, until `stop` is cancelled.
-    pub async fn run(mut self, journal: Arc<dyn ReadJournal>, stop: CancellationToken) -> Result<(), End> {
+    pub async fn run(
+        mut self,
+        journal: Arc<dyn ReadJournal>,
+        stop: CancellationToken,
+    ) -> Result<(), End> {
         let follow = async {
             loop {
                 self.follow(&*journal, None).await?;
@@ -270,8 +298,8 @@ impl Applier {
         followed.unwrap_or(Ok(()))
     }
 
-    /// Keeps the adapter running while apply is stopped at an entry that only a newer program can apply. Until the
-    /// upgrade, the existing state stays readable and the store is maintained.
+    /// Keeps the adapter running while apply is stopped at an entry that only a newer program can
+    /// apply. Until the upgrade, the existing state stays readable and the store is maintained.
     async fn wait_for_upgrade(&mut self) -> Result<(), End> {
         let mut ticks = tokio::time::interval(FORGET_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -282,14 +310,18 @@ impl Applier {
     }
 
     /// Reads one tail stream to its end.
-    async fn follow(&mut self, journal: &dyn ReadJournal, target: Option<Position>) -> Result<(), End> {
+    async fn follow(
+        &mut self,
+        journal: &dyn ReadJournal,
+        target: Option<Position>,
+    ) -> Result<(), End> {
         let applied = self.view.applied();
         let mut tail = match journal.tail(applied).await {
             Ok(tail) => tail,
             Err(error) => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "cannot open the tail stream: {error}");
-                // Run the maintenance, because it opens requested snapshots. So clients can save a snapshot even while
-                // the journal is unreachable.
+                // Run the maintenance, because it opens requested snapshots. So clients can save a
+                // snapshot even while the journal is unreachable.
                 self.maintain()?;
                 sleep(RETRY).await;
                 return Ok(());
@@ -316,7 +348,10 @@ impl Applier {
             match run {
                 Some(Ok(run)) => runs.push(run),
                 Some(Err(TailError::Gap { start })) => {
-                    return Err(End::Gap { start, applied: self.view.applied() });
+                    return Err(End::Gap {
+                        start,
+                        applied: self.view.applied(),
+                    });
                 }
                 Some(Err(TailError::Failed(error))) if error.is_fork() => {
                     return Err(End::Forked(Forked(error.to_string())));
@@ -357,14 +392,22 @@ impl Applier {
         }
     }
 
-    /// Whether the journal is known to have more entries, although the tail stream that was opened at `opened` has
-    /// delivered none for a while.
+    /// Whether the journal is known to have more entries, although the tail stream that was opened
+    /// at `opened` has delivered none for a while.
     fn is_starved(&self, opened: Instant) -> bool {
-        let Some(subscribers) = &self.subscribers else { return false };
-        let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
-        // The next run may be large and the network slow, so the timeout must grow from one stream to the next.
-        // `behind` is the time since the adapter fell behind, spent on this stream and on earlier ones. Once `quiet` is
-        // half of `behind`, this stream has had as much time as all earlier ones together.
+        let Some(subscribers) = &self.subscribers else {
+            return false;
+        };
+        let quiet = self
+            .apply_status
+            .lock()
+            .since
+            .elapsed()
+            .min(opened.elapsed());
+        // The next run may be large and the network slow, so the timeout must grow from one stream
+        // to the next. `behind` is the time since the adapter fell behind, spent on this stream and
+        // on earlier ones. Once `quiet` is half of `behind`, this stream has had as much time as
+        // all earlier ones together.
         subscribers
             .reads
             .behind_for()
@@ -433,7 +476,14 @@ impl Applier {
 
     /// Writes what was applied, then publishes it and notifies the services.
     fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), End> {
-        let PendingBatch { began, batch, all, origin, applied, term } = pending;
+        let PendingBatch {
+            began,
+            batch,
+            all,
+            origin,
+            applied,
+            term,
+        } = pending;
         if self.subscribers.is_none() {
             self.compare_with_history(&all);
         }
@@ -445,7 +495,12 @@ impl Applier {
             let published = Published::of(&state);
             let hash = state.hash();
             if let Some((entry, checksum)) = origin {
-                let origin = Origin { journal: self.journal, entry, checksum, dispute: self.history.dispute() };
+                let origin = Origin {
+                    journal: self.journal,
+                    entry,
+                    checksum,
+                    dispute: self.history.dispute(),
+                };
                 let sealed = batch.seal(&state, origin);
                 drop(state);
                 let began = Instant::now();
@@ -460,10 +515,12 @@ impl Applier {
         };
         let revision = published.revision;
         if published.compact_revision > self.view.compact_revision() {
-            self.compactions.push_back((Instant::now(), published.compact_revision));
+            self.compactions
+                .push_back((Instant::now(), published.compact_revision));
         }
         if let Some(last) = &mut self.served_position {
-            last.advance(applied).map_err(|error| StoreError::ServedPosition(error.to_string()))?;
+            last.advance(applied)
+                .map_err(|error| StoreError::ServedPosition(error.to_string()))?;
         }
         self.view.publish(published);
         if !all.is_empty() {
@@ -483,15 +540,22 @@ impl Applier {
             newer
         };
         self.compare_with_others(&all, applied, hash)?;
-        let Some(subscribers) = &self.subscribers else { return Ok(()) };
+        let Some(subscribers) = &self.subscribers else {
+            return Ok(());
+        };
         self.alarms.log_changes(&self.state.read());
         if has_new_leader {
             subscribers.proposer.on_new_leader();
             subscribers.leases.lock().on_interruption(Instant::now());
         }
         if !rows.is_empty() {
-            // Only this task publishes to the view, so this checks the order of the steps here, and no entry.
-            assert_eq!(self.view.revision(), revision, "watchers must not get events that reads do not show");
+            // Only this task publishes to the view, so this checks the order of the steps here, and
+            // no entry.
+            assert_eq!(
+                self.view.revision(),
+                revision,
+                "watchers must not get events that reads do not show"
+            );
             subscribers.hub.publish(rows, revision)?;
         }
         let mut own_entries = Vec::new();
@@ -499,7 +563,9 @@ impl Applier {
             self.update_lease_clock(&applied);
             self.collect_own_entries(body, applied, &mut own_entries)?;
         }
-        let Some(subscribers) = &self.subscribers else { return Ok(()) };
+        let Some(subscribers) = &self.subscribers else {
+            return Ok(());
+        };
         subscribers.reads.on_applied(applied);
         if !own_entries.is_empty() {
             subscribers.proposer.on_applied(own_entries);
@@ -510,12 +576,16 @@ impl Applier {
         Ok(())
     }
 
-    fn apply_entry(&self, entry: &TailEntry, batch: &mut Batch) -> Result<Option<(EntryBody, Applied)>, Stop> {
+    fn apply_entry(
+        &self,
+        entry: &TailEntry,
+        batch: &mut Batch,
+    ) -> Result<Option<(EntryBody, Applied)>, Stop> {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
             Err(DecodeError::AboveLevel { level }) => return Err(Stop::Level(level)),
-            // Empty entries are expected after a restore, which puts one at each position where the old journal had one
-            // of Raft's own records. So they get no warning.
+            // Empty entries are expected after a restore, which puts one at each position where the
+            // old journal had one of Raft's own records. So they get no warning.
             Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {
                 tracing::debug!(position = %entry.position, "skipping an empty entry");
                 return Ok(None);
@@ -525,25 +595,36 @@ impl Applier {
                 return Ok(None);
             }
         };
-        let mut applied = self.in_steps(entry.position, &body, batch).map_err(|lost| Stop::Fatal(lost.into()))?;
+        let mut applied = self
+            .in_steps(entry.position, &body, batch)
+            .map_err(|lost| Stop::Fatal(lost.into()))?;
         self.metrics.entry(&applied);
-        self.show_changes(entry, &body, &applied, batch).map_err(|lost| Stop::Fatal(lost.into()))?;
+        self.show_changes(entry, &body, &applied, batch)
+            .map_err(|lost| Stop::Fatal(lost.into()))?;
         batch.add(std::mem::take(&mut applied.changes), &applied.dirty);
         Ok(Some((body, applied)))
     }
 
-    /// Applies an entry in steps. The state is unlocked between them, so that readers wait for one step at most,
-    /// however long the entry takes.
-    fn in_steps(&self, position: Position, body: &EntryBody, batch: &Batch) -> Result<Applied, ValueLost> {
-        let staged = Staged { store: &self.store, batch };
+    /// Applies an entry in steps. The state is unlocked between them, so that readers wait for one
+    /// step at most, however long the entry takes.
+    fn in_steps(
+        &self,
+        position: Position,
+        body: &EntryBody,
+        batch: &Batch,
+    ) -> Result<Applied, ValueLost> {
+        let staged = Staged {
+            store: &self.store,
+            batch,
+        };
         let mut entry = Application::begin(position, body);
         loop {
             let mut state = self.state.write();
             match entry.advance(&mut state, &staged, STEP_KEYS)? {
                 Step::Finish => break,
                 Step::Advance => {
-                    // Unlock fairly, because otherwise this thread would lock the state again before the waiting
-                    // threads wake up.
+                    // Unlock fairly, because otherwise this thread would lock the state again
+                    // before the waiting threads wake up.
                     RwLockWriteGuard::unlock_fair(state);
                     self.work.advance(STEP_KEYS);
                 }
@@ -557,7 +638,9 @@ impl Applier {
     }
 
     fn update_lease_clock(&self, applied: &Applied) {
-        let Some(subscribers) = &self.subscribers else { return };
+        let Some(subscribers) = &self.subscribers else {
+            return;
+        };
         if applied.dirty.is_empty() {
             return;
         }
@@ -574,7 +657,11 @@ impl Applier {
                     Some(producer) => clock.on_entry(*id, producer.last_entry, now),
                     None => clock.remove_producer(*id),
                 },
-                MetaKey::Scalars | MetaKey::Member(_) | MetaKey::Past | MetaKey::Auth | MetaKey::Token(_) => {}
+                MetaKey::Scalars
+                | MetaKey::Member(_)
+                | MetaKey::Past
+                | MetaKey::Auth
+                | MetaKey::Token(_) => {}
             }
         }
     }
@@ -586,10 +673,13 @@ impl Applier {
         applied: Applied,
         own_entries: &mut Vec<AppliedEntry>,
     ) -> Result<(), End> {
-        let Some(subscribers) = &self.subscribers else { return Ok(()) };
-        // If this entry ended this adapter's producer, tell the proposer. Telling it any sooner would be wrong, because
-        // the proposer must first answer the producer's earlier entries. So check `applied.ended` instead of the state:
-        // the state already reflects the whole batch, and shows the producer as gone at those earlier entries, too.
+        let Some(subscribers) = &self.subscribers else {
+            return Ok(());
+        };
+        // If this entry ended this adapter's producer, tell the proposer. Telling it any sooner
+        // would be wrong, because the proposer must first answer the producer's earlier entries. So
+        // check `applied.ended` instead of the state: the state already reflects the whole batch,
+        // and shows the producer as gone at those earlier entries, too.
         let ended = self.own.filter(|own| applied.ended.contains(own));
         if let [Command::Hello(hello)] = &body.commands[..]
             && body.producer == Position::NONE
@@ -600,25 +690,35 @@ impl Applier {
                 Some(Ok(Answer::Hello { member })) => {
                     if subscribers.proposer.has_sent_hello(hello.nonce) {
                         self.own = Some(applied.position);
-                        // If the `Hello` got a different member ID than this process had before, then its member was
-                        // removed while the process had no contact, and a new member was added in its place, perhaps as
-                        // a learner. Stop in that case, because a process must never become another member.
+                        // If the `Hello` got a different member ID than this process had before,
+                        // then its member was removed while the process had no contact, and a new
+                        // member was added in its place, perhaps as a learner. Stop in that case,
+                        // because a process must never become another member.
                         if !(subscribers.member)(*member) {
                             return Err(End::Removed);
                         }
                     }
-                    own_entries.push(AppliedEntry::Started { nonce: hello.nonce, position: applied.position });
+                    own_entries.push(AppliedEntry::Started {
+                        nonce: hello.nonce,
+                        position: applied.position,
+                    });
                 }
-                Some(Err(refusal @ (Refusal::HelloRemoved | Refusal::HelloLostData(_) | Refusal::HelloNotAdded)))
-                    if subscribers.proposer.has_sent_hello(hello.nonce) =>
-                {
+                Some(Err(
+                    refusal @ (Refusal::HelloRemoved
+                    | Refusal::HelloLostData(_)
+                    | Refusal::HelloNotAdded),
+                )) if subscribers.proposer.has_sent_hello(hello.nonce) => {
                     return Err(End::of_hello(refusal.clone()));
                 }
                 _ => {
                     let state = self.state.read();
-                    let current = state.member_of(&hello.name, subscribers.node).and_then(|member| member.producer);
-                    own_entries
-                        .push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
+                    let current = state
+                        .member_of(&hello.name, subscribers.node)
+                        .and_then(|member| member.producer);
+                    own_entries.push(AppliedEntry::Refused {
+                        nonce: hello.nonce,
+                        current: current.unwrap_or(Position::NONE),
+                    });
                 }
             }
         } else if Some(body.producer) == self.own {
@@ -626,9 +726,17 @@ impl Applier {
             let seq = applied.seq;
             let position = applied.position;
             match applied.outcome {
-                Outcome::Taken => own_entries.push(AppliedEntry::Applied { producer, seq, replies: applied.replies }),
+                Outcome::Taken => own_entries.push(AppliedEntry::Applied {
+                    producer,
+                    seq,
+                    replies: applied.replies,
+                }),
                 Outcome::Skipped(Skipped::NotLive) => {}
-                Outcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped { producer, seq, position }),
+                Outcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped {
+                    producer,
+                    seq,
+                    position,
+                }),
             }
         }
         own_entries.extend(ended.map(|producer| AppliedEntry::Gone { producer }));
@@ -656,7 +764,14 @@ struct PendingBatch {
 
 impl PendingBatch {
     fn begin(applied: Position) -> PendingBatch {
-        PendingBatch { began: Instant::now(), batch: Batch::default(), all: Vec::new(), origin: None, applied, term: 0 }
+        PendingBatch {
+            began: Instant::now(),
+            batch: Batch::default(),
+            all: Vec::new(),
+            origin: None,
+            applied,
+            term: 0,
+        }
     }
 }
 

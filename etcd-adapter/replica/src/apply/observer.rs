@@ -23,25 +23,64 @@ impl Applier {
         applied: &Applied,
         batch: &Batch,
     ) -> Result<(), ValueLost> {
-        let Some(observer) = &self.observer else { return Ok(()) };
-        for row in applied.changes.iter().filter(|row| observer.wants(&row.key)) {
+        let Some(observer) = &self.observer else {
+            return Ok(());
+        };
+        for row in applied
+            .changes
+            .iter()
+            .filter(|row| observer.wants(&row.key))
+        {
             let before = match row.at.sub.checked_sub(1) {
                 Some(sub) => At { sub, ..row.at },
                 None => At::end_of(row.at.main - 1),
             };
             // The index still has this version, because it forgets versions only between batches.
-            let version = self.state.read().index().at(&row.key, before).copied().filter(|it| !it.is_tombstone());
-            let read = |Version { at, create, version, lease, .. }| {
+            let version = self
+                .state
+                .read()
+                .index()
+                .at(&row.key, before)
+                .copied()
+                .filter(|it| !it.is_tombstone());
+            let read = |Version {
+                            at,
+                            create,
+                            version,
+                            lease,
+                            ..
+                        }| {
                 let value = match applied.changes.binary_search_by_key(&at, |row| row.at) {
                     Ok(index) => applied.changes[index].value.clone(),
-                    Err(_) => Staged { store: &self.store, batch }.values(&[at])?.pop().unwrap_or_default(),
+                    Err(_) => Staged {
+                        store: &self.store,
+                        batch,
+                    }
+                    .values(&[at])?
+                    .pop()
+                    .unwrap_or_default(),
                 };
-                Ok::<_, ValueLost>(Row { at, key: row.key.clone(), value, create, version, lease })
+                Ok::<_, ValueLost>(Row {
+                    at,
+                    key: row.key.clone(),
+                    value,
+                    create,
+                    version,
+                    lease,
+                })
             };
             let previous = version.map(read).transpose()?;
-            let command = applied.replies.partition_point(|reply| reply.revision < row.at.main);
+            let command = applied
+                .replies
+                .partition_point(|reply| reply.revision < row.at.main);
             let user = body.caller(command).map_or("", |caller| &caller.user);
-            observer.on_change(Change { position: entry.position, time_ms: entry.time_ms, user, row, previous });
+            observer.on_change(Change {
+                position: entry.position,
+                time_ms: entry.time_ms,
+                user,
+                row,
+                previous,
+            });
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
-//! Reads the journal for the apply task, which runs on a thread of its own. The journal's connections stay on the main
-//! runtime, because apply's thread could not poll them while it works on a long entry.
+//! Reads the journal for the apply task, which runs on a thread of its own. The journal's
+//! connections stay on the main runtime, because apply's thread could not poll them while it works
+//! on a long entry.
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Number of runs that are read ahead of apply. While apply is busy, the journal's own flow control holds back the rest
-/// (backpressure).
+/// Number of runs that are read ahead of apply. While apply is busy, the journal's own flow control
+/// holds back the rest (backpressure).
 const RUNS_AHEAD: usize = 16;
 
 /// Reads the tail on one runtime, for a reader on another.
@@ -25,7 +26,10 @@ pub struct JournalSource {
 impl JournalSource {
     /// Call this on the runtime that should run the journal's connections.
     pub fn new(journal: Arc<dyn ReadJournal>) -> JournalSource {
-        JournalSource { journal, connections: Handle::current() }
+        JournalSource {
+            journal,
+            connections: Handle::current(),
+        }
     }
 }
 

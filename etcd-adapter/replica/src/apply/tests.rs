@@ -1,5 +1,7 @@
 use bytes::Bytes;
-use journal_client::{Checkpoint, Description, Entry, Fate, Journal, MemoryJournal, Reason, Registered, Tail};
+use journal_client::{
+    Checkpoint, Description, Entry, Fate, Journal, MemoryJournal, Reason, Registered, Tail,
+};
 use proto::JournalId;
 
 use super::maintenance::{FORGET_STEPS, REST_MIN};
@@ -17,7 +19,10 @@ use etcd_state::mvcc::ContentHash;
 const TIMEOUT: Duration = Duration::from_secs(7);
 
 fn put(key: &'static str) -> Command {
-    Command::Put(Put { key: key.into(), ..Default::default() })
+    Command::Put(Put {
+        key: key.into(),
+        ..Default::default()
+    })
 }
 
 fn applier(memory: Arc<Memory>) -> Applier {
@@ -26,13 +31,20 @@ fn applier(memory: Arc<Memory>) -> Applier {
 
 /// The services of an adapter that begins with an empty store.
 fn subscribers(proposer: &Proposer) -> Subscribers {
-    let answer = Tail { start: Position(1), tail: Position(1), term: 1 };
+    let answer = Tail {
+        start: Position(1),
+        tail: Position(1),
+        term: 1,
+    };
     Subscribers {
         name: "a".into(),
         node: None,
         proposer: proposer.clone(),
         reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
-        hub: Hub::new(applier(Arc::new(Memory::new())).view.clone(), etcd_http2::memory::Pool::new(usize::MAX)),
+        hub: Hub::new(
+            applier(Arc::new(Memory::new())).view.clone(),
+            etcd_http2::memory::Pool::new(usize::MAX),
+        ),
         leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), TIMEOUT))),
         member: Box::new(|_| true),
     }
@@ -43,15 +55,29 @@ async fn read(journal: &MemoryJournal, from: Position, tail: Position) -> Run {
     while journal.check_tail().await.unwrap().tail < tail {
         sleep(Duration::from_millis(10)).await;
     }
-    journal.tail(from).await.unwrap().next().await.unwrap().unwrap()
+    journal
+        .tail(from)
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 /// The payloads of another adapter: its `Hello`, and an entry for each list of commands.
 fn payloads(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<Bytes> {
     let peer_urls = Vec::new();
     let client_urls = Vec::new();
-    let hello =
-        Hello { name: "b".into(), peer_urls, client_urls, nonce: 1, replaces: Position::NONE, level: 1, node: None };
+    let hello = Hello {
+        name: "b".into(),
+        peer_urls,
+        client_urls,
+        nonce: 1,
+        replaces: Position::NONE,
+        level: 1,
+        node: None,
+    };
     let entry = |(commands, seq)| EntryBody {
         producer: Position(1),
         seq,
@@ -60,7 +86,9 @@ fn payloads(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<Bytes> {
         commands,
         callers: vec![],
     };
-    let bodies = [EntryBody::hello(hello)].into_iter().chain(commands.into_iter().zip(1..).map(entry));
+    let bodies = [EntryBody::hello(hello)]
+        .into_iter()
+        .chain(commands.into_iter().zip(1..).map(entry));
     bodies.map(|body| command::encode(&body)).collect()
 }
 
@@ -72,20 +100,43 @@ fn run(from: Position, payloads: &[Bytes]) -> Run {
         ..TailEntry::default()
     });
     let to = Position(from.0 + payloads.len() as u64);
-    Run { from, to, entries: entries.collect(), watermark: to, term: 1, mark: None }
+    Run {
+        from,
+        to,
+        entries: entries.collect(),
+        watermark: to,
+        term: 1,
+        mark: None,
+    }
 }
 
-/// A put with `ignore_value` writes the key's existing value again, so an entry of a hundred bytes may write a
-/// megabyte. Batches must therefore be limited by the bytes that they write.
+/// A put with `ignore_value` writes the key's existing value again, so an entry of a hundred bytes
+/// may write a megabyte. Batches must therefore be limited by the bytes that they write.
 #[tokio::test]
 async fn a_large_run_of_entries_is_written_in_parts() {
-    let put = Put { key: "k".into(), value: vec![7; 1 << 20].into(), ..Put::default() };
-    let keep = Put { key: "k".into(), ignore_value: true, ..Put::default() };
-    let puts = [put].into_iter().chain(vec![keep; 39]).map(|put| vec![Command::Put(put)]);
+    let put = Put {
+        key: "k".into(),
+        value: vec![7; 1 << 20].into(),
+        ..Put::default()
+    };
+    let keep = Put {
+        key: "k".into(),
+        ignore_value: true,
+        ..Put::default()
+    };
+    let puts = [put]
+        .into_iter()
+        .chain(vec![keep; 39])
+        .map(|put| vec![Command::Put(put)]);
     let memory = Arc::new(Memory::new());
     let mut applier = applier(memory.clone());
-    applier.apply(vec![run(Position(1), &payloads(puts))]).unwrap();
-    assert_eq!((applier.view.revision(), applier.view.applied()), (41, Position(42)));
+    applier
+        .apply(vec![run(Position(1), &payloads(puts))])
+        .unwrap();
+    assert_eq!(
+        (applier.view.revision(), applier.view.applied()),
+        (41, Position(42))
+    );
     assert_eq!((memory.len(), applier.metrics.commit.count()), (40, 5));
 }
 
@@ -108,8 +159,13 @@ async fn compactions_due_together_are_swept_once() {
         sleep(FORGET_EVERY).await;
     }
     assert_eq!((memory.len(), applier.view.store().swept()), (1, 101));
-    let Metrics { compaction, compaction_pause, .. } = &*applier.metrics;
-    // Expect one compaction with two steps: one in which the index forgets, and one in which the store is swept.
+    let Metrics {
+        compaction,
+        compaction_pause,
+        ..
+    } = &*applier.metrics;
+    // Expect one compaction with two steps: one in which the index forgets, and one in which the
+    // store is swept.
     assert_eq!((compaction.count(), compaction_pause.count()), (1, 2));
 }
 
@@ -121,7 +177,12 @@ async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
     applier.notify(subscribers(&proposer));
     applier.forget_after = Duration::ZERO;
     let puts = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "a"].map(put);
-    applier.apply(vec![run(Position(1), &payloads([puts.into(), vec![Command::Compact { revision: 11 }]]))]).unwrap();
+    applier
+        .apply(vec![run(
+            Position(1),
+            &payloads([puts.into(), vec![Command::Compact { revision: 11 }]]),
+        )])
+        .unwrap();
     applier.store.flush().unwrap();
     for rows in [10, 9] {
         for _ in 0..10 {
@@ -133,21 +194,41 @@ async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
     }
 }
 
-/// While entries arrive, a round of maintenance forgets only `FORGET_STEPS` versions. Without entries it must forget
-/// more. Otherwise millions of keys would take minutes, while writes may be waiting for the space to be freed.
+/// While entries arrive, a round of maintenance forgets only `FORGET_STEPS` versions. Without
+/// entries it must forget more. Otherwise millions of keys would take minutes, while writes may be
+/// waiting for the space to be freed.
 #[tokio::test(start_paused = true)]
 async fn forgetting_pauses_while_entries_arrive() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("forgetting")));
     let mut applier = applier(Arc::new(Memory::new()));
     applier.notify(subscribers(&proposer));
     let keys = 10 * FORGET_STEPS as u64;
-    let puts = (0..2 * keys).map(|n| Command::Put(Put { key: (n % keys).to_string().into(), ..Default::default() }));
-    let payloads = payloads([puts.chain([Command::Compact { revision: 2 * keys as i64 + 1 }]).collect(), Vec::new()]);
-    applier.apply(vec![run(Position(1), &payloads[..2])]).unwrap();
+    let puts = (0..2 * keys).map(|n| {
+        Command::Put(Put {
+            key: (n % keys).to_string().into(),
+            ..Default::default()
+        })
+    });
+    let payloads = payloads([
+        puts.chain([Command::Compact {
+            revision: 2 * keys as i64 + 1,
+        }])
+        .collect(),
+        Vec::new(),
+    ]);
+    applier
+        .apply(vec![run(Position(1), &payloads[..2])])
+        .unwrap();
     applier.store.flush().unwrap();
     sleep(FORGET_AFTER).await;
-    let left = |applier: &Applier| applier.view.with_state(|state| (state.index().versions(), state.will_shrink()));
-    applier.apply(vec![run(Position(3), &payloads[2..])]).unwrap();
+    let left = |applier: &Applier| {
+        applier
+            .view
+            .with_state(|state| (state.index().versions(), state.will_shrink()))
+    };
+    applier
+        .apply(vec![run(Position(3), &payloads[2..])])
+        .unwrap();
     applier.maintain().unwrap();
     assert_eq!(left(&applier), (2 * keys - FORGET_STEPS as u64, true));
     sleep(FORGET_EVERY).await;
@@ -155,11 +236,16 @@ async fn forgetting_pauses_while_entries_arrive() {
     assert_eq!(left(&applier), (keys, false));
 }
 
-/// After a replay, the store must hold only the rows that survived compaction, not all rows that were ever written.
+/// After a replay, the store must hold only the rows that survived compaction, not all rows that
+/// were ever written.
 #[tokio::test(start_paused = true)]
 async fn a_replay_drops_compacted_rows() {
     let journal = MemoryJournal::new("replaying");
-    let put = Command::Put(Put { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() });
+    let put = Command::Put(Put {
+        key: "k".into(),
+        value: vec![7; 1 << 20].into(),
+        ..Default::default()
+    });
     let commands = (0..100).map(|n| match n % 10 {
         9 => vec![put.clone(), Command::Compact { revision: n }],
         _ => vec![put.clone()],
@@ -175,8 +261,8 @@ async fn a_replay_drops_compacted_rows() {
     assert_eq!(memory.len(), 3);
 }
 
-/// A store that fills most of its disk cannot grow by half. Its replay must drop compacted rows sooner, or the store
-/// could run but never be rebuilt.
+/// A store that fills most of its disk cannot grow by half. Its replay must drop compacted rows
+/// sooner, or the store could run but never be rebuilt.
 #[tokio::test(start_paused = true)]
 async fn a_replay_drops_compacted_rows_when_space_is_short() {
     let journal = MemoryJournal::new("replaying");
@@ -184,8 +270,18 @@ async fn a_replay_drops_compacted_rows_when_space_is_short() {
     for payload in payloads([vec![put("k"); 10], vec![Command::Compact { revision: 11 }]]) {
         journal.append(Entry::new(payload)).await.unwrap();
     }
-    let plenty: Measure = |_| Ok(Space { total: 1000, free: 900 });
-    let little: Measure = |_| Ok(Space { total: 1000, free: 100 });
+    let plenty: Measure = |_| {
+        Ok(Space {
+            total: 1000,
+            free: 900,
+        })
+    };
+    let little: Measure = |_| {
+        Ok(Space {
+            total: 1000,
+            free: 100,
+        })
+    };
     for (measure, rows) in [(plenty, 10), (little, 1)] {
         let memory = Arc::new(Memory::new());
         let mut applier = applier(memory.clone());
@@ -207,23 +303,41 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         applier.notify(subscribers(&proposer));
         applier.forget_after = Duration::ZERO;
         let puts = (0..KEYS).map(|n| {
-            Command::Put(Put { key: format!("k{n}").into(), value: vec![0; 200].into(), ..Default::default() })
+            Command::Put(Put {
+                key: format!("k{n}").into(),
+                value: vec![0; 200].into(),
+                ..Default::default()
+            })
         });
-        let delete = DeleteRange { key: "k".into(), range_end: "l".into(), ..Default::default() };
-        let compact = Command::Compact { revision: KEYS as i64 + 2 };
+        let delete = DeleteRange {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..Default::default()
+        };
+        let compact = Command::Compact {
+            revision: KEYS as i64 + 2,
+        };
         let payloads = payloads([puts.collect(), vec![Command::DeleteRange(delete), compact]]);
-        applier.apply(vec![run(Position(1), &payloads[..2])]).unwrap();
+        applier
+            .apply(vec![run(Position(1), &payloads[..2])])
+            .unwrap();
 
         let snapshots = applier.snapshots.clone();
         let opening = tokio::spawn(async move { snapshots.open().await.unwrap() });
         tokio::task::yield_now().await;
         applier.maintain().unwrap();
-        applier.apply(vec![run(Position(3), &payloads[2..])]).unwrap();
+        applier
+            .apply(vec![run(Position(3), &payloads[2..])])
+            .unwrap();
         applier.store.flush().unwrap();
         applier.maintain().unwrap();
-        // Only now does the `opening` task determine which versions existed at the snapshot's position.
+        // Only now does the `opening` task determine which versions existed at the snapshot's
+        // position.
         let mut snapshot = opening.await.unwrap();
-        assert_eq!((snapshot.position, snapshot.revision), (Position(3), KEYS as i64 + 1));
+        assert_eq!(
+            (snapshot.position, snapshot.revision),
+            (Position(3), KEYS as i64 + 1)
+        );
         assert_eq!(snapshot.versions(), KEYS, "the index has forgotten some");
         while applier.view.with_state(State::will_shrink) {
             applier.maintain().unwrap();
@@ -236,7 +350,12 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         }
         let stored = applier
             .store
-            .scan(Default::default(), etcd_state::mvcc::At::end_of(i64::MAX), usize::MAX, usize::MAX)
+            .scan(
+                Default::default(),
+                etcd_state::mvcc::At::end_of(i64::MAX),
+                usize::MAX,
+                usize::MAX,
+            )
             .unwrap();
         assert!(stored.len() == KEYS && stored.iter().all(|row| row.is_tombstone()));
         let mut rows = Vec::new();
@@ -246,7 +365,9 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         assert!(rows.len() == KEYS && rows.iter().all(|row| !row.is_tombstone()));
         assert!(!snapshot.records().unwrap().is_empty());
         assert!(applier.snapshots.any_open() && applier.snapshots.revoke_oldest());
-        assert!(matches!(snapshot.records(), Err(Closed::Revoked)) && !applier.snapshots.any_open());
+        assert!(
+            matches!(snapshot.records(), Err(Closed::Revoked)) && !applier.snapshots.any_open()
+        );
     }
 }
 
@@ -260,12 +381,25 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     let mut apply_in_term = |term| {
         let from = applier.view.applied();
         let to = applier.view.applied().next();
-        applier.apply(vec![Run { from, to, entries: Vec::new(), watermark: to, term, mark: None }]).unwrap();
+        applier
+            .apply(vec![Run {
+                from,
+                to,
+                entries: Vec::new(),
+                watermark: to,
+                term,
+                mark: None,
+            }])
+            .unwrap();
     };
     let expires = async || {
         tokio::time::advance(TICK).await;
         let now = Instant::now();
-        !leases.lock().tick(now, Some(now), None).proposals.is_empty()
+        !leases
+            .lock()
+            .tick(now, Some(now), None)
+            .proposals
+            .is_empty()
     };
     apply_in_term(1);
     leases.lock().on_renewal(7, 10, Position(1), Instant::now());
@@ -275,17 +409,28 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     apply_in_term(2);
     let led = Instant::now();
     while !expires().await {}
-    assert!(led.elapsed() >= GRACE, "the lease expired {:?} after the change of leader", led.elapsed());
+    assert!(
+        led.elapsed() >= GRACE,
+        "the lease expired {:?} after the change of leader",
+        led.elapsed()
+    );
 }
 
-/// When another adapter's producer ends, its differing hash no longer counts. Otherwise this adapter would refuse
-/// clients until that adapter returned.
+/// When another adapter's producer ends, its differing hash no longer counts. Otherwise this
+/// adapter would refuse clients until that adapter returned.
 #[tokio::test]
 async fn a_producer_that_left_no_longer_disputes() {
     let mut applier = applier(Arc::new(Memory::new()));
     let producer = Position(1);
     let entry = |seq, status_report, commands| {
-        command::encode(&EntryBody { producer, seq, level: 1, status_report, commands, callers: vec![] })
+        command::encode(&EntryBody {
+            producer,
+            seq,
+            level: 1,
+            status_report,
+            commands,
+            callers: vec![],
+        })
     };
     let wrong = StatusReport {
         applied: Position(2),
@@ -298,7 +443,10 @@ async fn a_producer_that_left_no_longer_disputes() {
         listens: false,
     };
     // The producer declares itself gone here. Any other producer could do so with the same effect.
-    let gone = Command::Gone { producer, last_entry: Position(2) };
+    let gone = Command::Gone {
+        producer,
+        last_entry: Position(2),
+    };
     let status_report = entry(1, Some(wrong), Vec::new());
     let gone = entry(2, None, vec![gone]);
     applier.apply(vec![run(producer, &payloads([]))]).unwrap();
@@ -307,25 +455,34 @@ async fn a_producer_that_left_no_longer_disputes() {
         let apply_status = *applier.apply_status.lock();
         (apply_status.doubtful, apply_status.disagrees)
     };
-    applier.apply(vec![run(Position(2), &[status_report])]).unwrap();
+    applier
+        .apply(vec![run(Position(2), &[status_report])])
+        .unwrap();
     assert_eq!(doubts(&applier), (true, Some(Position(2))));
     applier.apply(vec![run(Position(3), &[gone])]).unwrap();
     assert_eq!(doubts(&applier), (false, None));
 }
 
-/// Without a limit on replays, two builds that interpret an entry differently would drop their stores in turn for ever.
+/// Without a limit on replays, two builds that interpret an entry differently would drop their
+/// stores in turn for ever.
 #[tokio::test]
 async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
     let replays = Replays::default();
     let apply_report = |hash| {
         let mut applier = applier(Arc::new(Memory::new()));
         applier.replays = replays.clone();
-        applier.apply(vec![run(Position(1), &payloads([]))]).unwrap();
-        // Two adapters that disagree are a tie, in which the one with the lower producer position rebuilds its store.
-        // `NONE` is below every position, so this adapter rebuilds.
+        applier
+            .apply(vec![run(Position(1), &payloads([]))])
+            .unwrap();
+        // Two adapters that disagree are a tie, in which the one with the lower producer position
+        // rebuilds its store. `NONE` is below every position, so this adapter rebuilds.
         applier.own = Some(Position::NONE);
         // A `hash` of 0 stands for a report that agrees with this adapter.
-        let hash = if hash == 0 { applier.apply_status.lock().hash } else { hash };
+        let hash = if hash == 0 {
+            applier.apply_status.lock().hash
+        } else {
+            hash
+        };
         let status_report = StatusReport {
             applied: Position(2),
             hash,
@@ -348,14 +505,22 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
         let is_doubtful = applier.apply_status.lock().doubtful;
         (ended.is_err(), is_doubtful)
     };
-    assert_eq!([apply_report(7), apply_report(7), apply_report(7)], [(true, true), (true, true), (false, true)]);
+    assert_eq!(
+        [apply_report(7), apply_report(7), apply_report(7)],
+        [(true, true), (true, true), (false, true)]
+    );
     assert_eq!(apply_report(0), (false, false));
-    assert_eq!(apply_report(7), (true, true), "the agreement in between reset the count of replays");
+    assert_eq!(
+        apply_report(7),
+        (true, true),
+        "the agreement in between reset the count of replays"
+    );
 }
 
-/// The count of replays is reset only when all other adapters agree. Suppose that two adapters run a new release and
-/// two an old one, and that the releases compute different states. After a replay, the first report may come from the
-/// adapter with the same release. If that one agreement reset the count, the adapters would replay for ever.
+/// The count of replays is reset only when all other adapters agree. Suppose that two adapters run
+/// a new release and two an old one, and that the releases compute different states. After a
+/// replay, the first report may come from the adapter with the same release. If that one agreement
+/// reset the count, the adapters would replay for ever.
 #[tokio::test]
 async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -363,10 +528,23 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
         let name = name.to_owned();
         let peer_urls = Vec::new();
         let client_urls = Vec::new();
-        let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1, node: None };
+        let hello = Hello {
+            name,
+            peer_urls,
+            client_urls,
+            nonce,
+            replaces: Position::NONE,
+            level: 1,
+            node: None,
+        };
         command::encode(&EntryBody::hello(hello))
     };
-    applier.apply(vec![run(Position(1), &[hello("one", 1), hello("two", 2), hello("three", 3)])]).unwrap();
+    applier
+        .apply(vec![run(
+            Position(1),
+            &[hello("one", 1), hello("two", 2), hello("three", 3)],
+        )])
+        .unwrap();
     applier.own = Some(Position(1));
     assert!(applier.replays.begin(1));
     let apply_report_of = |applier: &mut Applier, producer| {
@@ -390,10 +568,15 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
             commands: Vec::new(),
             callers: Vec::new(),
         };
-        applier.apply(vec![run(applied, &[command::encode(&body)])]).unwrap();
+        applier
+            .apply(vec![run(applied, &[command::encode(&body)])])
+            .unwrap();
     };
     apply_report_of(&mut applier, Position(2));
-    assert!(!applier.replays.begin(1), "the third adapter has not reported yet");
+    assert!(
+        !applier.replays.begin(1),
+        "the third adapter has not reported yet"
+    );
     apply_report_of(&mut applier, Position(3));
     assert!(applier.replays.begin(1), "all have the same state");
 }
@@ -421,45 +604,87 @@ async fn a_dispute_is_saved_in_the_store() {
     };
     let status_reports: Vec<_> = (1..=2).map(|seq| command::encode(&body(seq))).collect();
     let mut applier = applier(Arc::new(Memory::new()));
-    applier.apply(vec![run(Position(1), &[payloads([]), status_reports].concat())]).unwrap();
+    applier
+        .apply(vec![run(
+            Position(1),
+            &[payloads([]), status_reports].concat(),
+        )])
+        .unwrap();
     applier.store.flush().unwrap();
-    let dispute = Some(Dispute { agreed: Position(1), differs: Position(2), past: false });
+    let dispute = Some(Dispute {
+        agreed: Position(1),
+        differs: Position(2),
+        past: false,
+    });
     assert_eq!(applier.store.origin().unwrap().unwrap().dispute, dispute);
     assert_eq!(applier.dispute(), dispute);
 }
 
-/// State hashes do not cover old versions, so only the comparison with a checkpoint detects a wrong old version.
+/// State hashes do not cover old versions, so only the comparison with a checkpoint detects a wrong
+/// old version.
 #[tokio::test]
 async fn a_replay_is_compared_with_registered_checkpoints() {
     let journal = MemoryJournal::new("proving");
-    let marker = Note::Marker { checkpoint: JournalId(7) }.command();
+    let marker = Note::Marker {
+        checkpoint: JournalId(7),
+    }
+    .command();
     let payloads = payloads([vec![put("k")], vec![put("k"), marker], vec![put("k")]]);
     for payload in &payloads {
         journal.append(Entry::new(payload.clone())).await.unwrap();
     }
     let position = Position(3);
     let mut before = applier(Arc::new(Memory::new()));
-    before.apply(vec![run(Position(1), &payloads[..3])]).unwrap();
+    before
+        .apply(vec![run(Position(1), &payloads[..3])])
+        .unwrap();
     let right = before.view.with_state(ContentHash::of);
-    for (hash, dispute) in
-        [(right, None), (right + 1, Some(Dispute { agreed: Position::NONE, differs: position, past: true }))]
-    {
+    for (hash, dispute) in [
+        (right, None),
+        (
+            right + 1,
+            Some(Dispute {
+                agreed: Position::NONE,
+                differs: position,
+                past: true,
+            }),
+        ),
+    ] {
         let hash = journal_client::ContentHash(hash);
-        let registered = Registered { position, end: Position(2), bytes: 1, hash, registered_ms: 0, tail_bytes: 0 };
-        let checkpoint = Checkpoint { id: JournalId(7), bytes_max: 1, begun_ms: 0, registered: Some(registered) };
+        let registered = Registered {
+            position,
+            end: Position(2),
+            bytes: 1,
+            hash,
+            registered_ms: 0,
+            tail_bytes: 0,
+        };
+        let checkpoint = Checkpoint {
+            id: JournalId(7),
+            bytes_max: 1,
+            begun_ms: 0,
+            registered: Some(registered),
+        };
         let mut replica = applier(Arc::new(Memory::new()));
         let description = journal.describe().await.unwrap();
-        replica.check_against(&Description { checkpoints: vec![checkpoint], ..description });
+        replica.check_against(&Description {
+            checkpoints: vec![checkpoint],
+            ..description
+        });
         replica.catch_up(&journal, Position(5)).await.unwrap();
         assert_eq!(replica.dispute(), dispute);
         replica.store.flush().unwrap();
-        assert_eq!(replica.store.origin().unwrap().unwrap().dispute, dispute, "the dispute is saved in the store");
+        assert_eq!(
+            replica.store.origin().unwrap().unwrap().dispute,
+            dispute,
+            "the dispute is saved in the store"
+        );
     }
 }
 
-/// While the journal has no space, an adapter begins a new producer every second. The content hash that it reported
-/// under one producer must count for the next one. Otherwise no checkpoint could be registered, and only a registered
-/// checkpoint frees space.
+/// While the journal has no space, an adapter begins a new producer every second. The content hash
+/// that it reported under one producer must count for the next one. Otherwise no checkpoint could
+/// be registered, and only a registered checkpoint frees space.
 #[tokio::test]
 async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("confirming")));
@@ -467,22 +692,40 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     applier.notify(subscribers(&proposer));
     let marker = Position(2);
     let hash = 7;
-    let notes = [Note::Marker { checkpoint: JournalId(7) }, Note::Content { marker, hash }];
+    let notes = [
+        Note::Marker {
+            checkpoint: JournalId(7),
+        },
+        Note::Content { marker, hash },
+    ];
     let replaces = Position(1);
     let next = Position(4);
     let peer_urls = Vec::new();
     let client_urls = Vec::new();
-    let hello = Hello { name: "b".into(), peer_urls, client_urls, nonce: 2, replaces, level: 1, node: None };
+    let hello = Hello {
+        name: "b".into(),
+        peer_urls,
+        client_urls,
+        nonce: 2,
+        replaces,
+        level: 1,
+        node: None,
+    };
     let mut payloads = payloads(notes.map(|note| vec![note.command()]));
     payloads.push(command::encode(&EntryBody::hello(hello)));
     applier.apply(vec![run(Position(1), &payloads)]).unwrap();
-    let live: Vec<Position> = applier.view.with_state(|state| state.producers().keys().copied().collect());
+    let live: Vec<Position> = applier
+        .view
+        .with_state(|state| state.producers().keys().copied().collect());
     assert_eq!(live, [next]);
-    assert_eq!(applier.votes.lock().verdict(marker, next, &live), Verdict::Alone(hash));
+    assert_eq!(
+        applier.votes.lock().verdict(marker, next, &live),
+        Verdict::Alone(hash)
+    );
 }
 
-/// If entries were trimmed before this adapter applied them, apply must stop, because it cannot get them from anywhere
-/// else.
+/// If entries were trimmed before this adapter applied them, apply must stop, because it cannot get
+/// them from anywhere else.
 #[tokio::test]
 async fn an_adapter_behind_the_trim_stops() {
     let journal = MemoryJournal::new("trimmed");
@@ -494,8 +737,13 @@ async fn an_adapter_behind_the_trim_stops() {
     let applied = applier.view.applied();
     journal.append(Entry::new("x")).await.unwrap();
     journal.trim(Position(5)).await.unwrap();
-    let ended = applier.run(Arc::new(journal), CancellationToken::new()).await;
-    assert!(matches!(ended, Err(End::Gap { start: Position(5), applied: at }) if at == applied), "{ended:?}");
+    let ended = applier
+        .run(Arc::new(journal), CancellationToken::new())
+        .await;
+    assert!(
+        matches!(ended, Err(End::Gap { start: Position(5), applied: at }) if at == applied),
+        "{ended:?}"
+    );
 }
 
 /// Waits until the proposer has `entries` entries in flight, and no command waiting to be sent.
@@ -505,9 +753,10 @@ async fn sent(proposer: &Proposer, entries: usize) {
     }
 }
 
-/// Regression test: one batch holds several entries of a producer, and also ends that producer. Apply used to notify
-/// the proposer after each of these entries that the producer was gone. The proposer then forgot all entries but the
-/// first, and proposed the forgotten entries again once the next producer had started.
+/// Regression test: one batch holds several entries of a producer, and also ends that producer.
+/// Apply used to notify the proposer after each of these entries that the producer was gone. The
+/// proposer then forgot all entries but the first, and proposed the forgotten entries again once
+/// the next producer had started.
 #[tokio::test(start_paused = true)]
 async fn applied_entries_are_answered_when_their_producer_ends() {
     let journal = Arc::new(MemoryJournal::new("applying"));
@@ -515,7 +764,9 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
     let mut applier = applier(Arc::new(Memory::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
-    applier.apply(vec![read(&journal, Position(1), Position(2)).await]).unwrap();
+    applier
+        .apply(vec![read(&journal, Position(1), Position(2)).await])
+        .unwrap();
     let ask = |key| {
         let proposer = proposer.clone();
         tokio::spawn(async move { proposer.propose(put(key), None).await })
@@ -525,7 +776,8 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
     sent(&proposer, 2).await;
     let other = ask("other");
     sent(&proposer, 3).await;
-    // The journal has no space for the next entry, a status report, so the proposer begins anew with another `Hello`.
+    // The journal has no space for the next entry, a status report, so the proposer begins anew
+    // with another `Hello`.
     journal.next(Fate::Rejected(Reason::OutOfSpace));
     let run = read(&journal, Position(2), Position(6)).await;
     assert_eq!(run.entries.len(), 4);
@@ -534,11 +786,15 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
     assert!(one.await.unwrap().is_ok());
     assert!(other.await.unwrap().is_ok());
     let later = read(&journal, Position(6), Position(7)).await;
-    let mut bodies = later.entries.into_iter().map(|entry| command::decode(entry.payload).unwrap());
+    let mut bodies = later
+        .entries
+        .into_iter()
+        .map(|entry| command::decode(entry.payload).unwrap());
     assert!(bodies.all(|body| body.commands.is_empty()));
 }
 
-/// With a fixed timeout for the tail stream, an entry whose transfer takes longer would never arrive.
+/// With a fixed timeout for the tail stream, an entry whose transfer takes longer would never
+/// arrive.
 #[tokio::test(start_paused = true)]
 async fn the_timeout_of_a_stalled_tail_doubles() {
     let journal = Arc::new(MemoryJournal::new("slow"));
@@ -546,7 +802,12 @@ async fn the_timeout_of_a_stalled_tail_doubles() {
     let (proposer, _proposals) = Proposals::for_tests(journal.clone());
     let mut applier = applier(Arc::new(Memory::new()));
     let subscribers = subscribers(&proposer);
-    tokio::spawn(subscribers.reads.clone().run(journal, Arc::default(), CancellationToken::new()));
+    tokio::spawn(
+        subscribers
+            .reads
+            .clone()
+            .run(journal, Arc::default(), CancellationToken::new()),
+    );
     applier.notify(subscribers);
     let mut lengths = Vec::new();
     for _ in 0..5 {
@@ -559,8 +820,8 @@ async fn the_timeout_of_a_stalled_tail_doubles() {
     assert_eq!(lengths[1..], [2, 4, 8, 16]);
 }
 
-/// Each node has its own limit on the size of an entry. Here the proposer assumes a higher limit than the leader has,
-/// as it would if it had learned the limit from another node.
+/// Each node has its own limit on the size of an entry. Here the proposer assumes a higher limit
+/// than the leader has, as it would if it had learned the limit from another node.
 #[tokio::test(start_paused = true)]
 async fn a_command_too_large_for_the_leader_is_refused_alone() {
     let journal = Arc::new(MemoryJournal::with_entry_bytes_max("applying", 128 << 10));
@@ -569,15 +830,24 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
     tokio::spawn(applier.run(journal, CancellationToken::new()));
-    let large = Command::Put(Put { key: "large".into(), value: vec![7; 200 << 10].into(), ..Default::default() });
-    let both = futures::future::join(proposer.propose(large, None), proposer.propose(put("small"), None));
-    let (large, small) = tokio::time::timeout(Duration::from_secs(1), both).await.unwrap();
+    let large = Command::Put(Put {
+        key: "large".into(),
+        value: vec![7; 200 << 10].into(),
+        ..Default::default()
+    });
+    let both = futures::future::join(
+        proposer.propose(large, None),
+        proposer.propose(put("small"), None),
+    );
+    let (large, small) = tokio::time::timeout(Duration::from_secs(1), both)
+        .await
+        .unwrap();
     assert_eq!(large, Err(ProposeError::TooLarge));
     assert!(small.is_ok());
 }
 
-/// After the journal rejects an entry for lack of space, the proposer refuses writes. It must try again when the
-/// journal's leader changes, because perhaps only the old leader's disk was full.
+/// After the journal rejects an entry for lack of space, the proposer refuses writes. It must try
+/// again when the journal's leader changes, because perhaps only the old leader's disk was full.
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     let journal = Arc::new(MemoryJournal::new("room"));
@@ -588,8 +858,14 @@ async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     tokio::spawn(applier.run(journal.clone(), CancellationToken::new()));
     proposer.propose(put("before"), None).await.unwrap();
     journal.next(Fate::Rejected(Reason::OutOfSpace));
-    assert_eq!(proposer.propose(put("refused"), None).await, Err(ProposeError::OutOfSpace));
-    assert_eq!(proposer.propose(put("refused, too"), None).await, Err(ProposeError::OutOfSpace));
+    assert_eq!(
+        proposer.propose(put("refused"), None).await,
+        Err(ProposeError::OutOfSpace)
+    );
+    assert_eq!(
+        proposer.propose(put("refused, too"), None).await,
+        Err(ProposeError::OutOfSpace)
+    );
     journal.change_leader();
     sleep(Duration::from_millis(100)).await;
     assert!(proposer.propose(put("admitted"), None).await.is_ok());
@@ -601,34 +877,63 @@ async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("alarms")));
     let mut applier = applier(Arc::new(Memory::new()));
     applier.notify(subscribers(&proposer));
-    let alarm = |action| vec![Command::Alarm { action, member: 0xab, kind: AlarmKind::NoSpace }];
-    let commands = [AlarmAction::Activate, AlarmAction::Activate, AlarmAction::Deactivate].map(alarm);
+    let alarm = |action| {
+        vec![Command::Alarm {
+            action,
+            member: 0xab,
+            kind: AlarmKind::NoSpace,
+        }]
+    };
+    let commands = [
+        AlarmAction::Activate,
+        AlarmAction::Activate,
+        AlarmAction::Deactivate,
+    ]
+    .map(alarm);
     let mut lines = logged(|| {
         for (payload, position) in payloads(commands).chunks(1).zip(1..) {
-            applier.apply(vec![run(Position(position), payload)]).unwrap();
+            applier
+                .apply(vec![run(Position(position), payload)])
+                .unwrap();
         }
     });
     lines.retain(|line| line.contains("NOSPACE"));
     assert_eq!(lines.len(), 2, "{lines:?}");
-    assert!(lines[0].contains("raised") && lines[0].contains("member=\"ab\""), "{lines:?}");
+    assert!(
+        lines[0].contains("raised") && lines[0].contains("member=\"ab\""),
+        "{lines:?}"
+    );
     assert!(lines[1].contains("ended"), "{lines:?}");
 }
 
-/// Skipping an empty entry must not be logged, because a restore may leave thousands of them: one at each position
-/// where the old journal had one of Raft's own records.
+/// Skipping an empty entry must not be logged, because a restore may leave thousands of them: one
+/// at each position where the old journal had one of Raft's own records.
 #[tokio::test]
 async fn only_entries_of_other_programs_are_logged() {
     let mut applier = applier(Arc::new(Memory::new()));
-    let foreign = [Bytes::new(), Bytes::from_static(b"no adapter wrote this"), Bytes::new()];
+    let foreign = [
+        Bytes::new(),
+        Bytes::from_static(b"no adapter wrote this"),
+        Bytes::new(),
+    ];
     let lines = logged(|| applier.apply(vec![run(Position(1), &foreign)]).unwrap());
-    assert_eq!(lines.iter().filter(|line| line.contains("skipping")).count(), 1, "{lines:?}");
+    assert_eq!(
+        lines
+            .iter()
+            .filter(|line| line.contains("skipping"))
+            .count(),
+        1,
+        "{lines:?}"
+    );
     assert_eq!(applier.view.applied(), Position(4));
 }
 
 /// The lines that `work` logs at the default level.
 fn logged(work: impl FnOnce()) -> Vec<String> {
     let (log, lines) = std::sync::mpsc::channel();
-    let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || Line(log.clone()));
+    let log = tracing_subscriber::fmt()
+        .with_ansi(false)
+        .with_writer(move || Line(log.clone()));
     tracing::subscriber::with_default(log.finish(), work);
     lines.try_iter().collect()
 }

@@ -1,8 +1,9 @@
-//! Signed tokens (JSON Web Tokens, RFC 7519) in etcd's format. A token contains the user and the auth revision at the
-//! time of the login. Every adapter with the same keys accepts the token, and so does etcd. An adapter adds one claim
-//! that etcd ignores: see [`Claims::password`].
+//! Signed tokens (JSON Web Tokens, RFC 7519) in etcd's format. A token contains the user and the
+//! auth revision at the time of the login. Every adapter with the same keys accepts the token, and
+//! so does etcd. An adapter adds one claim that etcd ignores: see [`Claims::password`].
 //!
-//! The TLS library loads and uses the keys, so any key that works for a certificate can also sign tokens.
+//! The TLS library loads and uses the keys, so any key that works for a certificate can also sign
+//! tokens.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,8 @@ use x509_parser::pem::Pem;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// A shared secret should have at least this many bytes, because every holder of a token can test guesses of it.
+/// A shared secret should have at least this many bytes, because every holder of a token can test
+/// guesses of it.
 const SECRET_BYTES_MIN: usize = 32;
 
 /// The signing options from `--auth-token`.
@@ -52,7 +54,8 @@ pub struct Jwt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     pub caller: Caller,
-    /// A digest of the hash that the user's password had at the login. `None` in tokens from other issuers.
+    /// A digest of the hash that the user's password had at the login. `None` in tokens from other
+    /// issuers.
     pub password: Option<String>,
 }
 
@@ -83,14 +86,24 @@ impl fmt::Debug for Jwt {
 impl Jwt {
     /// Reads the keys. The error text tells the operator what to change.
     pub fn load(options: Options) -> Result<Jwt, String> {
-        let Options { method, public_key, private_key, ttl } = options;
+        let Options {
+            method,
+            public_key,
+            private_key,
+            ttl,
+        } = options;
         let scheme = match &method[..] {
             "HS256" | "HS384" | "HS512" => {
-                let path = private_key.ok_or("set priv-key to the file that contains the secret")?;
-                let secret = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+                let path =
+                    private_key.ok_or("set priv-key to the file that contains the secret")?;
+                let secret =
+                    std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
                 // `echo $UNSET > FILE` writes a line feed, which is no better than nothing.
                 if secret.trim_ascii().is_empty() {
-                    return Err(format!("{}: the secret is empty, so any client could sign tokens", path.display()));
+                    return Err(format!(
+                        "{}: the secret is empty, so any client could sign tokens",
+                        path.display()
+                    ));
                 }
                 let algorithm = match &method[..] {
                     "HS256" => hmac::HMAC_SHA256,
@@ -99,7 +112,11 @@ impl Jwt {
                 };
                 let key = hmac::Key::new(algorithm, &secret);
                 let is_short = secret.len() < SECRET_BYTES_MIN;
-                return Ok(Jwt { method, key: Key::Secret { key, is_short }, ttl });
+                return Ok(Jwt {
+                    method,
+                    key: Key::Secret { key, is_short },
+                    ttl,
+                });
             }
             "RS256" => SignatureScheme::RSA_PKCS1_SHA256,
             "RS384" => SignatureScheme::RSA_PKCS1_SHA384,
@@ -119,18 +136,42 @@ impl Jwt {
         };
         let public_key = public_key.as_deref().map(read_public_key).transpose()?;
         let Some(path) = private_key else {
-            let public = public_key.ok_or("set priv-key or pub-key to the file that contains the key")?;
-            return Ok(Jwt { method, key: Key::Pair { scheme, public, signer: None }, ttl });
+            let public =
+                public_key.ok_or("set priv-key or pub-key to the file that contains the key")?;
+            return Ok(Jwt {
+                method,
+                key: Key::Pair {
+                    scheme,
+                    public,
+                    signer: None,
+                },
+                ttl,
+            });
         };
         let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
         let private = PrivateKeyDer::from_pem_file(&path).map_err(|error| unfit(&error))?;
-        let private = signing_key(&private).ok_or_else(|| unfit(&"this kind of key is not supported"))?;
-        let signer = private.choose_scheme(&[scheme]).ok_or_else(|| unfit(&format!("not a key for {method}")))?;
-        let public = bare_key(&private.public_key().ok_or_else(|| unfit(&"it has no public key"))?)?;
+        let private =
+            signing_key(&private).ok_or_else(|| unfit(&"this kind of key is not supported"))?;
+        let signer = private
+            .choose_scheme(&[scheme])
+            .ok_or_else(|| unfit(&format!("not a key for {method}")))?;
+        let public = bare_key(
+            &private
+                .public_key()
+                .ok_or_else(|| unfit(&"it has no public key"))?,
+        )?;
         if public_key.is_some_and(|configured| configured != public) {
             return Err("pub-key is not the public key of priv-key".into());
         }
-        Ok(Jwt { method, key: Key::Pair { scheme, public, signer: Some(signer) }, ttl })
+        Ok(Jwt {
+            method,
+            key: Key::Pair {
+                scheme,
+                public,
+                signer: Some(signer),
+            },
+            ttl,
+        })
     }
 
     /// Whether tokens are signed with a shared secret that is short enough to be guessed.
@@ -140,15 +181,25 @@ impl Jwt {
 
     /// Issues a token. `now` is in seconds since 1970.
     pub fn issue(&self, claims: &Claims, now: u64) -> Result<String, VerifyOnly> {
-        let Claims { caller: Caller { user, revision, .. }, password } = claims;
+        let Claims {
+            caller: Caller { user, revision, .. },
+            password,
+        } = claims;
         let ends = now.saturating_add(self.ttl.as_secs());
-        let claims = json!({ "exp": ends, "revision": revision, "username": user, "password_id": password });
+        let claims =
+            json!({ "exp": ends, "revision": revision, "username": user, "password_id": password });
         let header = json!({ "alg": self.method, "typ": "JWT" });
-        let signed = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims.to_string()));
+        let signed = format!(
+            "{}.{}",
+            BASE64.encode(header.to_string()),
+            BASE64.encode(claims.to_string())
+        );
         let signature = match &self.key {
             Key::Secret { key, .. } => hmac::sign(key, signed.as_bytes()).as_ref().to_vec(),
             Key::Pair { scheme, signer, .. } => {
-                let signature = signer.as_ref().and_then(|signer| signer.sign(signed.as_bytes()).ok());
+                let signature = signer
+                    .as_ref()
+                    .and_then(|signer| signer.sign(signed.as_bytes()).ok());
                 let signature = signature.ok_or(VerifyOnly)?;
                 match half(*scheme) {
                     Some(half) => to_fixed(&signature, half).map_err(|_| VerifyOnly)?,
@@ -159,7 +210,8 @@ impl Jwt {
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Verifies a token. `None` if its signature is invalid, or if `now` is outside its validity period.
+    /// Verifies a token. `None` if its signature is invalid, or if `now` is outside its validity
+    /// period.
     pub fn check(&self, token: &str, now: u64) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
@@ -178,12 +230,20 @@ impl Jwt {
         }
         let user = claims.get("username")?.as_str()?;
         let caller = Caller::new(user, claims.get("revision")?.as_f64()? as u64);
-        Some(Claims { caller, password: claims.get("password_id").and_then(Value::as_str).map(str::to_owned) })
+        Some(Claims {
+            caller,
+            password: claims
+                .get("password_id")
+                .and_then(Value::as_str)
+                .map(str::to_owned),
+        })
     }
 
     fn is_signed(&self, signed: &str, signature: &[u8]) -> bool {
         let (scheme, public) = match &self.key {
-            Key::Secret { key, .. } => return hmac::verify(key, signed.as_bytes(), signature).is_ok(),
+            Key::Secret { key, .. } => {
+                return hmac::verify(key, signed.as_bytes(), signature).is_ok();
+            }
             Key::Pair { scheme, public, .. } => (*scheme, public),
         };
         let signature = match half(scheme) {
@@ -191,19 +251,27 @@ impl Jwt {
             Some(_) => None,
             None => Some(signature.to_vec()),
         };
-        let Some(signature) = signature else { return false };
+        let Some(signature) = signature else {
+            return false;
+        };
         if scheme == SignatureScheme::ECDSA_NISTP521_SHA512 {
             return is_signed_on_p521(public, signed.as_bytes(), &signature).unwrap_or(false);
         }
         let mapping = default_provider().signature_verification_algorithms.mapping;
-        let algorithm =
-            mapping.iter().find(|(supported, _)| *supported == scheme).and_then(|(_, algorithms)| algorithms.first());
-        algorithm.is_some_and(|algorithm| algorithm.verify_signature(public, signed.as_bytes(), &signature).is_ok())
+        let algorithm = mapping
+            .iter()
+            .find(|(supported, _)| *supported == scheme)
+            .and_then(|(_, algorithms)| algorithms.first());
+        algorithm.is_some_and(|algorithm| {
+            algorithm
+                .verify_signature(public, signed.as_bytes(), &signature)
+                .is_ok()
+        })
     }
 }
 
-/// Reads the first public key of a PEM file, in any of the three forms that etcd accepts. Returns it as [`bare_key`]
-/// does.
+/// Reads the first public key of a PEM file, in any of the three forms that etcd accepts. Returns
+/// it as [`bare_key`] does.
 fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
     let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
     let text = std::fs::read(path).map_err(|error| unfit(&error))?;
@@ -220,18 +288,25 @@ fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
             _ => {}
         }
     }
-    Err(unfit(&"it has no public key and no certificate; write one with `openssl pkey -pubout`"))
+    Err(unfit(
+        &"it has no public key and no certificate; write one with `openssl pkey -pubout`",
+    ))
 }
 
 /// The key itself, without the name of its algorithm.
 fn bare_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
     let parsed = SubjectPublicKeyInfo::from_der(key);
-    Ok(parsed.map_err(|error| format!("pub-key: {error}"))?.1.subject_public_key.data.to_vec())
+    Ok(parsed
+        .map_err(|error| format!("pub-key: {error}"))?
+        .1
+        .subject_public_key
+        .data
+        .to_vec())
 }
 
-/// Length in bytes of each of the two integers in an ECDSA signature. `None` if the scheme is not ECDSA. The length is
-/// needed to convert signatures: a token holds the two integers back to back, each padded to this length, whereas the
-/// TLS library encodes them in ASN.1.
+/// Length in bytes of each of the two integers in an ECDSA signature. `None` if the scheme is not
+/// ECDSA. The length is needed to convert signatures: a token holds the two integers back to back,
+/// each padded to this length, whereas the TLS library encodes them in ASN.1.
 fn half(scheme: SignatureScheme) -> Option<u8> {
     match scheme {
         SignatureScheme::ECDSA_NISTP256_SHA256 => Some(32),
@@ -248,7 +323,11 @@ fn to_asn1(fixed: &[u8]) -> Result<Vec<u8>, ErrorStack> {
 
 fn to_fixed(asn1: &[u8], half: u8) -> Result<Vec<u8>, ErrorStack> {
     let signature = EcdsaSig::from_der(asn1)?;
-    Ok([signature.r().to_vec_padded(half.into())?, signature.s().to_vec_padded(half.into())?].concat())
+    Ok([
+        signature.r().to_vec_padded(half.into())?,
+        signature.s().to_vec_padded(half.into())?,
+    ]
+    .concat())
 }
 
 /// Verifies with OpenSSL, because ring lacks this curve.
@@ -267,7 +346,10 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     fn claims(user: &str, revision: u64) -> Claims {
-        Claims { caller: Caller::new(user, revision), password: Some("digest".into()) }
+        Claims {
+            caller: Caller::new(user, revision),
+            password: Some("digest".into()),
+        }
     }
 
     fn options(method: &str, dir: &tempfile::TempDir) -> Options {
@@ -295,18 +377,33 @@ mod tests {
         for method in ["HS256", "RS256", "PS512", "ES256", "ES384", "EdDSA"] {
             let jwt = Jwt::load(options(method, &dir)).unwrap();
             let other = Jwt::load(options("ES256", &dir)).unwrap();
-            // Issue many ECDSA tokens, to cover integers with leading zeros. Only about one signature in a hundred has
-            // such an integer.
+            // Issue many ECDSA tokens, to cover integers with leading zeros. Only about one
+            // signature in a hundred has such an integer.
             for revision in 0..if method.starts_with("ES") { 300 } else { 1 } {
                 let token = jwt.issue(&claims("alice", revision), NOW).unwrap();
-                assert_eq!(jwt.check(&token, NOW), Some(claims("alice", revision)), "{token}");
+                assert_eq!(
+                    jwt.check(&token, NOW),
+                    Some(claims("alice", revision)),
+                    "{token}"
+                );
             }
             let token = jwt.issue(&claims("alice", 7), NOW).unwrap();
             assert_eq!(jwt.check(&token, NOW + 299), Some(claims("alice", 7)));
             assert_eq!(jwt.check(&token, NOW + 300), None);
-            assert_eq!(other.check(&token, NOW), None, "it is signed by another key");
+            assert_eq!(
+                other.check(&token, NOW),
+                None,
+                "it is signed by another key"
+            );
             let (signed, signature) = token.rsplit_once('.').unwrap();
-            for bad in [signed, &format!("{signed}."), &format!("{signed}x.{signature}"), "", ".", "a.b.c"] {
+            for bad in [
+                signed,
+                &format!("{signed}."),
+                &format!("{signed}x.{signature}"),
+                "",
+                ".",
+                "a.b.c",
+            ] {
                 assert_eq!(jwt.check(bad, NOW), None, "{bad}");
             }
         }
@@ -320,12 +417,22 @@ mod tests {
             std::fs::write(&file, key.private_key_to_pem_pkcs8().unwrap()).unwrap();
             let private_key = Some(file.path().to_owned());
             let ttl = Duration::from_secs(300);
-            Jwt::load(Options { method: "ES512".into(), public_key: None, private_key, ttl }).unwrap()
+            Jwt::load(Options {
+                method: "ES512".into(),
+                public_key: None,
+                private_key,
+                ttl,
+            })
+            .unwrap()
         };
         let jwt = load();
         let token = jwt.issue(&claims("alice", 7), NOW).unwrap();
         assert_eq!(jwt.check(&token, NOW), Some(claims("alice", 7)));
-        assert_eq!(load().check(&token, NOW), None, "it is signed by another key");
+        assert_eq!(
+            load().check(&token, NOW),
+            None,
+            "it is signed by another key"
+        );
     }
 
     #[test]
@@ -333,32 +440,63 @@ mod tests {
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&secret, "a secret").unwrap();
         let private_key = Some(secret.path().to_owned());
-        let jwt = Jwt::load(Options { method: "HS256".into(), private_key, ..Options::default() }).unwrap();
+        let jwt = Jwt::load(Options {
+            method: "HS256".into(),
+            private_key,
+            ..Options::default()
+        })
+        .unwrap();
         let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJleHAiOjE4MDAwMDAzMDAsInJldmlzaW9uIjo3LCJ1c2VybmFtZSI6Im\
                      FsaWNlIn0.wxWHR3aTK3P-k567srPBmRk7Y2jg5w2N7LPAPLUI--Q";
-        assert_eq!(jwt.check(token, NOW), Some(Claims { password: None, ..claims("alice", 7) }));
+        assert_eq!(
+            jwt.check(token, NOW),
+            Some(Claims {
+                password: None,
+                ..claims("alice", 7)
+            })
+        );
     }
 
-    /// The algorithm must be the configured one, whatever the token's header says. Otherwise anyone could forge a token
-    /// by naming HMAC and signing with the public key as the secret.
+    /// The algorithm must be the configured one, whatever the token's header says. Otherwise anyone
+    /// could forge a token by naming HMAC and signing with the public key as the secret.
     #[test]
     fn a_token_of_another_algorithm_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let pair = options("ES256", &dir);
-        let secret = Options { method: "HS256".into(), private_key: pair.public_key.clone(), ..Options::default() };
-        let forged = Jwt::load(secret).unwrap().issue(&claims("root", 7), NOW).unwrap();
+        let secret = Options {
+            method: "HS256".into(),
+            private_key: pair.public_key.clone(),
+            ..Options::default()
+        };
+        let forged = Jwt::load(secret)
+            .unwrap()
+            .issue(&claims("root", 7), NOW)
+            .unwrap();
         let jwt = Jwt::load(pair).unwrap();
         assert_eq!(jwt.check(&forged, NOW), None);
         let header = BASE64.encode(r#"{"alg":"none"}"#);
-        assert_eq!(jwt.check(&format!("{header}.{}.", forged.split('.').nth(1).unwrap()), NOW), None);
+        assert_eq!(
+            jwt.check(
+                &format!("{header}.{}.", forged.split('.').nth(1).unwrap()),
+                NOW
+            ),
+            None
+        );
     }
 
     #[test]
     fn a_public_key_alone_verifies_tokens_but_cannot_issue_them() {
         let dir = tempfile::tempdir().unwrap();
         let both = options("ES256", &dir);
-        let public = Options { method: "ES256".into(), public_key: both.public_key.clone(), ..Options::default() };
-        let token = Jwt::load(both).unwrap().issue(&claims("alice", 7), NOW).unwrap();
+        let public = Options {
+            method: "ES256".into(),
+            public_key: both.public_key.clone(),
+            ..Options::default()
+        };
+        let token = Jwt::load(both)
+            .unwrap()
+            .issue(&claims("alice", 7), NOW)
+            .unwrap();
         let jwt = Jwt::load(public).unwrap();
         assert_eq!(jwt.issue(&claims("alice", 7), NOW), Err(VerifyOnly));
         assert!(jwt.check(&token, NOW).is_some());
@@ -370,9 +508,33 @@ mod tests {
         let one = options("ES256", &dir);
         let other = options("ES384", &dir);
         let error_of = |options: Options| Jwt::load(options).unwrap_err();
-        assert!(error_of(Options { public_key: other.public_key, ..one }).contains("is not the public key of"));
-        assert!(error_of(Options { method: "RS256".into(), ..options("ES256", &dir) }).contains("not a key for RS256"));
-        assert!(error_of(Options { method: "ES521".into(), ..options("ES256", &dir) }).contains("sign-method"));
-        assert!(error_of(Options { method: "ES256".into(), ..Options::default() }).contains("priv-key"));
+        assert!(
+            error_of(Options {
+                public_key: other.public_key,
+                ..one
+            })
+            .contains("is not the public key of")
+        );
+        assert!(
+            error_of(Options {
+                method: "RS256".into(),
+                ..options("ES256", &dir)
+            })
+            .contains("not a key for RS256")
+        );
+        assert!(
+            error_of(Options {
+                method: "ES521".into(),
+                ..options("ES256", &dir)
+            })
+            .contains("sign-method")
+        );
+        assert!(
+            error_of(Options {
+                method: "ES256".into(),
+                ..Options::default()
+            })
+            .contains("priv-key")
+        );
     }
 }

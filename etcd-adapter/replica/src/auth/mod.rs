@@ -1,5 +1,6 @@
-//! Authentication: a client proves its identity either with a token, which it gets in exchange for its password, or
-//! with the certificate of its connection. Permissions are checked in the replicated state.
+//! Authentication: a client proves its identity either with a token, which it gets in exchange for
+//! its password, or with the certificate of its connection. Permissions are checked in the
+//! replicated state.
 
 pub mod jwt;
 
@@ -12,12 +13,12 @@ use rustls::pki_types::CertificateDer;
 
 /// The headers that may contain a token, in order of precedence.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
-/// A header that etcd's JSON gateway adds to the calls that it forwards. The connection's certificate is ignored for
-/// such a call, because it identifies the gateway and not the client.
+/// A header that etcd's JSON gateway adds to the calls that it forwards. The connection's
+/// certificate is ignored for such a call, because it identifies the gateway and not the client.
 const GATEWAY_HEADER: &str = "grpcgateway-accept";
 
-/// The common name in the client's certificate. `None` if the client has presented no verified certificate. An empty
-/// string if the certificate has no common name.
+/// The common name in the client's certificate. `None` if the client has presented no verified
+/// certificate. An empty string if the certificate has no common name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommonName(pub Option<Arc<str>>);
 
@@ -33,23 +34,44 @@ impl CommonName {
 pub struct Credentials {
     pub token: Option<Arc<str>>,
     pub common_name: CommonName,
-    /// The remote address of the connection. Only for metrics, the log and the queue of logins. `None`
-    /// for a unix socket.
+    /// The remote address of the connection. Only for metrics, the log and the queue of logins.
+    /// `None` for a unix socket.
     pub address: Option<Arc<str>>,
-    /// The memory of the connection, which gets the rank of the first user that is identified on it.
+    /// The memory of the connection, which gets the rank of the first user that is identified on
+    /// it.
     pub charges: Option<Charges>,
-    /// Set if the client has connected to another adapter's address, and this adapter serves it as a standby adapter.
+    /// Set if the client has connected to another adapter's address, and this adapter serves it as
+    /// a standby adapter.
     pub forwarded: Option<crate::failover::tunnel::Seen>,
 }
 
 impl Credentials {
     /// Combines the headers of a call with the credentials of its connection.
     pub fn new(headers: &HeaderMap, connection: Credentials) -> Credentials {
-        let token = TOKEN_HEADERS.iter().find_map(|name| headers.get(*name)).map(|value| token_of(value.as_bytes()));
-        let Credentials { common_name, address, charges, forwarded, .. } = connection;
+        let token = TOKEN_HEADERS
+            .iter()
+            .find_map(|name| headers.get(*name))
+            .map(|value| token_of(value.as_bytes()));
+        let Credentials {
+            common_name,
+            address,
+            charges,
+            forwarded,
+            ..
+        } = connection;
         let is_gateway = headers.contains_key(GATEWAY_HEADER);
-        let common_name = if is_gateway { CommonName::default() } else { common_name };
-        Credentials { token, common_name, address, charges, forwarded }
+        let common_name = if is_gateway {
+            CommonName::default()
+        } else {
+            common_name
+        };
+        Credentials {
+            token,
+            common_name,
+            address,
+            charges,
+            forwarded,
+        }
     }
 
     pub fn of<T>(request: &tonic::Request<T>) -> Credentials {
@@ -62,10 +84,19 @@ impl Credentials {
         self.address.as_deref().unwrap_or("local")
     }
 
-    /// The client's name in metrics: `user` if it is not empty, else the certificate's common name, else the address.
+    /// The client's name in metrics: `user` if it is not empty, else the certificate's common name,
+    /// else the address.
     pub fn name<'a>(&'a self, user: &'a str) -> &'a str {
-        let names = [Some(user), self.common_name.0.as_deref(), self.address.as_deref()];
-        names.into_iter().flatten().find(|name| !name.is_empty()).unwrap_or("local")
+        let names = [
+            Some(user),
+            self.common_name.0.as_deref(),
+            self.address.as_deref(),
+        ];
+        names
+            .into_iter()
+            .flatten()
+            .find(|name| !name.is_empty())
+            .unwrap_or("local")
     }
 }
 
@@ -81,18 +112,29 @@ mod tests {
     #[test]
     fn au_11_a_token_comes_in_either_header_with_or_without_bearer() {
         let token = |headers: &[(&'static str, &str)]| {
-            let headers = headers.iter().map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap()));
+            let headers = headers
+                .iter()
+                .map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap()));
             Credentials::new(&headers.collect(), Credentials::default()).token
         };
         assert_eq!(token(&[]), None);
-        assert_eq!(token(&[("authorization", "Bearer a.1")]).as_deref(), Some("a.1"));
-        assert_eq!(token(&[("authorization", "b.2"), ("token", "a.1")]).as_deref(), Some("a.1"));
+        assert_eq!(
+            token(&[("authorization", "Bearer a.1")]).as_deref(),
+            Some("a.1")
+        );
+        assert_eq!(
+            token(&[("authorization", "b.2"), ("token", "a.1")]).as_deref(),
+            Some("a.1")
+        );
     }
 
     #[test]
     fn au_12_a_gateways_certificate_does_not_identify_the_client() {
         let name = || CommonName(Some("root".into()));
-        let connection = || Credentials { common_name: name(), ..Credentials::default() };
+        let connection = || Credentials {
+            common_name: name(),
+            ..Credentials::default()
+        };
         let of = |headers: &HeaderMap| Credentials::new(headers, connection()).common_name;
         let mut headers = HeaderMap::new();
         assert_eq!(of(&headers), name());

@@ -1,17 +1,21 @@
-//! Chooses the state that an adapter starts from. It takes the first of these sources that is usable:
+//! Chooses the state that an adapter starts from. It takes the first of these sources that is
+//! usable:
 //!
-//! 1. the local store, if it belongs to this journal and the journal still has the entries that come next;
+//! 1. the local store, if it belongs to this journal and the journal still has the entries that
+//!    come next;
 //! 2. else the newest checkpoint that can be loaded;
 //! 3. else an empty store, if the journal still has its first entry.
 //!
-//! A store of this journal that is behind or damaged is deleted only when it can be replaced: a checkpoint was read
-//! completely, or the journal still has its first entry. A store that is ahead of the journal, differs from it or
-//! belongs to another journal is never deleted, because it may be the last copy of acknowledged writes. The start then
-//! fails with [`CannotContinue`]. If the journal replaces the store's journal, the store is set aside (`follow.rs`).
+//! A store of this journal that is behind or damaged is deleted only when it can be replaced: a
+//! checkpoint was read completely, or the journal still has its first entry. A store that is ahead
+//! of the journal, differs from it or belongs to another journal is never deleted, because it may
+//! be the last copy of acknowledged writes. The start then fails with [`CannotContinue`]. If the
+//! journal replaces the store's journal, the store is set aside (`follow.rs`).
 //!
-//! The list of checkpoints comes from any node and may be old. Also, while a checkpoint is being loaded, newer
-//! checkpoints may be registered. The older checkpoint may then be deleted, and the entries after it trimmed. So if a
-//! checkpoint or the entries after it are gone, the list is fetched again, a limited number of times.
+//! The list of checkpoints comes from any node and may be old. Also, while a checkpoint is being
+//! loaded, newer checkpoints may be registered. The older checkpoint may then be deleted, and the
+//! entries after it trimmed. So if a checkpoint or the entries after it are gone, the list is
+//! fetched again, a limited number of times.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +38,8 @@ use crate::process::store_space::StoreSpace;
 use crate::record::{Forked, Record};
 use crate::store::{Origin, Store, StoreError};
 
-/// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.
+/// Maximum attempts to find a source in the journal before the start fails, and the pause between
+/// attempts.
 const TRIES_MAX: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -45,17 +50,23 @@ enum Local {
     Empty,
 }
 
-/// Finds the position from which an adapter without a store would begin. This is the position of the newest checkpoint.
-/// If there is no checkpoint but the journal still has its first entry, it is `Position::NONE`. Returns `None` if there
-/// is neither, because such an adapter could not begin at all.
+/// Finds the position from which an adapter without a store would begin. This is the position of
+/// the newest checkpoint. If there is no checkpoint but the journal still has its first entry, it
+/// is `Position::NONE`. Returns `None` if there is neither, because such an adapter could not begin
+/// at all.
 pub async fn newest(journal: &dyn ReadJournal) -> Result<Option<Position>, Error> {
-    let newest = registered(journal.describe().await?).map(|(_, checkpoint)| checkpoint.position).max();
+    let newest = registered(journal.describe().await?)
+        .map(|(_, checkpoint)| checkpoint.position)
+        .max();
     let is_whole = is_whole(journal.check_tail().await?.start);
     Ok(newest.or(is_whole.then_some(Position::NONE)))
 }
 
 fn registered(description: Description) -> impl Iterator<Item = (JournalId, Registered)> {
-    description.checkpoints.into_iter().filter_map(|checkpoint| Some((checkpoint.id, checkpoint.registered?)))
+    description
+        .checkpoints
+        .into_iter()
+        .filter_map(|checkpoint| Some((checkpoint.id, checkpoint.registered?)))
 }
 
 /// What an adapter needs at a start to find and load its state.
@@ -65,7 +76,8 @@ pub struct Sources<'a> {
     pub data_directory: Arc<dyn DataDirectory>,
     pub drive: Drive,
     pub progress: &'a Progress,
-    /// The position up to which clients of this adapter have seen this journal, as far as that is known.
+    /// The position up to which clients of this adapter have seen this journal, as far as that is
+    /// known.
     pub served: Position,
     pub store_space: Option<&'a StoreSpace>,
 }
@@ -73,9 +85,14 @@ pub struct Sources<'a> {
 impl Sources<'_> {
     /// Opens or fills a store. Returns it with the state that it holds.
     pub async fn begin(&self) -> Result<(Store, State), End> {
-        let record = self.data_directory.record().context("cannot read the record in the data directory")?;
+        let record = self
+            .data_directory
+            .record()
+            .context("cannot read the record in the data directory")?;
         let (has_old, mut set_aside) = match record {
-            Some(earlier) if !earlier.is_of(self.description) => (false, self.follow(earlier).await?),
+            Some(earlier) if !earlier.is_of(self.description) => {
+                (false, self.follow(earlier).await?)
+            }
             record => match self.reopen(record).await? {
                 Local::Usable(store, state) => return Ok((store, *state)),
                 Local::Unusable => (true, None),
@@ -84,21 +101,29 @@ impl Sources<'_> {
         };
         let filled = self.fill(has_old, &mut set_aside).await?;
         if let Some(old) = &set_aside {
-            let is_short = self.store_space.is_some_and(|space| space.falls_short(1).unwrap_or(false));
+            let is_short = self
+                .store_space
+                .is_some_and(|space| space.falls_short(1).unwrap_or(false));
             self.delete_if_redundant(old, is_short).await?;
         }
         Ok(filled)
     }
 
-    /// Fills a new store. `has_old` says that there is an unusable store, which the new one replaces.
-    async fn fill(&self, mut has_old: bool, set_aside: &mut Option<SetAside>) -> Result<(Store, State), End> {
+    /// Fills a new store. `has_old` says that there is an unusable store, which the new one
+    /// replaces.
+    async fn fill(
+        &self,
+        mut has_old: bool,
+        set_aside: &mut Option<SetAside>,
+    ) -> Result<(Store, State), End> {
         let place = self.data_directory.place();
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
             self.progress.enter(Step::Finding);
             let description = ask("checkpoints", || self.journal.describe()).await;
             let usable = registered(description).filter(|(id, _)| !unusable.contains(id));
-            let Some((id, checkpoint)) = usable.max_by_key(|(_, checkpoint)| checkpoint.position) else {
+            let Some((id, checkpoint)) = usable.max_by_key(|(_, checkpoint)| checkpoint.position)
+            else {
                 if is_whole(tail_of(&**self.journal).await.start) {
                     return self.begin_at_the_first_entry().await;
                 }
@@ -106,7 +131,8 @@ impl Sources<'_> {
                 continue;
             };
             let new = self.open(|data_directory| data_directory.open_new()).await;
-            let new = new.with_context(|| format!("cannot create a new store next to the one in {place}"))?;
+            let new = new
+                .with_context(|| format!("cannot create a new store next to the one in {place}"))?;
             let position = checkpoint.position;
             match self.load(id, checkpoint, new).await {
                 Ok(state) => {
@@ -114,18 +140,30 @@ impl Sources<'_> {
                         data_directory.replace()?;
                         data_directory.open()
                     });
-                    let store = store.await.with_context(|| format!("cannot replace the store in {place}"))?;
+                    let store = store
+                        .await
+                        .with_context(|| format!("cannot replace the store in {place}"))?;
                     return Ok((store, state));
                 }
-                Err(why @ (CheckpointError::Deleted | CheckpointError::Mismatch(Mismatch::Behind { .. }))) => {
-                    tracing::warn!("the checkpoint at {position} is too old, asking for a newer one: {why}");
+                Err(
+                    why @ (CheckpointError::Deleted
+                    | CheckpointError::Mismatch(Mismatch::Behind { .. })),
+                ) => {
+                    tracing::warn!(
+                        "the checkpoint at {position} is too old, asking for a newer one: {why}"
+                    );
                     sleep(RETRY).await;
                 }
-                // Writing the new store failed, perhaps because the old store takes the space. Deleting the old store
-                // is safe, because this error is returned only after the whole checkpoint was read and verified.
+                // Writing the new store failed, perhaps because the old store takes the space.
+                // Deleting the old store is safe, because this error is returned only after the
+                // whole checkpoint was read and verified.
                 Err(CheckpointError::Store(error)) if has_old => {
-                    tracing::warn!("deleting the old store in {place} to make room for the new one: {error}");
-                    self.data_directory.discard().with_context(|| format!("cannot delete the store in {place}"))?;
+                    tracing::warn!(
+                        "deleting the old store in {place} to make room for the new one: {error}"
+                    );
+                    self.data_directory
+                        .discard()
+                        .with_context(|| format!("cannot delete the store in {place}"))?;
                     has_old = false;
                 }
                 Err(CheckpointError::Store(error)) => {
@@ -135,8 +173,14 @@ impl Sources<'_> {
                         continue;
                     }
                     let kept = self.data_directory.kept().join(", ");
-                    let advice = if kept.is_empty() { kept } else { format!(" (to make room, move {kept} elsewhere)") };
-                    return Err(anyhow!(error).context(format!("cannot fill the store in {place}{advice}")).into());
+                    let advice = if kept.is_empty() {
+                        kept
+                    } else {
+                        format!(" (to make room, move {kept} elsewhere)")
+                    };
+                    return Err(anyhow!(error)
+                        .context(format!("cannot fill the store in {place}{advice}"))
+                        .into());
                 }
                 Err(why) => {
                     tracing::error!("the checkpoint at {position} cannot be used: {why}");
@@ -145,7 +189,11 @@ impl Sources<'_> {
             }
         }
         let start = tail_of(&**self.journal).await.start;
-        let checkpoint = if unusable.is_empty() { "no checkpoint" } else { "no checkpoint that can be used" };
+        let checkpoint = if unusable.is_empty() {
+            "no checkpoint"
+        } else {
+            "no checkpoint that can be used"
+        };
         let why = format!(
             "the journal begins at {start} and has {checkpoint}: nothing could fill the store in {place}, and nothing \
              was deleted"
@@ -157,7 +205,8 @@ impl Sources<'_> {
         Err(End::Failed(anyhow!(why)))
     }
 
-    /// Opens the local store, and checks that the adapter can follow the journal from the store's state.
+    /// Opens the local store, and checks that the adapter can follow the journal from the store's
+    /// state.
     async fn reopen(&self, record: Option<Record>) -> Result<Local, End> {
         let place = self.data_directory.place();
         let reading = self.open(|data_directory| {
@@ -165,8 +214,9 @@ impl Sources<'_> {
             if let Some(found) = store.load()? {
                 return Ok(Some((found, store)));
             }
-            // The store has no records, so it counts as empty. It may still hold rows from an interrupted load of a
-            // checkpoint. Delete it, because the next load may need that space.
+            // The store has no records, so it counts as empty. It may still hold rows from an
+            // interrupted load of a checkpoint. Delete it, because the next load may need that
+            // space.
             drop(store);
             data_directory.discard()?;
             Ok(None)
@@ -176,7 +226,11 @@ impl Sources<'_> {
             let why = format!("the store in {place} cannot be used, because {why}: {RESTORE}");
             Err(End::CannotContinue(CannotContinue(why)))
         };
-        let why = match self.progress.follow(Step::Reading(place.clone()), reading).await {
+        let why = match self
+            .progress
+            .follow(Step::Reading(place.clone()), reading)
+            .await
+        {
             Ok(None) => return Ok(Local::Empty),
             Ok(Some(((origin, state), store))) => match self.check(origin, &state).await {
                 Ok(()) => {
@@ -186,28 +240,44 @@ impl Sources<'_> {
                     return Ok(Local::Usable(store, Box::new(state)));
                 }
                 Err(why @ Mismatch::Behind { .. }) if !was_ahead => why.to_string(),
-                Err(Mismatch::Behind { .. }) => return refuse(&"it holds entries that the journal has lost"),
+                Err(Mismatch::Behind { .. }) => {
+                    return refuse(&"it holds entries that the journal has lost");
+                }
                 Err(why) => {
                     if let Some(record) = record {
                         let record = match why {
-                            Mismatch::Foreign => Record { is_ahead: true, ..record },
-                            _ => record.with_fork(Forked(format!("the journal contradicts the store: {why}"))),
+                            Mismatch::Foreign => Record {
+                                is_ahead: true,
+                                ..record
+                            },
+                            _ => record.with_fork(Forked(format!(
+                                "the journal contradicts the store: {why}"
+                            ))),
                         };
-                        self.data_directory.keep_record(&record).context("cannot write the record")?;
+                        self.data_directory
+                            .keep_record(&record)
+                            .context("cannot write the record")?;
                     }
                     return refuse(&why);
                 }
             },
             Err(error) if error.is_damage() => {
-                // The store's position is unknown. The journal holds as much if it has all that clients have seen here.
+                // The store's position is unknown. The journal holds as much if it has all that
+                // clients have seen here.
                 self.progress.enter(Step::Finding);
                 let is_empty = record.is_none() && ask("tail", || is_unused(&**self.journal)).await;
                 if was_ahead || is_empty || self.served > tail_of(&**self.journal).await.tail {
-                    return refuse(&format_args!("it may hold more than the journal, and {error}"));
+                    return refuse(&format_args!(
+                        "it may hold more than the journal, and {error}"
+                    ));
                 }
                 error.to_string()
             }
-            Err(error) => return Err(anyhow!(error).context(format!("cannot open the store in {place}")).into()),
+            Err(error) => {
+                return Err(anyhow!(error)
+                    .context(format!("cannot open the store in {place}"))
+                    .into());
+            }
         };
         tracing::warn!("the store in {place} cannot be used, and will be rebuilt: {why}");
         Ok(Local::Unusable)
@@ -219,29 +289,46 @@ impl Sources<'_> {
             data_directory.discard()?;
             data_directory.open()
         });
-        let store =
-            store.await.with_context(|| format!("cannot replace the store in {}", self.data_directory.place()))?;
+        let store = store.await.with_context(|| {
+            format!(
+                "cannot replace the store in {}",
+                self.data_directory.place()
+            )
+        })?;
         Ok((store, State::new(cluster_id(self.description))))
     }
 
     /// Fills a new store from a checkpoint, and closes the store.
-    async fn load(&self, id: JournalId, checkpoint: Registered, new: Store) -> Result<State, CheckpointError> {
-        let Registered { position, bytes, .. } = checkpoint;
+    async fn load(
+        &self,
+        id: JournalId,
+        checkpoint: Registered,
+        new: Store,
+    ) -> Result<State, CheckpointError> {
+        let Registered {
+            position, bytes, ..
+        } = checkpoint;
         tracing::info!(%position, bytes, "loading a checkpoint");
         let journal = journal_key(self.description);
         let pieces = self.journal.read_checkpoint(id);
         let loading = Arc::new(Loading::new(position, bytes));
         let loaded = load::load(pieces, checkpoint, new, journal, self.drive, &loading);
-        let (origin, state) = self.progress.follow(Step::Loading(loading.clone()), loaded).await?;
+        let (origin, state) = self
+            .progress
+            .follow(Step::Loading(loading.clone()), loaded)
+            .await?;
         self.check(origin, &state).await?;
         tracing::info!(rows = loading.rows(), took = ?loading.took(), "the checkpoint is loaded");
         Ok(state)
     }
 
-    /// Checks that a state belongs to this journal, and that the journal has the entries that come next.
+    /// Checks that a state belongs to this journal, and that the journal has the entries that come
+    /// next.
     async fn check(&self, origin: Origin, state: &State) -> Result<(), Mismatch> {
         self.progress.enter(Step::Finding);
-        if origin.journal != journal_key(self.description) || state.cluster() != cluster_id(self.description) {
+        if origin.journal != journal_key(self.description)
+            || state.cluster() != cluster_id(self.description)
+        {
             return Err(Mismatch::Foreign);
         }
         let applied = state.applied();
@@ -255,8 +342,8 @@ impl Sources<'_> {
         if origin.entry < start {
             return Ok(());
         }
-        // The store's last applied entry must match the journal's entry at that position. Retry if the journal does not
-        // answer, because that proves nothing about the store.
+        // The store's last applied entry must match the journal's entry at that position. Retry if
+        // the journal does not answer, because that proves nothing about the store.
         loop {
             let run = match self.journal.tail(origin.entry).await {
                 Ok(mut tail) => tail.next().await,
@@ -265,15 +352,26 @@ impl Sources<'_> {
             match run {
                 Some(Ok(run)) if run.to > origin.entry => {
                     let there = run.entries.first();
-                    let same = there.is_some_and(|it| it.position == origin.entry && it.crc == origin.checksum);
-                    return if same { Ok(()) } else { Err(Mismatch::Differs(origin.entry)) };
+                    let same = there
+                        .is_some_and(|it| it.position == origin.entry && it.crc == origin.checksum);
+                    return if same {
+                        Ok(())
+                    } else {
+                        Err(Mismatch::Differs(origin.entry))
+                    };
                 }
-                // The entry was trimmed since the check above, so it cannot be compared. The state is still usable if
-                // the journal has the entries that come next.
+                // The entry was trimmed since the check above, so it cannot be compared. The state
+                // is still usable if the journal has the entries that come next.
                 Some(Err(TailError::Gap { start })) => {
-                    return if applied < start { Err(Mismatch::Behind { applied, start }) } else { Ok(()) };
+                    return if applied < start {
+                        Err(Mismatch::Behind { applied, start })
+                    } else {
+                        Ok(())
+                    };
                 }
-                Some(Err(TailError::Failed(error))) if error.is_fork() => return Err(Mismatch::Differs(origin.entry)),
+                Some(Err(TailError::Failed(error))) if error.is_fork() => {
+                    return Err(Mismatch::Differs(origin.entry));
+                }
                 Some(Err(error)) => {
                     tracing::warn!("the store's last entry cannot be compared yet: {error}");
                     sleep(RETRY).await;
@@ -291,10 +389,10 @@ impl Sources<'_> {
     }
 }
 
-/// Opens a store. This may block for long, so it runs on another thread, while this thread keeps answering probes
-/// and systemd. Retries after an I/O error, because the store may still be locked by its previous user, which is
-/// about to release it. That user is a process that is exiting or, if the adapter restarted within this process, a
-/// background task from before the restart.
+/// Opens a store. This may block for long, so it runs on another thread, while this thread keeps
+/// answering probes and systemd. Retries after an I/O error, because the store may still be locked
+/// by its previous user, which is about to release it. That user is a process that is exiting or,
+/// if the adapter restarted within this process, a background task from before the restart.
 pub(super) async fn open<T: Send + 'static>(
     data_directory: &Arc<dyn DataDirectory>,
     drive: Drive,

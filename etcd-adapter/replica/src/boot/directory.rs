@@ -34,10 +34,16 @@ pub struct Directory {
 
 impl Directory {
     pub fn below(data: &Path) -> Directory {
-        Directory { data: data.to_owned(), store: data.join("store"), new: data.join("store.new"), record_dir: None }
+        Directory {
+            data: data.to_owned(),
+            store: data.join("store"),
+            new: data.join("store.new"),
+            record_dir: None,
+        }
     }
 
-    /// Also keeps the record in this directory, and reads it from there if the data directory has none.
+    /// Also keeps the record in this directory, and reads it from there if the data directory has
+    /// none.
     pub fn with_record_dir(self, record_dir: Option<PathBuf>) -> Directory {
         Directory { record_dir, ..self }
     }
@@ -45,9 +51,10 @@ impl Directory {
 
 impl DataDirectory for Directory {
     fn open(&self) -> Result<Store, StoreError> {
-        // If only the new store exists, an earlier process may have ended in the middle of `replace`, so finish the
-        // replacement. That process may also have ended while it was still filling the new store. Renaming such a store
-        // is harmless: a load writes the records last, and a store without records counts as empty.
+        // If only the new store exists, an earlier process may have ended in the middle of
+        // `replace`, so finish the replacement. That process may also have ended while it was still
+        // filling the new store. Renaming such a store is harmless: a load writes the records last,
+        // and a store without records counts as empty.
         if !exists(&self.store) && exists(&self.new) {
             self.replace()?;
         }
@@ -73,7 +80,9 @@ impl DataDirectory for Directory {
 
     fn identity(&self, drawn: Identity) -> io::Result<Identity> {
         let file = self.data.join(IDENTITY);
-        let saved = std::fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok());
+        let saved = std::fs::read(&file)
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok());
         match saved {
             Some(saved) => Ok(Identity(u32::from_le_bytes(saved))),
             None => std::fs::write(file, drawn.0.to_le_bytes()).map(|()| drawn),
@@ -88,16 +97,27 @@ impl DataDirectory for Directory {
     }
 
     fn keep_record(&self, record: &Record) -> io::Result<()> {
-        // The copy on the disk is written first, so that it is never the older one. It is read only after the store is
-        // lost, so it says nothing about the store. An unchanged record is not written again, because a full disk must
-        // not keep an adapter from starting.
+        // The copy on the disk is written first, so that it is never the older one. It is read only
+        // after the store is lost, so it says nothing about the store. An unchanged record is not
+        // written again, because a full disk must not keep an adapter from starting.
         let keep = |dir: &Path, record: &Record| match read_record(dir) {
             Ok(Some(kept)) if kept == *record => Ok(()),
             _ => std::fs::create_dir_all(dir).and_then(|()| write_record(dir, record)),
         };
         if let Some(dir) = &self.record_dir {
-            let kept = keep(dir, &Record { is_ahead: false, ..record.clone() });
-            kept.map_err(|error| io::Error::new(error.kind(), format!("--record-dir {}: {error}", dir.display())))?;
+            let kept = keep(
+                dir,
+                &Record {
+                    is_ahead: false,
+                    ..record.clone()
+                },
+            );
+            kept.map_err(|error| {
+                io::Error::new(
+                    error.kind(),
+                    format!("--record-dir {}: {error}", dir.display()),
+                )
+            })?;
         }
         keep(&self.data, record)
     }
@@ -126,7 +146,10 @@ impl DataDirectory for Directory {
     }
 
     fn kept(&self) -> Vec<String> {
-        let files = std::fs::read_dir(&self.data).into_iter().flatten().flatten();
+        let files = std::fs::read_dir(&self.data)
+            .into_iter()
+            .flatten()
+            .flatten();
         let kept = files.filter(|file| file.file_name().to_string_lossy().starts_with(KEPT));
         kept.map(|file| file.path().display().to_string()).collect()
     }
@@ -140,8 +163,11 @@ impl DataDirectory for Directory {
         // The record goes last, so that no store is left without it.
         self.discard()?;
         let files = [IDENTITY, served::FILE, BALLAST, NEW_RECORD, RECORD];
-        let mut files =
-            self.record_dir.iter().map(|dir| dir.join(RECORD)).chain(files.map(|file| self.data.join(file)));
+        let mut files = self
+            .record_dir
+            .iter()
+            .map(|dir| dir.join(RECORD))
+            .chain(files.map(|file| self.data.join(file)));
         files.try_for_each(|file| done(std::fs::remove_file(file)))
     }
 
@@ -155,12 +181,16 @@ fn read_record(dir: &Path) -> io::Result<Option<Record>> {
     match std::fs::read(&file).and_then(|bytes| Record::decode(&bytes)) {
         Ok(record) => Ok(Some(record)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
+        Err(error) => Err(io::Error::new(
+            error.kind(),
+            format!("{}: {error}", file.display()),
+        )),
     }
 }
 
 fn write_record(dir: &Path, record: &Record) -> io::Result<()> {
-    // Synced, because the directory may be on a disk, where a power failure could leave an empty file.
+    // Synced, because the directory may be on a disk, where a power failure could leave an empty
+    // file.
     let new = dir.join(NEW_RECORD);
     let mut file = File::create(&new)?;
     file.write_all(&record.encode()?)?;
@@ -174,19 +204,29 @@ pub fn is_data_directory(dir: &Path) -> bool {
     dir.join(RECORD).exists()
 }
 
-/// Opens the store of a stopped adapter, or one that was set aside, and changes nothing there. No adapter can open the
-/// store until the returned one is dropped.
+/// Opens the store of a stopped adapter, or one that was set aside, and changes nothing there. No
+/// adapter can open the store until the returned one is dropped.
 pub fn read_stopped(data_dir: &Path) -> anyhow::Result<(JournalIdentity, Store, State)> {
     let directory = Directory::below(data_dir);
     let shown = data_dir.display();
-    let record = directory.record()?.with_context(|| format!("{shown} is not the data directory of an adapter"))?;
+    let record = directory
+        .record()?
+        .with_context(|| format!("{shown} is not the data directory of an adapter"))?;
     // The process may have ended in the middle of `replace`.
-    let dir = [&directory.store, &directory.new].into_iter().find(|dir| exists(dir));
+    let dir = [&directory.store, &directory.new]
+        .into_iter()
+        .find(|dir| exists(dir));
     let dir = dir.with_context(|| format!("{shown} holds no store"))?;
-    let store = Store::rocks_read_only(dir).with_context(|| format!("cannot open the store in {shown}"))?;
-    let loaded = store.load().with_context(|| format!("cannot read the store in {shown}"))?;
+    let store =
+        Store::rocks_read_only(dir).with_context(|| format!("cannot open the store in {shown}"))?;
+    let loaded = store
+        .load()
+        .with_context(|| format!("cannot read the store in {shown}"))?;
     let (origin, state) = loaded.with_context(|| format!("the store in {shown} is empty"))?;
-    ensure!(origin.journal == record.identity.key, "the store in {shown} is not of the journal that {RECORD} names");
+    ensure!(
+        origin.journal == record.identity.key,
+        "the store in {shown} is not of the journal that {RECORD} names"
+    );
     Ok((record.identity, store, state))
 }
 
@@ -204,19 +244,27 @@ fn exists(dir: &Path) -> bool {
 
 /// Deletes a store, if it is there.
 fn remove(dir: &Path) -> io::Result<()> {
-    // Delete this file first, so that the remaining files do not count as a store if the process ends half-way.
+    // Delete this file first, so that the remaining files do not count as a store if the process
+    // ends half-way.
     done(std::fs::remove_file(dir.join(CURRENT)))?;
     done(std::fs::remove_dir_all(dir))
 }
 
 /// Counts the deletion of a file that does not exist as a success.
 fn done(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    removed.or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// Logs a warning if the data directory is not on tmpfs.
 pub fn warn_if_not_in_memory(dir: &Path) {
-    if let Some(kind) = journal_service::mounts::file_system_of(dir).filter(|kind| kind != "tmpfs") {
+    if let Some(kind) = journal_service::mounts::file_system_of(dir).filter(|kind| kind != "tmpfs")
+    {
         tracing::warn!(
             dir = %dir.display(),
             file_system = %kind,

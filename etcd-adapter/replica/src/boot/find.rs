@@ -1,12 +1,13 @@
 //! Finds the journal that an adapter may run on, and follows that journal's replacement.
 //!
-//! An adapter never creates its journal, because it cannot tell a first start from a start after the loss of all
-//! disks. An adapter with a [`Record`] runs only on the recorded journal or on a later replacement of it. So it never
-//! serves an empty cluster or a copy in the place of its own, and never goes back a generation. An adapter without a
-//! record joins any journal, but begins no empty cluster if it sees a sign that a cluster has existed.
+//! An adapter never creates its journal, because it cannot tell a first start from a start after
+//! the loss of all disks. An adapter with a [`Record`] runs only on the recorded journal or on a
+//! later replacement of it. So it never serves an empty cluster or a copy in the place of its own,
+//! and never goes back a generation. An adapter without a record joins any journal, but begins no
+//! empty cluster if it sees a sign that a cluster has existed.
 //!
-//! The recorded journal must also hold the history that the adapter has applied (ADR 40). Once it has failed to, only a
-//! replacement ends the wait.
+//! The recorded journal must also hold the history that the adapter has applied (ADR 40). Once it
+//! has failed to, only a replacement ends the wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use anyhow::{Context, bail};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, ReadJournal, Reason, Settings, TailError,
-    TailFrom, TcpConnector,
+    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, ReadJournal, Reason,
+    Settings, TailError, TailFrom, TcpConnector,
 };
 use proto::{Mark, Position, Trouble};
 use tokio::time::sleep;
@@ -41,7 +42,8 @@ pub(super) const RESTORE: &str = "run `etcd-adapter recover` (see lost-majority.
                                   may be the furthest copy";
 const IMPORT: &str = "move etcd's data into a journal with `etcd-adapter import`";
 
-/// The adapter cannot continue its cluster on this journal. The text says why, and what ends the trouble.
+/// The adapter cannot continue its cluster on this journal. The text says why, and what ends the
+/// trouble.
 #[derive(Debug, Clone)]
 pub struct CannotContinue(pub String);
 
@@ -73,32 +75,47 @@ pub struct Found {
 }
 
 impl Finder {
-    /// Nodes are reached through `env.connector`, or by TCP if there is none. The traffic to them is counted.
+    /// Nodes are reached through `env.connector`, or by TCP if there is none. The traffic to them
+    /// is counted.
     pub fn new(config: &Config, env: &Env, metrics: Arc<Metrics>) -> anyhow::Result<Finder> {
         let Source::Cluster(source) = &config.source else {
-            return Ok(Finder::Given(Arc::new(MemoryJournal::with_entry_bytes_max(
-                "ephemeral",
-                EPHEMERAL_ENTRY_BYTES,
-            ))));
+            return Ok(Finder::Given(Arc::new(
+                MemoryJournal::with_entry_bytes_max("ephemeral", EPHEMERAL_ENTRY_BYTES),
+            )));
         };
         let connector = match env.connector.clone() {
             Some(connector) => connector,
             None => {
-                let connector = Arc::new(TcpConnector::new(source.tls.clone(), source.allow_plaintext)?);
-                metrics.certificates.add("journal-cert-file", connector.clone());
+                let connector = Arc::new(TcpConnector::new(
+                    source.tls.clone(),
+                    source.allow_plaintext,
+                )?);
+                metrics
+                    .certificates
+                    .add("journal-cert-file", connector.clone());
                 connector
             }
         };
         let connector = Arc::new(CountingConnector { connector, metrics });
-        let settings = Settings { tail_from: TailFrom::Nearest, ..Settings::default() };
+        let settings = Settings {
+            tail_from: TailFrom::Nearest,
+            ..Settings::default()
+        };
         let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
-        Ok(Finder::Cluster(Box::new((cluster, source.clone(), env.own_cluster.clone()))))
+        Ok(Finder::Cluster(Box::new((
+            cluster,
+            source.clone(),
+            env.own_cluster.clone(),
+        ))))
     }
 
-    /// Looks for the journal once. If the adapter cannot run yet, returns the step in which it waits.
+    /// Looks for the journal once. If the adapter cannot run yet, returns the step in which it
+    /// waits.
     pub async fn find(&self, config: &Config, env: &Env) -> anyhow::Result<Result<Found, Step>> {
         let past = Past::read(config, env)?;
-        let mark = past.own().and_then(|own| data_directory(config, env).mark(own.key));
+        let mark = past
+            .own()
+            .and_then(|own| data_directory(config, env).mark(own.key));
         let searched = self.search(&past, mark).await;
         if let Past::Recorded(record) = &past {
             let (fork, is_replaced) = match &searched {
@@ -129,7 +146,11 @@ impl Finder {
         }
     }
 
-    async fn search(&self, past: &Past, mark: Option<Mark>) -> Result<Result<Found, CannotContinue>, Error> {
+    async fn search(
+        &self,
+        past: &Past,
+        mark: Option<Mark>,
+    ) -> Result<Result<Found, CannotContinue>, Error> {
         let found = self.latest(past.own()).await?;
         if let Err(why) = past.admits(&found.description) {
             return Ok(Err(why));
@@ -144,9 +165,10 @@ impl Finder {
         let (sign, advice) = match past {
             Past::Nothing | Past::Recorded(_) => return Ok(Ok(found)),
             Past::Etcd => ("the data directory holds etcd's `member`", IMPORT),
-            Past::Existing => {
-                ("--initial-cluster-state is `existing`", "bring the cluster back with `etcd-adapter recover`")
-            }
+            Past::Existing => (
+                "--initial-cluster-state is `existing`",
+                "bring the cluster back with `etcd-adapter recover`",
+            ),
         };
         if !is_unused(&*found.journal).await? {
             return Ok(Ok(found));
@@ -159,14 +181,22 @@ impl Finder {
 
     async fn latest(&self, own: Option<&JournalIdentity>) -> Result<Found, Error> {
         match self {
-            Finder::Given(journal) => {
-                Ok(Found { journal: journal.clone(), description: journal.describe().await?, cluster: None })
-            }
+            Finder::Given(journal) => Ok(Found {
+                journal: journal.clone(),
+                description: journal.describe().await?,
+                cluster: None,
+            }),
             Finder::Cluster(nodes) => {
                 let (cluster, source, own_cluster) = &**nodes;
                 let own_cluster = own_cluster.as_ref().and_then(|id| id());
-                let (journal, description) = cluster.latest_in(own_cluster.as_deref(), &source.name, own).await?;
-                Ok(Found { cluster: Some(journal.cluster()), journal: Arc::new(journal), description })
+                let (journal, description) = cluster
+                    .latest_in(own_cluster.as_deref(), &source.name, own)
+                    .await?;
+                Ok(Found {
+                    cluster: Some(journal.cluster()),
+                    journal: Arc::new(journal),
+                    description,
+                })
             }
         }
     }
@@ -188,23 +218,28 @@ impl Finder {
                     "{missing}: for a new cluster, run `journal create {name} --policy checkpointed`; for one that has \
                      existed, `etcd-adapter recover`"
                 )),
-                Past::Recorded(_) => Step::Refused(format!("{missing}, but this adapter has run on one: {RESTORE}")),
-                Past::Etcd => {
-                    Step::Refused(format!("{missing}, but the data directory holds etcd's `member`: {IMPORT}"))
-                }
+                Past::Recorded(_) => Step::Refused(format!(
+                    "{missing}, but this adapter has run on one: {RESTORE}"
+                )),
+                Past::Etcd => Step::Refused(format!(
+                    "{missing}, but the data directory holds etcd's `member`: {IMPORT}"
+                )),
                 Past::Existing => Step::Refused(format!(
                     "{missing}, but --initial-cluster-state is `existing`: bring the cluster back with \
                      `etcd-adapter recover`"
                 )),
             };
         }
-        // A node that rejects this adapter's TLS setup may close the connection before its reason arrives, and then
-        // looks unreachable. So add a hint about the TLS flags that may be missing.
+        // A node that rejects this adapter's TLS setup may close the connection before its reason
+        // arrives, and then looks unreachable. So add a hint about the TLS flags that may be
+        // missing.
         let tls_hint = match (self, error) {
             (Finder::Cluster(nodes), Error::Unavailable(_)) => match &nodes.1.tls {
                 None if nodes.1.allow_plaintext => "",
                 None => "; this adapter connects without TLS (--journal-ca-file)",
-                Some(tls) if tls.identity.is_none() => "; no client certificate is set (--journal-cert-file)",
+                Some(tls) if tls.identity.is_none() => {
+                    "; no client certificate is set (--journal-cert-file)"
+                }
                 Some(_) => "",
             },
             _ => "",
@@ -212,24 +247,32 @@ impl Finder {
         Step::Waiting(format!("{error}{tls_hint}"))
     }
 
-    /// Returns once the journal of a start has been closed or has lost its majority. The caller then gives up that
-    /// start, which would otherwise wait for ever, and looks for the journal again.
+    /// Returns once the journal of a start has been closed or has lost its majority. The caller
+    /// then gives up that start, which would otherwise wait for ever, and looks for the journal
+    /// again.
     pub async fn lost(&self, journal: &dyn Journal, progress: &Progress) {
         if let Finder::Given(_) = self {
             return std::future::pending().await;
         }
         loop {
             sleep(LOOK_EVERY).await;
-            // Reading the store cannot be cancelled, so it would keep the store locked for the next start.
+            // Reading the store cannot be cancelled, so it would keep the store locked for the next
+            // start.
             if journal.check_tail().await.is_err() && !matches!(progress.step(), Step::Reading(_)) {
                 return;
             }
         }
     }
 
-    /// Looks for a replacement whenever the journal of a running replica is closed or out of reach. Returns once there
-    /// is one. If the nodes show that the journal will not come back, reports that in `progress`.
-    pub async fn replacement(self, replica: Arc<Replica>, record: Record, progress: Arc<Progress>) -> End {
+    /// Looks for a replacement whenever the journal of a running replica is closed or out of reach.
+    /// Returns once there is one. If the nodes show that the journal will not come back, reports
+    /// that in `progress`.
+    pub async fn replacement(
+        self,
+        replica: Arc<Replica>,
+        record: Record,
+        progress: Arc<Progress>,
+    ) -> End {
         if let Finder::Given(_) = self {
             return std::future::pending().await;
         }
@@ -243,11 +286,13 @@ impl Finder {
             }
             let step = match self.latest(Some(&own)).await {
                 Ok(Found { description, .. }) if description.is_replacement_of(&own) => {
-                    return End::Replaced { generation: description.generation };
+                    return End::Replaced {
+                        generation: description.generation,
+                    };
                 }
-                Ok(found) => {
-                    past.admits(&found.description).map_or_else(|why| Step::Refused(why.0), |()| Step::Finding)
-                }
+                Ok(found) => past
+                    .admits(&found.description)
+                    .map_or_else(|why| Step::Refused(why.0), |()| Step::Finding),
                 Err(error) => self.step_after(&past, &error),
             };
             if let Step::Refused(why) = &step {
@@ -258,10 +303,12 @@ impl Finder {
     }
 }
 
-/// Compares the adapter's history with the journal that `found` has replaced, if that journal is still on the same
-/// nodes. Otherwise the adapter would delete a forked store, taking the replacement for a copy of it.
+/// Compares the adapter's history with the journal that `found` has replaced, if that journal is
+/// still on the same nodes. Otherwise the adapter would delete a forked store, taking the
+/// replacement for a copy of it.
 async fn fork_of_replaced(found: &Found, record: &Record, mark: Option<Mark>) -> Option<Forked> {
-    let mark = mark.filter(|_| record.fork.is_none() && record.cluster_id == found.description.cluster_id)?;
+    let mark = mark
+        .filter(|_| record.fork.is_none() && record.cluster_id == found.description.cluster_id)?;
     let replaced = found.cluster.as_ref()?.journal_with_id(record.id);
     replaced.remember(mark);
     let first = async { replaced.tail(mark.position).await.ok()?.next().await };
@@ -281,13 +328,18 @@ pub fn log_refusal(progress: &Progress, why: &str) {
 impl Past {
     fn read(config: &Config, env: &Env) -> anyhow::Result<Past> {
         let data_directory = data_directory(config, env);
-        Ok(match data_directory.record().context("cannot read the record in the data directory")? {
-            Some(record) => Past::Recorded(record),
-            None if matches!(config.source, Source::Ephemeral) => Past::Nothing,
-            None if data_directory.has_etcd_files() => Past::Etcd,
-            None if config.joins_existing => Past::Existing,
-            None => Past::Nothing,
-        })
+        Ok(
+            match data_directory
+                .record()
+                .context("cannot read the record in the data directory")?
+            {
+                Some(record) => Past::Recorded(record),
+                None if matches!(config.source, Source::Ephemeral) => Past::Nothing,
+                None if data_directory.has_etcd_files() => Past::Etcd,
+                None if config.joins_existing => Past::Existing,
+                None => Past::Nothing,
+            },
+        )
     }
 
     fn own(&self) -> Option<&JournalIdentity> {
@@ -297,7 +349,8 @@ impl Past {
         }
     }
 
-    /// Checks that the journal is open, and that it continues the recorded journal, if there is one.
+    /// Checks that the journal is open, and that it continues the recorded journal, if there is
+    /// one.
     fn admits(&self, description: &Description) -> Result<(), CannotContinue> {
         if let Past::Recorded(record) = self {
             check_continues(record, description)?;
@@ -314,29 +367,35 @@ impl Past {
 }
 
 /// Checks that a journal is the recorded one, or a later replacement of it.
-pub(super) fn check_continues(record: &Record, description: &Description) -> Result<(), CannotContinue> {
+pub(super) fn check_continues(
+    record: &Record,
+    description: &Description,
+) -> Result<(), CannotContinue> {
     let name = &description.name;
     let own = &record.identity;
     if record.is_of(description) || description.is_replacement_of(own) {
         return Ok(());
     }
-    Err(CannotContinue(if description.lineage == own.lineage && description.generation < own.generation {
-        format!(
-            "the journal `{name}` is older than the one that this adapter has run on: start the nodes that hold \
+    Err(CannotContinue(
+        if description.lineage == own.lineage && description.generation < own.generation {
+            format!(
+                "the journal `{name}` is older than the one that this adapter has run on: start the nodes that hold \
              generation {}, or {RESTORE}",
-            own.generation
-        )
-    } else {
-        format!(
-            "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}. \
+                own.generation
+            )
+        } else {
+            format!(
+                "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}. \
              If the new journal has the data that you want, move this adapter's data directory away instead, and \
              empty its --record-dir",
-            record.name
-        )
-    }))
+                record.name
+            )
+        },
+    ))
 }
 
-/// Whether a journal has never had an entry. Its tail does not show that, because Raft's own records take positions.
+/// Whether a journal has never had an entry. Its tail does not show that, because Raft's own
+/// records take positions.
 pub async fn is_unused(journal: &dyn ReadJournal) -> Result<bool, Error> {
     let tail = journal.check_tail().await?;
     if !is_whole(tail.start) {
@@ -355,7 +414,9 @@ pub async fn is_unused(journal: &dyn ReadJournal) -> Result<bool, Error> {
         Some(true)
     };
     let read = tokio::time::timeout(READ_MAX, read).await;
-    read.ok().flatten().ok_or_else(|| Error::Unavailable("the journal's first entries cannot be read".into()))
+    read.ok()
+        .flatten()
+        .ok_or_else(|| Error::Unavailable("the journal's first entries cannot be read".into()))
 }
 
 /// Whether a journal that begins at `start` has its first entry.

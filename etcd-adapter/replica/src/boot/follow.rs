@@ -1,8 +1,8 @@
 //! Moves a data directory to the replacement of its journal.
 //!
-//! The old store is first set aside, and then the record is changed. So wherever the process ends, the old store exists
-//! under the record of its own journal. It is deleted only if another copy has all that it holds: the replacement, or,
-//! when space is short, the closed journal.
+//! The old store is first set aside, and then the record is changed. So wherever the process ends,
+//! the old store exists under the record of its own journal. It is deleted only if another copy has
+//! all that it holds: the replacement, or, when space is short, the closed journal.
 
 use anyhow::{Context, anyhow};
 use proto::Position;
@@ -22,7 +22,8 @@ pub(super) struct SetAside {
 }
 
 impl Sources<'_> {
-    /// Sets aside the store of the journal in `earlier`, if it holds anything, and records the replacement.
+    /// Sets aside the store of the journal in `earlier`, if it holds anything, and records the
+    /// replacement.
     pub(super) async fn follow(&self, earlier: Record) -> Result<Option<SetAside>, End> {
         check_continues(&earlier, self.description).map_err(End::CannotContinue)?;
         let place = self.data_directory.place();
@@ -33,17 +34,28 @@ impl Sources<'_> {
         });
         let last = match origin.await {
             Ok(None) => {
-                self.data_directory.discard().with_context(|| format!("cannot delete the store in {place}"))?;
+                self.data_directory
+                    .discard()
+                    .with_context(|| format!("cannot delete the store in {place}"))?;
                 self.record_replacement()?;
                 return Ok(None);
             }
-            Ok(Some(origin)) => (origin.journal == earlier.identity.key && !earlier.is_ahead).then_some(origin.entry),
+            Ok(Some(origin)) => (origin.journal == earlier.identity.key && !earlier.is_ahead)
+                .then_some(origin.entry),
             Err(error) if error.is_damage() => None,
-            Err(error) => return Err(anyhow!(error).context(format!("cannot open the store in {place}")).into()),
+            Err(error) => {
+                return Err(anyhow!(error)
+                    .context(format!("cannot open the store in {place}"))
+                    .into());
+            }
         };
         let kept = self.data_directory.set_aside(&earlier);
         let place = kept.with_context(|| format!("cannot set aside the store in {place}"))?;
-        let old = SetAside { place, record: earlier, last };
+        let old = SetAside {
+            place,
+            record: earlier,
+            last,
+        };
         if !self.replacement_holds(&old) {
             tracing::warn!(
                 place = old.place,
@@ -56,13 +68,22 @@ impl Sources<'_> {
     }
 
     fn record_replacement(&self) -> anyhow::Result<()> {
-        tracing::info!(generation = self.description.generation, "following the replacement of the journal");
-        self.data_directory.keep_record(&Record::of(self.description)).context("cannot write the record")
+        tracing::info!(
+            generation = self.description.generation,
+            "following the replacement of the journal"
+        );
+        self.data_directory
+            .keep_record(&Record::of(self.description))
+            .context("cannot write the record")
     }
 
-    /// Deletes the old store if it is not needed. `needs_room` says that the new store lacks space. Returns whether the
-    /// old store was deleted.
-    pub(super) async fn delete_if_redundant(&self, old: &SetAside, needs_room: bool) -> anyhow::Result<bool> {
+    /// Deletes the old store if it is not needed. `needs_room` says that the new store lacks space.
+    /// Returns whether the old store was deleted.
+    pub(super) async fn delete_if_redundant(
+        &self,
+        old: &SetAside,
+        needs_room: bool,
+    ) -> anyhow::Result<bool> {
         if !self.replacement_holds(old) {
             if !needs_room || !self.closed_journal_holds(old).await {
                 return Ok(false);
@@ -72,18 +93,30 @@ impl Sources<'_> {
                 "deleting the old store to make room: the closed journal holds all of it"
             );
         }
-        self.data_directory.delete_kept(&old.place).with_context(|| format!("cannot delete {}", old.place))?;
+        self.data_directory
+            .delete_kept(&old.place)
+            .with_context(|| format!("cannot delete {}", old.place))?;
         Ok(true)
     }
 
     fn replacement_holds(&self, old: &SetAside) -> bool {
-        let source = self.description.filled_from.as_ref().filter(|source| source.key == old.record.identity.key);
-        source.zip(old.last).is_some_and(|(source, last)| last < source.position)
+        let source = self
+            .description
+            .filled_from
+            .as_ref()
+            .filter(|source| source.key == old.record.identity.key);
+        source
+            .zip(old.last)
+            .is_some_and(|(source, last)| last < source.position)
     }
 
     async fn closed_journal_holds(&self, old: &SetAside) -> bool {
         // `checkpoint` opens any journal of the same nodes by its id.
-        let Ok(closed) = self.journal.read_checkpoint(old.record.id).describe().await else { return false };
-        closed.closed && old.record.is_of(&closed) && old.last.is_some_and(|last| last < closed.tail)
+        let Ok(closed) = self.journal.read_checkpoint(old.record.id).describe().await else {
+            return false;
+        };
+        closed.closed
+            && old.record.is_of(&closed)
+            && old.last.is_some_and(|last| last < closed.tail)
     }
 }

@@ -1,14 +1,14 @@
-//! Loads a checkpoint into a new store: reads its pieces, writes their rows in bulk, and rebuilds the state from them
-//! on the way.
+//! Loads a checkpoint into a new store: reads its pieces, writes their rows in bulk, and rebuilds
+//! the state from them on the way.
 //!
-//! A checkpoint is trusted only if the rebuilt state matches the hashes in the catalogue and in the checkpoint's
-//! manifest. The state hash covers the live data, and the content hash also covers the history. The records (leases,
-//! members and all other state that is not rows) are written last. A store without records counts as empty, so a store
-//! whose load was interrupted is never used.
+//! A checkpoint is trusted only if the rebuilt state matches the hashes in the catalogue and in the
+//! checkpoint's manifest. The state hash covers the live data, and the content hash also covers the
+//! history. The records (leases, members and all other state that is not rows) are written last. A
+//! store without records counts as empty, so a store whose load was interrupted is never used.
 //!
-//! Memory use grows with the index but not with the values, because values are written as they arrive. The runtime's
-//! threads only receive the pieces and read ahead. All other work runs on other threads, so the process passes its
-//! liveness checks however large the state is.
+//! Memory use grows with the index but not with the values, because values are written as they
+//! arrive. The runtime's threads only receive the pieces and read ahead. All other work runs on
+//! other threads, so the process passes its liveness checks however large the state is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use crate::store::{Batch, Origin, Store, StoreError};
 
 /// Bytes of keys and values that are written at once.
 const PART_BYTES: usize = 32 << 20;
-/// Longest wait for the next piece. After a timeout, the adapter tries the journal's other registered checkpoint, which
-/// may be on nodes that do answer.
+/// Longest wait for the next piece. After a timeout, the adapter tries the journal's other
+/// registered checkpoint, which may be on nodes that do answer.
 const PIECE_MAX: Duration = Duration::from_secs(30);
 /// Pause before a stream that broke is opened again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -74,8 +74,9 @@ pub enum Mismatch {
     Differs(Position),
 }
 
-/// Fills `store` from a checkpoint. The store must be empty, and nothing else may use it. `journal` is the hash that
-/// identifies the adapters' journal. `pieces` is the checkpoint's own journal, which holds the checkpoint's pieces.
+/// Fills `store` from a checkpoint. The store must be empty, and nothing else may use it. `journal`
+/// is the hash that identifies the adapters' journal. `pieces` is the checkpoint's own journal,
+/// which holds the checkpoint's pieces.
 pub async fn load(
     pieces: Arc<dyn ReadJournal>,
     checkpoint: Registered,
@@ -84,7 +85,11 @@ pub async fn load(
     drive: Drive,
     loading: &Loading,
 ) -> Result<(Origin, State), CheckpointError> {
-    let mut pieces = Pieces { journal: JournalSource::new(pieces), stream: None, next: Position::NONE.next() };
+    let mut pieces = Pieces {
+        journal: JournalSource::new(pieces),
+        stream: None,
+        next: Position::NONE.next(),
+    };
     let mut filling = NewStore::begin(store, drive)?;
     loop {
         let next = match pieces.next(checkpoint.end).await {
@@ -110,7 +115,10 @@ async fn blocking<T: Send + 'static>(
     drive: Drive,
     work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
 ) -> Result<T, CheckpointError> {
-    drive.run(work).await.unwrap_or(Err(CheckpointError::Interrupted))
+    drive
+        .run(work)
+        .await
+        .unwrap_or(Err(CheckpointError::Interrupted))
 }
 
 /// The pieces of a checkpoint, in order. A stream that breaks is opened again where it broke.
@@ -123,7 +131,9 @@ struct Pieces {
 impl Pieces {
     /// The next pieces below `end`.
     async fn next(&mut self, end: Position) -> Result<Vec<Bytes>, CheckpointError> {
-        timeout(PIECE_MAX, self.read(end)).await.unwrap_or(Err(CheckpointError::Silent))
+        timeout(PIECE_MAX, self.read(end))
+            .await
+            .unwrap_or(Err(CheckpointError::Silent))
     }
 
     async fn read(&mut self, end: Position) -> Result<Vec<Bytes>, CheckpointError> {
@@ -152,7 +162,9 @@ impl Pieces {
                 Some(Err(TailError::Gap { .. })) => break,
                 ended => {
                     if let Some(Err(error)) = ended {
-                        tracing::warn!("reading the checkpoint again from where its stream broke: {error}");
+                        tracing::warn!(
+                            "reading the checkpoint again from where its stream broke: {error}"
+                        );
                     }
                     self.stream = None;
                     sleep(RETRY).await;
@@ -187,13 +199,29 @@ impl NewStore {
         let restore = Restore::new();
         let records = BTreeSet::new();
         let writer = Writer::begin(store, drive)?;
-        Ok(NewStore { decoder, restore, records, writer, part: Vec::new(), bytes: 0, rows: 0 })
+        Ok(NewStore {
+            decoder,
+            restore,
+            records,
+            writer,
+            part: Vec::new(),
+            bytes: 0,
+            rows: 0,
+        })
     }
 
-    /// Decodes the next pieces and adds their contents. Returns the manifest once the checkpoint's last piece is
-    /// decoded.
+    /// Decodes the next pieces and adds their contents. Returns the manifest once the checkpoint's
+    /// last piece is decoded.
     fn take(&mut self, pieces: &[Bytes]) -> Result<Option<Manifest>, CheckpointError> {
-        let NewStore { decoder, restore, records, writer, part, bytes, rows } = self;
+        let NewStore {
+            decoder,
+            restore,
+            records,
+            writer,
+            part,
+            bytes,
+            rows,
+        } = self;
         let mut take = |item| {
             match item {
                 Item::Record(key, record) => {
@@ -228,20 +256,37 @@ impl NewStore {
         checkpoint: Registered,
         manifest: Manifest,
     ) -> Result<(Origin, State), CheckpointError> {
-        let NewStore { restore, records, mut writer, part, .. } = self;
+        let NewStore {
+            restore,
+            records,
+            mut writer,
+            part,
+            ..
+        } = self;
         writer.append(part);
         let state = restore.finish()?;
         let content = ContentHash::of(&state);
         for (what, is_equal) in [
-            ("position", manifest.position == checkpoint.position && manifest.position < state.applied()),
+            (
+                "position",
+                manifest.position == checkpoint.position && manifest.position < state.applied(),
+            ),
             ("state hash", manifest.state_hash == state.hash()),
-            ("content hash", manifest.content_hash == content && checkpoint.hash.0 == content),
+            (
+                "content hash",
+                manifest.content_hash == content && checkpoint.hash.0 == content,
+            ),
         ] {
             if !is_equal {
                 return Err(CheckpointError::Differs(what));
             }
         }
-        let origin = Origin { journal, entry: manifest.position, checksum: manifest.checksum, dispute: None };
+        let origin = Origin {
+            journal,
+            entry: manifest.position,
+            checksum: manifest.checksum,
+            dispute: None,
+        };
         let store = writer.finish()?;
         store.write(&Batch::of_records(records).seal(&state, origin))?;
         store.flush()?;
@@ -249,12 +294,16 @@ impl NewStore {
     }
 }
 
-/// Writes rows on a second thread, while the first thread decodes further rows. After a failed write, the writer
-/// discards all later rows, and reports the error only in `finish`. So the checkpoint is still verified to its end, and
-/// the caller learns whether the checkpoint or the store is at fault.
+/// Writes rows on a second thread, while the first thread decodes further rows. After a failed
+/// write, the writer discards all later rows, and reports the error only in `finish`. So the
+/// checkpoint is still verified to its end, and the caller learns whether the checkpoint or the
+/// store is at fault.
 enum Writer {
     /// `parts` comes first, because dropping it lets the thread end.
-    Thread { parts: SyncSender<Vec<Row>>, thread: WriterThread },
+    Thread {
+        parts: SyncSender<Vec<Row>>,
+        thread: WriterThread,
+    },
     /// Writes on the calling thread, because a simulation has no other threads.
     Here(Result<Store, StoreError>),
 }
@@ -271,12 +320,16 @@ impl Writer {
             Ok(store)
         });
         let thread = thread.map_err(|_| CheckpointError::Interrupted)?;
-        Ok(Writer::Thread { parts, thread: WriterThread(Some(thread)) })
+        Ok(Writer::Thread {
+            parts,
+            thread: WriterThread(Some(thread)),
+        })
     }
 
     fn append(&mut self, part: Vec<Row>) {
         match self {
-            // Sending fails only if the thread has ended after an error. `finish` returns that error.
+            // Sending fails only if the thread has ended after an error. `finish` returns that
+            // error.
             Writer::Thread { parts, .. } => drop(parts.send(part)),
             Writer::Here(written) => {
                 if let Ok(store) = written
@@ -292,15 +345,18 @@ impl Writer {
         match self {
             Writer::Thread { parts, mut thread } => {
                 drop(parts);
-                thread.join().unwrap_or_else(|| Err(StoreError::Engine("writing rows panicked".into())))
+                thread
+                    .join()
+                    .unwrap_or_else(|| Err(StoreError::Engine("writing rows panicked".into())))
             }
             Writer::Here(written) => written,
         }
     }
 }
 
-/// The thread that owns the new store. It is joined on drop, so that the store is closed when a load has failed. The
-/// caller then deletes the store's directory, which fails while a closing store still writes files there.
+/// The thread that owns the new store. It is joined on drop, so that the store is closed when a
+/// load has failed. The caller then deletes the store's directory, which fails while a closing
+/// store still writes files there.
 struct WriterThread(Option<JoinHandle<Result<Store, StoreError>>>);
 
 impl WriterThread {

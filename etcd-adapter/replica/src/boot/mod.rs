@@ -1,6 +1,7 @@
-//! Bootstrap: [`find`]s the journal, and opens a store that holds the adapter's starting state. `begin.rs` chooses that
-//! state. The adapter then applies the entries that the store lacks ([`replay`]), and notices a restored journal
-//! ([`generation`]). It reports its [`progress`] meanwhile.
+//! Bootstrap: [`find`]s the journal, and opens a store that holds the adapter's starting state.
+//! `begin.rs` chooses that state. The adapter then applies the entries that the store lacks
+//! ([`replay`]), and notices a restored journal ([`generation`]). It reports its [`progress`]
+//! meanwhile.
 
 mod begin;
 mod directory;
@@ -34,15 +35,16 @@ pub use directory::{Directory, is_data_directory, read_stopped};
 use etcd_state::mvcc::State;
 pub use find::CannotContinue;
 
-/// Interval at which an adapter looks again for what it waits for: a replacement of its journal, the end of a dispute,
-/// or the entry that raises the revision. A start checks at the same interval that its journal still answers.
+/// Interval at which an adapter looks again for what it waits for: a replacement of its journal,
+/// the end of a dispute, or the entry that raises the revision. A start checks at the same interval
+/// that its journal still answers.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
-/// store's previous user may still hold it.
+/// How many times to retry opening or deleting a store, and the pause between attempts. Retries are
+/// needed because the store's previous user may still hold it.
 const RELEASE_TRIES: u32 = 50;
 const RELEASE_RETRY: Duration = Duration::from_millis(100);
-/// Before [`drop_store`] deletes the store, it asks the journal whether a new store could be filled. It waits this long
-/// for the answer.
+/// Before [`drop_store`] deletes the store, it asks the journal whether a new store could be
+/// filled. It waits this long for the answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// The result of the bootstrap: the adapter's store, and the state that the store holds.
@@ -56,9 +58,9 @@ pub struct Boot {
     pub served_position: Option<ServedPosition>,
 }
 
-/// Checks that the journal is trimmed only up to its checkpoints. Any other journal is unsafe, because its users may
-/// trim it or give it a limit by age or size at any time, and it could then not fill a new store. A journal's policy
-/// never changes, so one check is enough.
+/// Checks that the journal is trimmed only up to its checkpoints. Any other journal is unsafe,
+/// because its users may trim it or give it a limit by age or size at any time, and it could then
+/// not fill a new store. A journal's policy never changes, so one check is enough.
 pub fn check_policy(description: &Description) -> anyhow::Result<()> {
     let name = &description.name;
     if description.policy != TrimPolicy::Checkpointed {
@@ -71,8 +73,8 @@ pub fn check_policy(description: &Description) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens a store with the state to begin with. Uses `env.data_directory` if it is set, and otherwise the configured
-/// data directory.
+/// Opens a store with the state to begin with. Uses `env.data_directory` if it is set, and
+/// otherwise the configured data directory.
 pub async fn boot(
     config: &Config,
     env: &Env,
@@ -84,7 +86,11 @@ pub async fn boot(
     let most = request_bytes_max(description.entry_bytes_max);
     if bytes as u64 > most {
         // The proposer refuses each command that does not fit into an entry.
-        tracing::warn!(bytes, most, "max-request-bytes is more than an entry of the journal can hold");
+        tracing::warn!(
+            bytes,
+            most,
+            "max-request-bytes is more than an entry of the journal can hold"
+        );
     }
     let store_space = match (&config.source, &env.data_directory) {
         (Source::Ephemeral, _) | (_, Some(_)) => None,
@@ -97,9 +103,12 @@ pub async fn boot(
             Some(StoreSpace::begin(&config.data_dir, config.space)?)
         }
     };
-    let served = store_space.as_ref().and_then(|_| served::read(&config.data_dir));
-    let served =
-        served.filter(|(key, _)| *key == journal_key(description)).map_or(Position::NONE, |(_, served)| served);
+    let served = store_space
+        .as_ref()
+        .and_then(|_| served::read(&config.data_dir));
+    let served = served
+        .filter(|(key, _)| *key == journal_key(description))
+        .map_or(Position::NONE, |(_, served)| served);
     let served_position = match store_space {
         None => None,
         Some(_) => Some(
@@ -117,7 +126,13 @@ pub async fn boot(
         store_space: store_space.as_ref(),
     };
     let (store, state) = sources.begin().await?;
-    Ok(Boot { cluster_id: cluster_id(description), store, state, store_space, served_position })
+    Ok(Boot {
+        cluster_id: cluster_id(description),
+        store,
+        state,
+        store_space,
+        served_position,
+    })
 }
 
 static STORES_DROPPED: AtomicU64 = AtomicU64::new(0);
@@ -127,36 +142,47 @@ pub fn stores_dropped() -> u64 {
     STORES_DROPPED.load(Ordering::Relaxed)
 }
 
-/// The cluster id that clients see: the journal's lineage. A restore keeps the lineage, so the cluster id and the
-/// member ids derived from it stay the same.
+/// The cluster id that clients see: the journal's lineage. A restore keeps the lineage, so the
+/// cluster id and the member ids derived from it stay the same.
 pub fn cluster_id(description: &Description) -> u64 {
     // etcd reserves 0 for "no cluster".
     description.lineage.0.max(1)
 }
 
-/// A hash of the journal cluster's id and the journal's id. Adapters, supervisors and stores compare it to check that
-/// they belong to the same journal. A restored journal gets a different key, so adapters reject the stores of the old
-/// journal. Such a store may reflect entries that the restore lost.
+/// A hash of the journal cluster's id and the journal's id. Adapters, supervisors and stores
+/// compare it to check that they belong to the same journal. A restored journal gets a different
+/// key, so adapters reject the stores of the old journal. Such a store may reflect entries that the
+/// restore lost.
 pub fn journal_key(description: &Description) -> u64 {
     description.identity().key
 }
 
-/// Deletes the local store, so that the next start fills another one. First asks the journal whether a new store can be
-/// filled, from a checkpoint or from the first entry. If the journal does not confirm this, returns an error and keeps
-/// the store.
-pub async fn drop_store(config: &Config, env: &Env, journal: &dyn ReadJournal) -> anyhow::Result<()> {
+/// Deletes the local store, so that the next start fills another one. First asks the journal
+/// whether a new store can be filled, from a checkpoint or from the first entry. If the journal
+/// does not confirm this, returns an error and keeps the store.
+pub async fn drop_store(
+    config: &Config,
+    env: &Env,
+    journal: &dyn ReadJournal,
+) -> anyhow::Result<()> {
     check_refills(journal).await?;
     STORES_DROPPED.fetch_add(1, Ordering::Relaxed);
-    delete(&*data_directory(config, env), |data_directory| data_directory.discard()).await
+    delete(&*data_directory(config, env), |data_directory| {
+        data_directory.discard()
+    })
+    .await
 }
 
-/// Empties the data directory of a member that was removed, because kubeadm needs an empty directory to add the machine
-/// again. Keeps everything unless the journal confirms that it can fill a store, because the store might otherwise be
-/// the last copy.
+/// Empties the data directory of a member that was removed, because kubeadm needs an empty
+/// directory to add the machine again. Keeps everything unless the journal confirms that it can
+/// fill a store, because the store might otherwise be the last copy.
 pub async fn leave(config: &Config, env: &Env, journal: &dyn ReadJournal) {
     let left = async {
         check_refills(journal).await?;
-        delete(&*data_directory(config, env), |data_directory| data_directory.clear()).await
+        delete(&*data_directory(config, env), |data_directory| {
+            data_directory.clear()
+        })
+        .await
     };
     if let Err(error) = left.await {
         tracing::warn!("the store of this removed member is kept: {error:#}");
@@ -165,8 +191,13 @@ pub async fn leave(config: &Config, env: &Env, journal: &dyn ReadJournal) {
 
 async fn check_refills(journal: &dyn ReadJournal) -> anyhow::Result<()> {
     let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
-    if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {
-        bail!("the journal has neither its first entry nor a checkpoint: nothing could fill the store anew");
+    if newest
+        .context("the journal did not report its checkpoints and start in time")??
+        .is_none()
+    {
+        bail!(
+            "the journal has neither its first entry nor a checkpoint: nothing could fill the store anew"
+        );
     }
     Ok(())
 }
@@ -179,7 +210,8 @@ async fn delete(
     // Retry, because a flush that is still running writes into the directory.
     while let Err(error) = delete(data_directory) {
         if tries == RELEASE_TRIES {
-            return Err(error).with_context(|| format!("cannot delete the store in {}", data_directory.place()));
+            return Err(error)
+                .with_context(|| format!("cannot delete the store in {}", data_directory.place()));
         }
         tries += 1;
         tokio::time::sleep(RELEASE_RETRY).await;
@@ -187,9 +219,12 @@ async fn delete(
     Ok(())
 }
 
-/// Records the journal that the adapter runs on. Call it before the adapter serves or proposes anything.
+/// Records the journal that the adapter runs on. Call it before the adapter serves or proposes
+/// anything.
 pub fn record(config: &Config, env: &Env, description: &Description) -> anyhow::Result<()> {
-    data_directory(config, env).keep_record(&Record::of(description)).context("cannot write the record")
+    data_directory(config, env)
+        .keep_record(&Record::of(description))
+        .context("cannot write the record")
 }
 
 /// Records that the recorded journal has another history than this adapter has served.
@@ -207,22 +242,33 @@ pub fn record_fork(config: &Config, env: &Env, fork: &Forked) {
 
 /// Whether the adapter with this data directory has recorded a fork.
 pub fn is_forked(data_dir: &std::path::Path) -> bool {
-    Directory::below(data_dir).record().is_ok_and(|record| record.is_some_and(|record| record.fork.is_some()))
+    Directory::below(data_dir)
+        .record()
+        .is_ok_and(|record| record.is_some_and(|record| record.fork.is_some()))
 }
 
-/// Opens the store without a journal. Returns `None` unless it holds a state of the recorded journal.
-pub async fn open_offline(config: &Config, env: &Env) -> anyhow::Result<Option<(Record, Store, State)>> {
+/// Opens the store without a journal. Returns `None` unless it holds a state of the recorded
+/// journal.
+pub async fn open_offline(
+    config: &Config,
+    env: &Env,
+) -> anyhow::Result<Option<(Record, Store, State)>> {
     let data_directory = data_directory(config, env);
-    let Some(record) = data_directory.record()? else { return Ok(None) };
+    let Some(record) = data_directory.record()? else {
+        return Ok(None);
+    };
     let loaded = begin::open(&data_directory, env.drive, |data_directory| {
         let store = data_directory.open()?;
         Ok(store.load()?.map(|(origin, state)| (origin, store, state)))
     });
-    let loaded = loaded.await?.filter(|(origin, ..)| origin.journal == record.identity.key);
+    let loaded = loaded
+        .await?
+        .filter(|(origin, ..)| origin.journal == record.identity.key);
     Ok(loaded.map(|(_, store, state)| (record, store, state)))
 }
 
-/// The identity, which distinguishes this adapter after a restart from a different adapter with the same name.
+/// The identity, which distinguishes this adapter after a restart from a different adapter with the
+/// same name.
 pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
     // The node's directory is locked, and outlasts a store on a tmpfs.
     if let Some(node) = config.node {

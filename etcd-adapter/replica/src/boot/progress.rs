@@ -1,5 +1,6 @@
-//! The progress of an adapter's start: its present step, the rate, and what is left. A start may take long, and no
-//! client is served meanwhile. The log, `/readyz` and `/metrics` all take the progress from here.
+//! The progress of an adapter's start: its present step, the rate, and what is left. A start may
+//! take long, and no client is served meanwhile. The log, `/readyz` and `/metrics` all take the
+//! progress from here.
 
 use std::fmt;
 use std::pin::pin;
@@ -52,13 +53,17 @@ impl Progress {
         *self.0.lock() = step;
     }
 
-    /// Enters `step`, and runs `work` to its end. Meanwhile logs the progress, or draws a progress bar if the log goes
-    /// to a terminal.
+    /// Enters `step`, and runs `work` to its end. Meanwhile logs the progress, or draws a progress
+    /// bar if the log goes to a terminal.
     pub async fn follow<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
         self.enter(step);
         let mut work = pin!(work);
         let mut bar = stderr::terminal().map(ProgressBar);
-        let every = if bar.is_some() { UPDATE_EVERY } else { LOG_EVERY };
+        let every = if bar.is_some() {
+            UPDATE_EVERY
+        } else {
+            LOG_EVERY
+        };
         loop {
             match (timeout(every, &mut work).await, &mut bar) {
                 (Ok(ended), _) => return ended,
@@ -73,22 +78,47 @@ impl Step {
     /// This step as a line of a progress bar.
     fn drawn(&self) -> progress_bar::ProgressLine {
         let (step, done, total, took, unit) = match self {
-            Step::Finding => ("finding the journal and the store", 0, 0, Duration::ZERO, ("", 1)),
+            Step::Finding => (
+                "finding the journal and the store",
+                0,
+                0,
+                Duration::ZERO,
+                ("", 1),
+            ),
             Step::Waiting(_) | Step::Refused(_) | Step::Forked(_) => {
                 ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1))
             }
             Step::CatchingUp => ("waiting for the node", 0, 0, Duration::ZERO, ("", 1)),
             Step::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
-            Step::Loading(it) => ("loading the checkpoint", it.loaded(), it.bytes, it.took(), ("MB", 1_000_000)),
+            Step::Loading(it) => (
+                "loading the checkpoint",
+                it.loaded(),
+                it.bytes,
+                it.took(),
+                ("MB", 1_000_000),
+            ),
             Step::Replaying(it) => {
                 let done = it.applied().0 - it.from.0;
-                ("replaying the journal", done, done + it.left(), it.took(), ("entries", 1))
+                (
+                    "replaying the journal",
+                    done,
+                    done + it.left(),
+                    it.took(),
+                    ("entries", 1),
+                )
             }
         };
-        progress_bar::ProgressLine { step, done, total, took, unit }
+        progress_bar::ProgressLine {
+            step,
+            done,
+            total,
+            took,
+            unit,
+        }
     }
 
-    /// The trouble (the name of a condition, for operators) that an adapter reports while it is in this step.
+    /// The trouble (the name of a condition, for operators) that an adapter reports while it is in
+    /// this step.
     pub fn trouble(&self) -> Trouble {
         match self {
             Step::Waiting(_) => Trouble::NO_JOURNAL,
@@ -110,7 +140,9 @@ impl fmt::Display for Step {
             Step::Reading(place) => write!(f, "reading the store in {place}"),
             Step::Loading(loading) => loading.fmt(f),
             Step::Replaying(replay) => replay.fmt(f),
-            Step::CatchingUp => f.write_str("waiting until this learner's node has caught up through its peer URL"),
+            Step::CatchingUp => {
+                f.write_str("waiting until this learner's node has caught up through its peer URL")
+            }
         }
     }
 }
@@ -129,7 +161,13 @@ pub struct Loading {
 impl Loading {
     /// `position` and `bytes` come from the checkpoint's registration.
     pub fn new(position: Position, bytes: u64) -> Loading {
-        Loading { position, began: Instant::now(), bytes, loaded: AtomicU64::new(0), rows: AtomicU64::new(0) }
+        Loading {
+            position,
+            began: Instant::now(),
+            bytes,
+            loaded: AtomicU64::new(0),
+            rows: AtomicU64::new(0),
+        }
     }
 
     /// Adds `bytes` to the loaded bytes, and sets the total of loaded rows.
@@ -153,12 +191,19 @@ impl Loading {
 
 impl fmt::Display for Loading {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Loading { position, bytes, .. } = self;
+        let Loading {
+            position, bytes, ..
+        } = self;
         let loaded = self.loaded();
         let rows = self.rows();
         let took = self.took().as_secs_f64().max(0.001);
         let mb = |bytes: u64| bytes as f64 / 1e6;
-        write!(f, "loading the checkpoint at {position}: {:.0} of {:.0} MB, {rows} rows", mb(loaded), mb(*bytes))?;
+        write!(
+            f,
+            "loading the checkpoint at {position}: {:.0} of {:.0} MB, {rows} rows",
+            mb(loaded),
+            mb(*bytes)
+        )?;
         write!(f, ", {:.0} MB/s", mb(loaded) / took)?;
         write_left(f, took, loaded, bytes.saturating_sub(loaded))
     }
@@ -181,7 +226,14 @@ impl Replay {
         let metrics = applier.metrics.clone();
         let from = apply_status.lock().applied;
         let before = metrics.entries.get();
-        Replay { from, target, began: Instant::now(), apply_status, metrics, before }
+        Replay {
+            from,
+            target,
+            began: Instant::now(),
+            apply_status,
+            metrics,
+            before,
+        }
     }
 
     pub fn applied(&self) -> Position {
@@ -206,7 +258,8 @@ impl Replay {
         self.began.elapsed()
     }
 
-    /// Whether the replayed state differs from the state that adapters had when they first applied these entries.
+    /// Whether the replayed state differs from the state that adapters had when they first applied
+    /// these entries.
     pub fn is_disputed(&self) -> bool {
         self.apply_status.lock().dispute.is_some()
     }
@@ -226,7 +279,10 @@ impl fmt::Display for Replay {
         let target = self.target;
         let took = self.took().as_secs_f64().max(0.001);
         let rate = self.replayed() as f64 / took;
-        write!(f, "replaying the journal: at {applied} of {target}, {rate:.0} entries/s")?;
+        write!(
+            f,
+            "replaying the journal: at {applied} of {target}, {rate:.0} entries/s"
+        )?;
         write_left(f, took, applied.0 - self.from.0, self.left())
     }
 }
@@ -238,7 +294,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn progress_of_a_load_has_rate_and_remaining_time() {
         let progress = Progress::default();
-        assert_eq!(progress.step().to_string(), "finding the journal and the store");
+        assert_eq!(
+            progress.step().to_string(),
+            "finding the journal and the store"
+        );
         let loading = Arc::new(Loading::new(Position(4711), 900_000_000));
         let work = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -246,7 +305,8 @@ mod tests {
             progress.step().to_string()
         };
         let shown = progress.follow(Step::Loading(loading.clone()), work).await;
-        let expected = "loading the checkpoint at 4711: 300 of 900 MB, 1000 rows, 150 MB/s, about 4 s left";
+        let expected =
+            "loading the checkpoint at 4711: 300 of 900 MB, 1000 rows, 150 MB/s, about 4 s left";
         assert_eq!(shown, expected);
     }
 }

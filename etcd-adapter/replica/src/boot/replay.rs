@@ -1,12 +1,15 @@
-//! Replay: applies the journal from where the store ends up to the tail that the journal had when the adapter started.
-//! No client is served before the end of the replay, which may take long ([`super::progress`]).
+//! Replay: applies the journal from where the store ends up to the tail that the journal had when
+//! the adapter started. No client is served before the end of the replay, which may take long
+//! ([`super::progress`]).
 //!
-//! The result is compared with the journal's history: the hashes that adapters reported when they first applied these
-//! entries ([`history`](crate::divergence::history)). If the result differs, the replay is repeated once,
-//! because a fault in this machine's memory may have caused the difference. If the result still differs, the adapter is
-//! not ready and proposes nothing, because its own status reports would count as votes for a state that may be wrong.
-//! The adapter keeps applying entries. It becomes ready once an operator has accepted the replay, here or on another
-//! adapter, or once it can load a checkpoint from after the position where the states began to differ.
+//! The result is compared with the journal's history: the hashes that adapters reported when they
+//! first applied these entries ([`history`](crate::divergence::history)). If the result differs,
+//! the replay is repeated once, because a fault in this machine's memory may have caused the
+//! difference. If the result still differs, the adapter is not ready and proposes nothing, because
+//! its own status reports would count as votes for a state that may be wrong. The adapter keeps
+//! applying entries. It becomes ready once an operator has accepted the replay, here or on another
+//! adapter, or once it can load a checkpoint from after the position where the states began to
+//! differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +32,8 @@ use crate::process::store_space::StoreSpace;
 use crate::store::Store;
 use etcd_state::mvcc::State;
 
-/// Maximum number of times that a replay restarts because the journal was trimmed past the replay's position.
+/// Maximum number of times that a replay restarts because the journal was trimmed past the replay's
+/// position.
 const GAPS_MAX: u32 = 5;
 /// Interval between two log lines about a disputed replay.
 const DISPUTED_LOG_EVERY: Duration = Duration::from_secs(60);
@@ -42,12 +46,13 @@ pub struct ReplayedReplica {
     pub cluster_id: u64,
     pub store_space: Option<StoreSpace>,
     pub tail: Tail,
-    /// The same journal, for apply to read. In production it is a [`JournalSource`], which passes the entries to
-    /// apply's thread.
+    /// The same journal, for apply to read. In production it is a [`JournalSource`], which passes
+    /// the entries to apply's thread.
     pub entries: Arc<dyn ReadJournal>,
 }
 
-/// Opens the store and applies the entries that it lacks, until the state matches the journal's history.
+/// Opens the store and applies the entries that it lacks, until the state matches the journal's
+/// history.
 pub async fn replay(
     config: &Config,
     env: &Env,
@@ -64,8 +69,13 @@ pub async fn replay(
     let reader: Arc<dyn ReadJournal> = journal.clone();
     let mut gaps = 0;
     loop {
-        let Boot { cluster_id, store, state, store_space, served_position } =
-            boot::boot(config, env, &reader, &description, progress).await?;
+        let Boot {
+            cluster_id,
+            store,
+            state,
+            store_space,
+            served_position,
+        } = boot::boot(config, env, &reader, &description, progress).await?;
         let dispute = store.origin()?.and_then(|origin| origin.dispute);
         let mut applier = Applier::new(state, store, boot::journal_key(&description), env.drive);
         applier.metrics = metrics.clone();
@@ -75,17 +85,34 @@ pub async fn replay(
         applier.store_space = store_space.clone();
         applier.resume(dispute);
         applier.replays = env.replays.clone();
-        // Fetch the list of checkpoints again, because `boot` may have loaded a checkpoint that is newer than
-        // `description`.
-        applier.check_against(&journal.describe().await.unwrap_or_else(|_| description.clone()));
+        // Fetch the list of checkpoints again, because `boot` may have loaded a checkpoint that is
+        // newer than `description`.
+        applier.check_against(
+            &journal
+                .describe()
+                .await
+                .unwrap_or_else(|_| description.clone()),
+        );
         applier.work = env.liveness.work.clone();
         applier.work.rest();
-        match catch_up_until_undisputed(applier, config, env, &journal, &entries, progress, worker).await {
+        match catch_up_until_undisputed(applier, config, env, &journal, &entries, progress, worker)
+            .await
+        {
             Ok(Ok(settled)) => {
                 let generation = description.generation;
                 let clock = &env.wall_clock;
-                let (applier, tail) = enter_generation(generation, clock, settled, &journal, &entries, worker).await?;
-                return Ok(ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, entries });
+                let (applier, tail) =
+                    enter_generation(generation, clock, settled, &journal, &entries, worker)
+                        .await?;
+                return Ok(ReplayedReplica {
+                    journal,
+                    description,
+                    applier,
+                    cluster_id,
+                    store_space,
+                    tail,
+                    entries,
+                });
             }
             Ok(Err(dispute)) => {
                 tracing::error!(trouble = %Trouble::DISAGREES, "replay disputed, replaying once more: {dispute}");
@@ -113,8 +140,8 @@ pub struct Findings {
     pub slowest: (Duration, Position),
 }
 
-/// Applies a journal to its end without serving it. Fails if the result differs from the journal's history, or from a
-/// checkpoint that `history` lists at one of the replayed positions.
+/// Applies a journal to its end without serving it. Fails if the result differs from the journal's
+/// history, or from a checkpoint that `history` lists at one of the replayed positions.
 pub async fn replay_once(
     config: &Config,
     env: &Env,
@@ -125,7 +152,12 @@ pub async fn replay_once(
     let booted = boot::boot(config, env, &journal, &description, &Progress::default()).await;
     let Boot { store, state, .. } = booted.map_err(End::into_error)?;
     let from = state.applied();
-    let mut applier = Applier::new(state, store.clone(), boot::journal_key(&description), env.drive);
+    let mut applier = Applier::new(
+        state,
+        store.clone(),
+        boot::journal_key(&description),
+        env.drive,
+    );
     applier.check_against(history);
     applier.note_hashes(env.hashes.clone());
     applier.observe(env.observer.clone());
@@ -133,22 +165,32 @@ pub async fn replay_once(
     let entries: Arc<dyn ReadJournal> = Arc::new(JournalSource::new(journal));
     let worker = Worker::begin(env.drive, "apply")?;
     let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
-    let applier = Progress::default().follow(step, catch_up(applier, &entries, target, &worker)).await;
+    let applier = Progress::default()
+        .follow(step, catch_up(applier, &entries, target, &worker))
+        .await;
     let applier = applier.map_err(End::into_error)?;
     check_level(&applier)?;
     if let Some(position) = applier.foreign_entry() {
-        bail!("the entry at {position} belongs to another history, because its producer never existed in this one");
+        bail!(
+            "the entry at {position} belongs to another history, because its producer never existed in this one"
+        );
     }
     if let Some(dispute) = applier.dispute() {
         bail!("{dispute}");
     }
-    let findings = Findings { from, to: target, evidence: applier.evidence(), slowest: applier.slowest };
+    let findings = Findings {
+        from,
+        to: target,
+        evidence: applier.evidence(),
+        slowest: applier.slowest,
+    };
     drop(applier);
     let (_, state) = store.load()?.context("the journal holds no state")?;
     Ok((store, state, findings))
 }
 
-/// If the journal was restored, appends and applies the entry that moves the state into the journal's new generation.
+/// If the journal was restored, appends and applies the entry that moves the state into the
+/// journal's new generation.
 async fn enter_generation(
     generation: u64,
     clock: &WallClock,
@@ -158,8 +200,18 @@ async fn enter_generation(
     worker: &Worker,
 ) -> Result<(Applier, Tail), End> {
     while applier.view.with_state(State::generation) < generation {
-        tracing::info!(generation, "the journal was restored: the revision is raised, and clients list anew");
-        if !generation::begin(generation, applier.view.revision(), clock.now_ms(), &**journal).await {
+        tracing::info!(
+            generation,
+            "the journal was restored: the revision is raised, and clients list anew"
+        );
+        if !generation::begin(
+            generation,
+            applier.view.revision(),
+            clock.now_ms(),
+            &**journal,
+        )
+        .await
+        {
             sleep(LOOK_EVERY).await;
         }
         tail = tail_of(&**journal).await;
@@ -169,8 +221,9 @@ async fn enter_generation(
     Ok((applier, tail))
 }
 
-/// Applies the journal up to its tail, and keeps applying new entries while the result is disputed. Returns
-/// `Ok(Err(dispute))` if the caller should drop the store and replay again, because that may lead to a different state.
+/// Applies the journal up to its tail, and keeps applying new entries while the result is disputed.
+/// Returns `Ok(Err(dispute))` if the caller should drop the store and replay again, because that
+/// may lead to a different state.
 async fn catch_up_until_undisputed(
     applier: Applier,
     config: &Config,
@@ -187,23 +240,31 @@ async fn catch_up_until_undisputed(
         tracing::info!(from = %replay.applied(), target = %tail.tail, "replaying the journal");
     }
     let caught_up = catch_up(applier, entries, tail.tail, worker);
-    let mut applier = progress.follow(Step::Replaying(replay.clone()), caught_up).await?;
+    let mut applier = progress
+        .follow(Step::Replaying(replay.clone()), caught_up)
+        .await?;
     check_level(&applier)?;
     if is_behind {
         tracing::info!(entries = replay.replayed(), took = ?replay.took(), "the journal is replayed");
     }
     let mut logged: Option<Instant> = None;
     while let Some(dispute) = applier.dispute() {
-        if config.accept_replay.is_some_and(|position| dispute.contains(position)) {
+        if config
+            .accept_replay
+            .is_some_and(|position| dispute.contains(position))
+        {
             tracing::warn!("disputed replay accepted by --accept-replay: {dispute}");
             applier.resume(None);
             break;
         }
-        // Replay once more, to find out whether a fault in this machine's memory caused the difference. Allow a second
-        // extra replay if the newest checkpoint is at or after `dispute.differs`. That replay skips the disputed
-        // entries, because it starts from the checkpoint, whose state most adapters confirmed.
+        // Replay once more, to find out whether a fault in this machine's memory caused the
+        // difference. Allow a second extra replay if the newest checkpoint is at or after
+        // `dispute.differs`. That replay skips the disputed entries, because it starts from the
+        // checkpoint, whose state most adapters confirmed.
         if let Some(newest) = boot::newest(&**journal).await.ok().flatten()
-            && env.replays.begin(if newest < dispute.differs { 1 } else { 2 })
+            && env
+                .replays
+                .begin(if newest < dispute.differs { 1 } else { 2 })
         {
             return Ok(Err(dispute));
         }
@@ -215,7 +276,8 @@ async fn catch_up_until_undisputed(
             );
             logged = Some(Instant::now());
         }
-        // Keep applying, because other adapters may soon report the same state, which ends the dispute.
+        // Keep applying, because other adapters may soon report the same state, which ends the
+        // dispute.
         sleep(LOOK_EVERY).await;
         tail = tail_of(&**journal).await;
         applier = catch_up(applier, entries, tail.tail, worker).await?;
@@ -232,14 +294,17 @@ async fn catch_up(
     worker: &Worker,
 ) -> Result<Applier, End> {
     let entries = entries.clone();
-    let caught_up = worker.spawn(async move { applier.catch_up(&*entries, target).await.map(|()| applier) });
+    let caught_up =
+        worker.spawn(async move { applier.catch_up(&*entries, target).await.map(|()| applier) });
     caught_up.await.context("apply ended unexpectedly")?
 }
 
 fn check_level(applier: &Applier) -> anyhow::Result<()> {
     match applier.apply_status.lock().stopped_by_level {
         Some(level) => {
-            bail!("the journal has an entry of level {level}, which this program does not know: upgrade this adapter")
+            bail!(
+                "the journal has an entry of level {level}, which this program does not know: upgrade this adapter"
+            )
         }
         None => Ok(()),
     }

@@ -59,8 +59,8 @@ impl DataDirectory for FaultyMemory {
     }
 }
 
-/// A journal that holds `entries` entries, from position 1 on. Each is the `Hello` of an adapter whose name begins with
-/// `name`.
+/// A journal that holds `entries` entries, from position 1 on. Each is the `Hello` of an adapter
+/// whose name begins with `name`.
 async fn journal(name: &str, entries: u64) -> MemoryJournal {
     let journal = MemoryJournal::new("boot");
     append(&journal, name, entries).await;
@@ -73,8 +73,19 @@ async fn append(journal: &MemoryJournal, name: &str, entries: u64) {
         let name = format!("{name}{nonce}");
         let peer_urls = Vec::new();
         let client_urls = Vec::new();
-        let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1, node: None };
-        journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
+        let hello = Hello {
+            name,
+            peer_urls,
+            client_urls,
+            nonce,
+            replaces: Position::NONE,
+            level: 1,
+            node: None,
+        };
+        journal
+            .append(Entry::new(encode(&EntryBody::hello(hello))))
+            .await
+            .unwrap();
     }
 }
 
@@ -88,16 +99,29 @@ async fn begin(
     let drive = Drive::Tasks;
     let served = Position::NONE;
     let store_space = None;
-    Sources { journal: &journal, description, data_directory, drive, progress: &progress, served, store_space }
-        .begin()
-        .await
+    Sources {
+        journal: &journal,
+        description,
+        data_directory,
+        drive,
+        progress: &progress,
+        served,
+        store_space,
+    }
+    .begin()
+    .await
 }
 
 /// Applies all of a journal to the store in a data directory.
 async fn fill(data_directory: Arc<dyn DataDirectory>, journal: &MemoryJournal) -> Store {
     let description = journal.describe().await.unwrap();
     let (store, state) = begin(data_directory, journal, &description).await.unwrap();
-    let mut applier = Applier::new(state, store.clone(), journal_key(&description), Drive::Tasks);
+    let mut applier = Applier::new(
+        state,
+        store.clone(),
+        journal_key(&description),
+        Drive::Tasks,
+    );
     applier.catch_up(journal, description.tail).await.unwrap();
     store
 }
@@ -109,7 +133,10 @@ async fn filled(journal: &MemoryJournal) -> Arc<FaultyMemory> {
 }
 
 /// The position from which a start would apply, or why it fails.
-async fn begins(data_directory: Arc<dyn DataDirectory>, journal: &MemoryJournal) -> Result<u64, String> {
+async fn begins(
+    data_directory: Arc<dyn DataDirectory>,
+    journal: &MemoryJournal,
+) -> Result<u64, String> {
     let description = journal.describe().await.unwrap();
     begin(data_directory, journal, &description)
         .await
@@ -120,7 +147,10 @@ async fn begins(data_directory: Arc<dyn DataDirectory>, journal: &MemoryJournal)
 #[tokio::test]
 async fn a_store_is_reused_if_the_journal_holds_the_next_entry() {
     let data_directory = Arc::new(FaultyMemory::default());
-    fill(data_directory.clone(), &journal("a", 3).await).await.flush().unwrap();
+    fill(data_directory.clone(), &journal("a", 3).await)
+        .await
+        .flush()
+        .unwrap();
     let longer = journal("a", 9).await;
     assert_eq!(begins(data_directory.clone(), &longer).await, Ok(4));
     fill(data_directory.clone(), &longer).await;
@@ -140,8 +170,8 @@ async fn a_damaged_store_is_filled_anew() {
     assert_eq!(begins(damaged, &journal_now).await, Ok(1));
 }
 
-/// A start that fails must keep the store, because the store may be the last copy of the data, or the adapter may have
-/// been given the wrong journal.
+/// A start that fails must keep the store, because the store may be the last copy of the data, or
+/// the adapter may have been given the wrong journal.
 #[tokio::test(start_paused = true)]
 async fn a_store_ahead_of_its_journal_is_never_deleted() {
     let trimmed = journal("a", 9).await;
@@ -150,21 +180,52 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
     let nothing = || None::<StoreError>;
     let unread = || Some(StoreError::Engine("too many open files".into()));
     for (filled_from, trouble, started_on, expected_error) in [
-        (journal("a", 3).await, nothing(), &trimmed, "the journal begins at 6 and has no checkpoint"),
+        (
+            journal("a", 3).await,
+            nothing(),
+            &trimmed,
+            "the journal begins at 6 and has no checkpoint",
+        ),
         (journal("a", 3).await, nothing(), &trimmed, RESTORE),
-        (journal("b", 7).await, nothing(), &trimmed, "its entry at 7 differs"),
-        (journal("a", 10).await, nothing(), &whole, "has applied up to 11, and the journal ends at 10"),
-        (journal("a", 3).await, unread(), &whole, "too many open files"),
+        (
+            journal("b", 7).await,
+            nothing(),
+            &trimmed,
+            "its entry at 7 differs",
+        ),
+        (
+            journal("a", 10).await,
+            nothing(),
+            &whole,
+            "has applied up to 11, and the journal ends at 10",
+        ),
+        (
+            journal("a", 3).await,
+            unread(),
+            &whole,
+            "too many open files",
+        ),
     ] {
         let data_directory = filled(&filled_from).await;
         *data_directory.trouble.lock() = trouble;
-        let refused = begins(data_directory.clone(), started_on).await.unwrap_err();
+        let refused = begins(data_directory.clone(), started_on)
+            .await
+            .unwrap_err();
         assert!(refused.contains(expected_error), "{refused}");
         let kept = data_directory.open().unwrap().load().unwrap();
-        assert_eq!(kept.unwrap().1.applied(), filled_from.check_tail().await.unwrap().tail, "{expected_error}");
+        assert_eq!(
+            kept.unwrap().1.applied(),
+            filled_from.check_tail().await.unwrap().tail,
+            "{expected_error}"
+        );
     }
-    let refused = begins(Arc::new(FaultyMemory::default()), &trimmed).await.unwrap_err();
-    assert!(refused.contains("nothing could fill the store in memory"), "{refused}");
+    let refused = begins(Arc::new(FaultyMemory::default()), &trimmed)
+        .await
+        .unwrap_err();
+    assert!(
+        refused.contains("nothing could fill the store in memory"),
+        "{refused}"
+    );
 }
 
 /// The process was killed while it deleted the store.
@@ -173,7 +234,10 @@ async fn a_half_deleted_store_counts_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let data_directory = || Directory::below(dir.path());
     let journal = journal("a", 9).await;
-    fill(Arc::new(data_directory()), &journal).await.flush().unwrap();
+    fill(Arc::new(data_directory()), &journal)
+        .await
+        .flush()
+        .unwrap();
     assert_eq!(begins(Arc::new(data_directory()), &journal).await, Ok(10));
     // Deleting a store removes this file first.
     std::fs::remove_file(dir.path().join("store/CURRENT")).unwrap();
@@ -181,7 +245,11 @@ async fn a_half_deleted_store_counts_as_empty() {
 }
 
 /// Appends more entries and registers a checkpoint after them. Returns the next position.
-async fn append_and_register(journal: &MemoryJournal, checkpoints: &mut Checkpoints, name: &str) -> u64 {
+async fn append_and_register(
+    journal: &MemoryJournal,
+    checkpoints: &mut Checkpoints,
+    name: &str,
+) -> u64 {
     append(journal, name, 3).await;
     checkpoints.register().await.0 + 1
 }
@@ -202,7 +270,10 @@ async fn without_a_usable_store_the_newest_checkpoint_is_loaded() {
         let store = fill(data_directory.clone(), &journal).await;
         let tail = journal.check_tail().await.unwrap().tail;
         checkpoints.applier.catch_up(&journal, tail).await.unwrap();
-        assert_eq!(store.load().unwrap().unwrap().1.hash(), checkpoints.applier.apply_status.lock().hash);
+        assert_eq!(
+            store.load().unwrap().unwrap().1.hash(),
+            checkpoints.applier.apply_status.lock().hash
+        );
     }
 }
 
@@ -219,11 +290,20 @@ async fn a_damaged_checkpoint_leads_to_the_older_one() {
         pieces[0] = piece.into();
     };
     checkpoints.register_changed(flip).await;
-    assert_eq!(begins(Arc::new(FaultyMemory::default()), &journal).await, Ok(older));
+    assert_eq!(
+        begins(Arc::new(FaultyMemory::default()), &journal).await,
+        Ok(older)
+    );
 
     let whole = self::journal("a", 3).await;
-    Checkpoints::of(&whole).await.register_changed(|pieces| drop(pieces.remove(0))).await;
-    assert_eq!(begins(Arc::new(FaultyMemory::default()), &whole).await, Ok(1));
+    Checkpoints::of(&whole)
+        .await
+        .register_changed(|pieces| drop(pieces.remove(0)))
+        .await;
+    assert_eq!(
+        begins(Arc::new(FaultyMemory::default()), &whole).await,
+        Ok(1)
+    );
 }
 
 /// Changes the rows of a checkpoint, or its manifest.
@@ -241,24 +321,38 @@ fn rewrite(pieces: &mut Vec<bytes::Bytes>, change: Change) {
         }
         Ok::<_, Unreadable>(())
     };
-    let mut manifest = pieces.iter().find_map(|piece| decoder.piece(piece, &mut take).unwrap()).unwrap();
+    let mut manifest = pieces
+        .iter()
+        .find_map(|piece| decoder.piece(piece, &mut take).unwrap())
+        .unwrap();
     change(&mut rows, &mut manifest);
     rows.iter().for_each(|row| encoder.row(row).unwrap());
     *pieces = encoder.finish(manifest).unwrap();
 }
 
-/// These checkpoints can be read to their end, so only the loader's comparison of the hashes refuses them.
+/// These checkpoints can be read to their end, so only the loader's comparison of the hashes
+/// refuses them.
 #[tokio::test]
 async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
-    // Omits the overwritten version, which the state hash does not cover, and adjusts the manifest to the remaining
-    // rows. So only the registered content hash reveals the change.
+    // Omits the overwritten version, which the state hash does not cover, and adjusts the manifest
+    // to the remaining rows. So only the registered content hash reveals the change.
     let omit_past_row: Change = |rows, manifest| {
-        manifest.content_hash = manifest.content_hash.wrapping_sub(ContentHash::of_row(&rows.remove(0)));
+        manifest.content_hash = manifest
+            .content_hash
+            .wrapping_sub(ContentHash::of_row(&rows.remove(0)));
     };
     let cases: [(&str, Change, bool); 4] = [
         ("no change", |_, _| (), true),
-        ("the manifest's state hash", |_, manifest| manifest.state_hash ^= 1, false),
-        ("the manifest's content hash", |_, manifest| manifest.content_hash ^= 1, false),
+        (
+            "the manifest's state hash",
+            |_, manifest| manifest.state_hash ^= 1,
+            false,
+        ),
+        (
+            "the manifest's content hash",
+            |_, manifest| manifest.content_hash ^= 1,
+            false,
+        ),
         ("a past row", omit_past_row, false),
     ];
     for (what, change, is_loaded) in cases {
@@ -266,14 +360,30 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
         let mut checkpoints = Checkpoints::of(&journal).await;
         let older = checkpoints.register().await;
         for seq in 1..=2 {
-            let commands = vec![Command::Put(Put { key: "k".into(), ..Put::default() })];
+            let commands = vec![Command::Put(Put {
+                key: "k".into(),
+                ..Put::default()
+            })];
             let callers = Vec::new();
-            let body = EntryBody { producer: Position(1), seq, level: 1, status_report: None, commands, callers };
+            let body = EntryBody {
+                producer: Position(1),
+                seq,
+                level: 1,
+                status_report: None,
+                commands,
+                callers,
+            };
             journal.append(Entry::new(encode(&body))).await.unwrap();
         }
-        let newer = checkpoints.register_changed(|pieces| rewrite(pieces, change)).await;
+        let newer = checkpoints
+            .register_changed(|pieces| rewrite(pieces, change))
+            .await;
         let expected = if is_loaded { newer } else { older };
-        assert_eq!(begins(Arc::new(FaultyMemory::default()), &journal).await, Ok(expected.0 + 1), "{what}");
+        assert_eq!(
+            begins(Arc::new(FaultyMemory::default()), &journal).await,
+            Ok(expected.0 + 1),
+            "{what}"
+        );
     }
 }
 
@@ -290,13 +400,19 @@ async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
         // Blocking is safe here, because the in-memory journal answers at once.
         futures::executor::block_on(async {
             append_and_register(&running, &mut checkpoints, "c").await;
-            newest.send(append_and_register(&running, &mut checkpoints, "d").await).unwrap();
+            newest
+                .send(append_and_register(&running, &mut checkpoints, "d").await)
+                .unwrap();
         });
     }));
-    assert_eq!(begins(data_directory, &journal).await, Ok(found.recv().unwrap()));
+    assert_eq!(
+        begins(data_directory, &journal).await,
+        Ok(found.recv().unwrap())
+    );
 }
 
-/// A data directory on disk that simulates, at one step, the death of the process or a full file system.
+/// A data directory on disk that simulates, at one step, the death of the process or a full file
+/// system.
 struct Failing {
     directory: Directory,
     /// Runs once, after a new store was opened.
@@ -339,23 +455,39 @@ impl DataDirectory for Failing {
 async fn a_crash_while_a_store_is_replaced_keeps_the_new_one() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    fill(Arc::new(Directory::below(dir.path())), &journal).await.flush().unwrap();
+    fill(Arc::new(Directory::below(dir.path())), &journal)
+        .await
+        .flush()
+        .unwrap();
     let mut checkpoints = Checkpoints::of(&journal).await;
     append_and_register(&journal, &mut checkpoints, "b").await;
     let loaded = append_and_register(&journal, &mut checkpoints, "c").await;
-    let dying = Failing { directory: Directory::below(dir.path()), on_new: Event::default(), dies: true };
+    let dying = Failing {
+        directory: Directory::below(dir.path()),
+        on_new: Event::default(),
+        dies: true,
+    };
     begins(Arc::new(dying), &journal).await.unwrap_err();
     append_and_register(&journal, &mut checkpoints, "d").await;
-    assert_eq!(begins(Arc::new(Directory::below(dir.path())), &journal).await, Ok(loaded));
+    assert_eq!(
+        begins(Arc::new(Directory::below(dir.path())), &journal).await,
+        Ok(loaded)
+    );
 }
 
 #[tokio::test]
 async fn a_crash_while_a_store_is_filled_keeps_the_old_one() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    fill(Arc::new(Directory::below(dir.path())), &journal).await.flush().unwrap();
+    fill(Arc::new(Directory::below(dir.path())), &journal)
+        .await
+        .flush()
+        .unwrap();
     drop(Directory::below(dir.path()).open_new().unwrap());
-    assert_eq!(begins(Arc::new(Directory::below(dir.path())), &journal).await, Ok(4));
+    assert_eq!(
+        begins(Arc::new(Directory::below(dir.path())), &journal).await,
+        Ok(4)
+    );
     assert!(!dir.path().join("store.new").exists());
 }
 
@@ -373,13 +505,17 @@ async fn a_start_waits_until_the_previous_user_closes_the_store() {
     assert_eq!(begun, Ok(1));
 }
 
-/// A checkpoint is normally loaded beside the old store. If both do not fit, the old store must be deleted. Otherwise
-/// an adapter whose store takes more than half of the tmpfs would never start again.
+/// A checkpoint is normally loaded beside the old store. If both do not fit, the old store must be
+/// deleted. Otherwise an adapter whose store takes more than half of the tmpfs would never start
+/// again.
 #[tokio::test]
 async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    fill(Arc::new(Directory::below(dir.path())), &journal).await.flush().unwrap();
+    fill(Arc::new(Directory::below(dir.path())), &journal)
+        .await
+        .flush()
+        .unwrap();
     let mut checkpoints = Checkpoints::of(&journal).await;
     append_and_register(&journal, &mut checkpoints, "b").await;
     let newest = append_and_register(&journal, &mut checkpoints, "c").await;
@@ -387,15 +523,17 @@ async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let full = Failing {
         directory: Directory::below(dir.path()),
         // Simulate a full disk: with its directory removed, the new store cannot write its files.
-        on_new: Mutex::new(Some(Box::new(move || std::fs::remove_dir_all(new).unwrap()))),
+        on_new: Mutex::new(Some(Box::new(move || {
+            std::fs::remove_dir_all(new).unwrap()
+        }))),
         dies: false,
     };
     assert_eq!(begins(Arc::new(full), &journal).await, Ok(newest));
 }
 
-/// The process was killed while it loaded a checkpoint, after the old store had been deleted for lack of space. The
-/// rows of that load must be deleted, because they would block every later load on a file system that has space for
-/// only one store.
+/// The process was killed while it loaded a checkpoint, after the old store had been deleted for
+/// lack of space. The rows of that load must be deleted, because they would block every later load
+/// on a file system that has space for only one store.
 #[tokio::test]
 async fn the_rows_of_an_interrupted_load_are_deleted_before_the_next() {
     let dir = tempfile::tempdir().unwrap();
@@ -418,6 +556,13 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
     let free = journal("a", 1).await.describe().await.unwrap();
     assert_eq!(free.policy, TrimPolicy::Free);
     let refused = check_policy(&free).unwrap_err().to_string();
-    assert!(refused.contains("`journal create boot --policy checkpointed`"), "{refused}");
-    check_policy(&Description { policy: TrimPolicy::Checkpointed, ..free }).unwrap();
+    assert!(
+        refused.contains("`journal create boot --policy checkpointed`"),
+        "{refused}"
+    );
+    check_policy(&Description {
+        policy: TrimPolicy::Checkpointed,
+        ..free
+    })
+    .unwrap();
 }

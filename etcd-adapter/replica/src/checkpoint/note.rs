@@ -1,4 +1,5 @@
-//! The notes that adapters write into the journal about checkpoints. They do not change the replicated state.
+//! The notes that adapters write into the journal about checkpoints. They do not change the
+//! replicated state.
 
 use proto::{JournalId, Position};
 
@@ -12,9 +13,9 @@ const CONTENT: u8 = 65;
 pub enum Note {
     /// The checkpoint holds the state after the entry with this note.
     Marker { checkpoint: JournalId },
-    /// The adapter's content hash after the marker at this position. The note names the marker by its position, because
-    /// the checkpoint's id would be ambiguous: a checkpoint's marker may be written twice, and the two markers would
-    /// stand for different states.
+    /// The adapter's content hash after the marker at this position. The note names the marker by
+    /// its position, because the checkpoint's id would be ambiguous: a checkpoint's marker may be
+    /// written twice, and the two markers would stand for different states.
     Content { marker: Position, hash: u128 },
 }
 
@@ -32,19 +33,30 @@ impl Note {
                 CONTENT
             }
         };
-        Command::Note { tag, body: body.into() }
+        Command::Note {
+            tag,
+            body: body.into(),
+        }
     }
 
-    /// The note in a command. `None` if it is another command, or a note that this program does not know.
+    /// The note in a command. `None` if it is another command, or a note that this program does not
+    /// know.
     pub fn read(command: &Command) -> Option<Note> {
-        let Command::Note { tag, body } = command else { return None };
+        let Command::Note { tag, body } = command else {
+            return None;
+        };
         // Ignore bytes after the known fields, because later versions may add fields.
         let mut reader = FieldReader::new(body.clone());
         let note = match *tag {
-            MARKER => reader.uint().map(|id| Note::Marker { checkpoint: JournalId(id) }),
+            MARKER => reader.uint().map(|id| Note::Marker {
+                checkpoint: JournalId(id),
+            }),
             CONTENT => reader.uint().and_then(|marker| {
                 let hash = reader.u128()?;
-                Ok(Note::Content { marker: Position(marker), hash })
+                Ok(Note::Content {
+                    marker: Position(marker),
+                    hash,
+                })
             }),
             _ => Err(Malformed::Unknown("note")),
         };
@@ -59,15 +71,37 @@ mod tests {
     #[test]
     fn a_note_reads_back_as_it_was_written_and_ignores_what_follows() {
         for note in [
-            Note::Marker { checkpoint: JournalId(300) },
-            Note::Content { marker: Position(u64::MAX), hash: u128::MAX - 1 },
+            Note::Marker {
+                checkpoint: JournalId(300),
+            },
+            Note::Content {
+                marker: Position(u64::MAX),
+                hash: u128::MAX - 1,
+            },
         ] {
-            let Command::Note { tag, body } = note.command() else { panic!("{note:?}") };
-            let longer = Command::Note { tag, body: [&body[..], b"more"].concat().into() };
-            assert_eq!([Note::read(&note.command()), Note::read(&longer)], [Some(note); 2]);
-            let shorter = Command::Note { tag, body: body.slice(..1) };
+            let Command::Note { tag, body } = note.command() else {
+                panic!("{note:?}")
+            };
+            let longer = Command::Note {
+                tag,
+                body: [&body[..], b"more"].concat().into(),
+            };
+            assert_eq!(
+                [Note::read(&note.command()), Note::read(&longer)],
+                [Some(note); 2]
+            );
+            let shorter = Command::Note {
+                tag,
+                body: body.slice(..1),
+            };
             assert_eq!(Note::read(&shorter), None);
         }
-        assert_eq!(Note::read(&Command::Note { tag: 99, body: "x".into() }), None);
+        assert_eq!(
+            Note::read(&Command::Note {
+                tag: 99,
+                body: "x".into()
+            }),
+            None
+        );
     }
 }

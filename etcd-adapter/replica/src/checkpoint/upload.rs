@@ -1,16 +1,17 @@
 //! Writes the pieces of a checkpoint into its journal, and reads them back.
 //!
-//! An upload must not slow down clients. So the threads that serve clients do none of the reading and compressing.
-//! After each step of that work, the task rests as long as the step took, so a checkpoint uses at most half of one
-//! core. This is a rate limit without any setting. A lower one has its price, too: the journal grows until the
-//! checkpoint is registered, and the snapshot keeps compacted rows in the store.
+//! An upload must not slow down clients. So the threads that serve clients do none of the reading
+//! and compressing. After each step of that work, the task rests as long as the step took, so a
+//! checkpoint uses at most half of one core. This is a rate limit without any setting. A lower one
+//! has its price, too: the journal grows until the checkpoint is registered, and the snapshot keeps
+//! compacted rows in the store.
 //!
-//! Pieces are pipelined, so the distance to the nodes does not limit the rate. If the nodes' disks cannot keep up, the
-//! pipeline fills. The task then waits for all answers, and rests after that wait as it does after a step of work. So
-//! slow disks keep time for clients.
+//! Pieces are pipelined, so the distance to the nodes does not limit the rate. If the nodes' disks
+//! cannot keep up, the pipeline fills. The task then waits for all answers, and rests after that
+//! wait as it does after a step of work. So slow disks keep time for clients.
 //!
-//! The [`CheckpointWriter`] puts each piece into the journal once, in order, also across an election. If it fails, the
-//! checkpoint is never registered.
+//! The [`CheckpointWriter`] puts each piece into the journal once, in order, also across an
+//! election. If it fails, the checkpoint is never registered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +30,11 @@ use crate::store::read_records;
 use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
 use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
-/// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a long time, so this
-/// limit is far below that time.
+/// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a
+/// long time, so this limit is far below that time.
 const REST_MAX: Duration = Duration::from_secs(10);
-/// Bytes of unanswered pieces at which the pipeline is full. That is enough for 40 MB/s if an append takes 50 ms. More
-/// would lengthen the wait of a client's write behind the pieces.
+/// Bytes of unanswered pieces at which the pipeline is full. That is enough for 40 MB/s if an
+/// append takes 50 ms. More would lengthen the wait of a client's write behind the pieces.
 const IN_FLIGHT_BYTES_MAX: u64 = 2 << 20;
 /// Longest wait for the next part of a checkpoint that is read back.
 const READ_BACK_MAX: Duration = Duration::from_secs(30);
@@ -44,24 +45,27 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 pub struct SnapshotPieces {
     snapshot: Snapshot,
     encoder: Encoder,
-    /// The manifest, which describes the checkpoint and is written at its end. Its content hash is the sum of the
-    /// hashes of the rows that are encoded so far.
+    /// The manifest, which describes the checkpoint and is written at its end. Its content hash is
+    /// the sum of the hashes of the rows that are encoded so far.
     pub manifest: Manifest,
 }
 
 impl SnapshotPieces {
-    /// Reads, checks and encodes the records (all state other than rows). Blocks for as long as that takes.
+    /// Reads, checks and encodes the records (all state other than rows). Blocks for as long as
+    /// that takes.
     pub fn open(snapshot: Snapshot, piece_bytes_max: usize) -> Result<SnapshotPieces, GivenUp> {
         let (origin, records) = read_records(snapshot.records()?).map_err(Closed::from)?;
         let mut encoder = Encoder::with_pieces_of(piece_bytes_max)?;
         let mut restore = Restore::new();
         for (key, record) in records {
             encoder.record(key, &record)?;
-            restore.record(key, record).map_err(|why| Closed::Store(why.into()))?;
+            restore
+                .record(key, record)
+                .map_err(|why| Closed::Store(why.into()))?;
         }
-        // Check the stored records against the hash that the state in memory had. The content hash would not reveal a
-        // damaged record, because it covers only the rows. One such record would make an adapter refuse to load the
-        // checkpoint.
+        // Check the stored records against the hash that the state in memory had. The content hash
+        // would not reveal a damaged record, because it covers only the rows. One such record would
+        // make an adapter refuse to load the checkpoint.
         let found = restore.without_rows().records_hash();
         let expected = snapshot.records_hash;
         if found != expected {
@@ -75,15 +79,19 @@ impl SnapshotPieces {
             state_hash: snapshot.hash,
             ..Manifest::default()
         };
-        Ok(SnapshotPieces { snapshot, encoder, manifest })
+        Ok(SnapshotPieces {
+            snapshot,
+            encoder,
+            manifest,
+        })
     }
 
     pub fn rows(&self) -> usize {
         self.snapshot.versions()
     }
 
-    /// Encodes the next rows, and returns the pieces that they complete, which may be none. Returns `None` after the
-    /// last row. Blocks.
+    /// Encodes the next rows, and returns the pieces that they complete, which may be none. Returns
+    /// `None` after the last row. Blocks.
     fn next(&mut self) -> Result<Option<Vec<Bytes>>, GivenUp> {
         let rows = self.snapshot.rows()?;
         if rows.is_empty() {
@@ -91,9 +99,13 @@ impl SnapshotPieces {
         }
         let mut pieces = Vec::new();
         for row in &rows {
-            // Hash the bytes that were read from the store, instead of taking the hash from the index in memory. A
-            // damaged row is then noticed before the checkpoint is registered, and not only when an adapter loads it.
-            self.manifest.content_hash = self.manifest.content_hash.wrapping_add(ContentHash::of_row(row));
+            // Hash the bytes that were read from the store, instead of taking the hash from the
+            // index in memory. A damaged row is then noticed before the checkpoint is registered,
+            // and not only when an adapter loads it.
+            self.manifest.content_hash = self
+                .manifest
+                .content_hash
+                .wrapping_add(ContentHash::of_row(row));
             self.encoder.row(row)?;
             pieces.extend(std::iter::from_fn(|| self.encoder.piece()));
         }
@@ -119,7 +131,16 @@ impl Upload {
     pub fn new(journal: Arc<dyn Journal>, drive: Drive, progress: Arc<Mutex<Progress>>) -> Upload {
         let writer = CheckpointWriter::new(journal.clone());
         let logged = Instant::now();
-        Upload { journal, drive, progress, writer, bytes: 0, end: Position::NONE, rested: Duration::ZERO, logged }
+        Upload {
+            journal,
+            drive,
+            progress,
+            writer,
+            bytes: 0,
+            end: Position::NONE,
+            rested: Duration::ZERO,
+            logged,
+        }
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
@@ -137,7 +158,9 @@ impl Upload {
             self.send(pieces).await?;
             self.rest_after(took).await;
         }
-        let SnapshotPieces { encoder, manifest, .. } = source;
+        let SnapshotPieces {
+            encoder, manifest, ..
+        } = source;
         self.send(encoder.finish(manifest)?).await?;
         self.drain().await?;
         self.end = self.writer.finish().await?;
@@ -186,9 +209,16 @@ impl Upload {
     pub async fn read_back(&mut self, content_hash: u128) -> Result<(), GivenUp> {
         let start = self.journal.check_tail().await?.start;
         let mut tail = self.journal.tail(start).await?;
-        let mut reading = PieceReader { decoder: Decoder::new()?, content_hash: 0 };
+        let mut reading = PieceReader {
+            decoder: Decoder::new()?,
+            content_hash: 0,
+        };
         loop {
-            let run = timeout(READ_BACK_MAX, tail.next()).await.ok().flatten().ok_or(GivenUp::Silent)??;
+            let run = timeout(READ_BACK_MAX, tail.next())
+                .await
+                .ok()
+                .flatten()
+                .ok_or(GivenUp::Silent)??;
             let began = Instant::now();
             let next = self.drive.run(move || {
                 let manifest = reading.read(&run.entries);
@@ -198,7 +228,11 @@ impl Upload {
             (reading, manifest) = next.await.ok_or(Closed::Stopped)?;
             if let Some(manifest) = manifest? {
                 let is_right = [manifest.content_hash, reading.content_hash] == [content_hash; 2];
-                return if is_right { Ok(()) } else { Err(GivenUp::Different) };
+                return if is_right {
+                    Ok(())
+                } else {
+                    Err(GivenUp::Different)
+                };
             }
             self.rest_after(began.elapsed()).await;
         }
@@ -213,7 +247,10 @@ struct PieceReader {
 impl PieceReader {
     /// Reads some pieces. Returns the manifest if it has reached the end of the checkpoint. Blocks.
     fn read(&mut self, pieces: &[TailEntry]) -> Result<Option<Manifest>, Unreadable> {
-        let PieceReader { decoder, content_hash } = self;
+        let PieceReader {
+            decoder,
+            content_hash,
+        } = self;
         for piece in pieces {
             let manifest = decoder.piece(&piece.payload, &mut |item| {
                 if let Item::Row(row) = item {
@@ -246,15 +283,25 @@ mod tests {
     fn no_checkpoint_is_made_of_a_damaged_record() {
         let with_lease = |ttl: i64| {
             let auth = State::new(1).auth().clone();
-            let imported =
-                Imported { revision: 1, compact_revision: -1, leases: vec![(7, ttl)], alarms: Vec::new(), auth };
+            let imported = Imported {
+                revision: 1,
+                compact_revision: -1,
+                leases: vec![(7, ttl)],
+                alarms: Vec::new(),
+                auth,
+            };
             Restore::import(imported).finish().unwrap()
         };
         let store = Store::memory(Arc::new(Memory::new()));
         let view = View::new(Arc::new(RwLock::new(with_lease(60))), store.clone());
         let open_after_write = |written: &State| {
             let records = Batch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
-            let origin = Origin { journal: 1, entry: Position(1), checksum: 0, dispute: None };
+            let origin = Origin {
+                journal: 1,
+                entry: Position(1),
+                checksum: 0,
+                dispute: None,
+            };
             store.write(&records.seal(written, origin)).unwrap();
             let snapshots = Snapshots::default();
             let checkpoint = JournalId(1);
@@ -264,6 +311,9 @@ mod tests {
         };
         assert!(open_after_write(&with_lease(60)).is_ok());
         let refused = open_after_write(&with_lease(61));
-        assert!(matches!(refused, Err(GivenUp::Snapshot(Closed::Store(_)))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(GivenUp::Snapshot(Closed::Store(_)))),
+            "{refused:?}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Which content hashes the adapters reported for the last markers, and whether a checkpoint may be registered.
+//! Which content hashes the adapters reported for the last markers, and whether a checkpoint may be
+//! registered.
 //!
 //! This module does no I/O. Apply passes in the reports in the order of the journal.
 
@@ -6,8 +7,9 @@ use std::collections::BTreeMap;
 
 use proto::Position;
 
-/// Number of markers that are remembered. One would be too few, because an abandoned attempt may write its marker late.
-/// That marker would then displace the marker of the attempt that is under way.
+/// Number of markers that are remembered. One would be too few, because an abandoned attempt may
+/// write its marker late. That marker would then displace the marker of the attempt that is under
+/// way.
 const MARKERS_MAX: usize = 4;
 
 /// The reported content hashes by marker.
@@ -19,13 +21,17 @@ pub struct Votes(BTreeMap<Position, Reports>);
 struct Reports {
     /// The hashes, by the producer that reported each.
     reported: BTreeMap<Position, u128>,
-    /// Hashes that an adapter reported under an earlier producer. The key is the adapter's current producer.
+    /// Hashes that an adapter reported under an earlier producer. The key is the adapter's current
+    /// producer.
     inherited: BTreeMap<Position, u128>,
 }
 
 impl Reports {
     fn of(&self, producer: Position) -> Option<u128> {
-        self.reported.get(&producer).or_else(|| self.inherited.get(&producer)).copied()
+        self.reported
+            .get(&producer)
+            .or_else(|| self.inherited.get(&producer))
+            .copied()
     }
 }
 
@@ -43,8 +49,8 @@ pub enum Verdict {
 }
 
 impl Votes {
-    /// Begins to collect reports for the marker at this position. Reports about any position that is not a remembered
-    /// marker are ignored.
+    /// Begins to collect reports for the marker at this position. Reports about any position that
+    /// is not a remembered marker are ignored.
     pub fn begin(&mut self, marker: Position) {
         self.0.entry(marker).or_default();
         while self.0.len() > MARKERS_MAX {
@@ -52,10 +58,10 @@ impl Votes {
         }
     }
 
-    /// Records the report of a producer. `own` is this adapter's producer. Returns the comparisons that this report
-    /// makes possible, as pairs: the other producer, and whether its hash equals this adapter's hash. A comparison
-    /// needs both hashes. So this adapter's report is compared with all earlier reports, and each later report is
-    /// compared when it arrives.
+    /// Records the report of a producer. `own` is this adapter's producer. Returns the comparisons
+    /// that this report makes possible, as pairs: the other producer, and whether its hash equals
+    /// this adapter's hash. A comparison needs both hashes. So this adapter's report is compared
+    /// with all earlier reports, and each later report is compared when it arrives.
     pub fn on_report(
         &mut self,
         marker: Position,
@@ -63,19 +69,28 @@ impl Votes {
         hash: u128,
         own: Option<Position>,
     ) -> Vec<(Position, bool)> {
-        let Some(reports) = self.0.get_mut(&marker) else { return Vec::new() };
+        let Some(reports) = self.0.get_mut(&marker) else {
+            return Vec::new();
+        };
         if reports.reported.insert(producer, hash) == Some(hash) {
             return Vec::new();
         }
-        let Some((own, own_hash)) = own.and_then(|own| Some((own, reports.of(own)?))) else { return Vec::new() };
+        let Some((own, own_hash)) = own.and_then(|own| Some((own, reports.of(own)?))) else {
+            return Vec::new();
+        };
         let is_compared = |other: Position| other != own && (producer == own || other == producer);
-        let others = reports.reported.iter().filter(|(other, _)| is_compared(**other));
-        others.map(|(other, hash)| (*other, *hash == own_hash)).collect()
+        let others = reports
+            .reported
+            .iter()
+            .filter(|(other, _)| is_compared(**other));
+        others
+            .map(|(other, hash)| (*other, *hash == own_hash))
+            .collect()
     }
 
-    /// A `Hello` has replaced a producer. The reports of the old producer count for the new one. Otherwise no
-    /// checkpoint could be confirmed while the journal is out of space, because each adapter whose writes are refused
-    /// then begins a new producer every second.
+    /// A `Hello` has replaced a producer. The reports of the old producer count for the new one.
+    /// Otherwise no checkpoint could be confirmed while the journal is out of space, because each
+    /// adapter whose writes are refused then begins a new producer every second.
     pub fn replace_producer(&mut self, replaced: Position, next: Position) {
         for reports in self.0.values_mut() {
             let hash = reports.of(replaced);
@@ -86,16 +101,24 @@ impl Votes {
 
     /// `own` is this adapter's producer, and `live` lists all producers that are live now.
     pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> Verdict {
-        let Some(reports) = self.0.get(&marker) else { return Verdict::Open };
-        // Look for a difference in all reports, including those of ended producers. An adapter whose hash is in the
-        // minority ends its producer in order to replay the journal, but its report must still block the checkpoint.
+        let Some(reports) = self.0.get(&marker) else {
+            return Verdict::Open;
+        };
+        // Look for a difference in all reports, including those of ended producers. An adapter
+        // whose hash is in the minority ends its producer in order to replay the journal, but its
+        // report must still block the checkpoint.
         let mut hashes = reports.reported.values();
         let first = hashes.next();
         if hashes.any(|other| Some(other) != first) {
             return Verdict::Disputed;
         }
-        let Some(hash) = reports.of(own) else { return Verdict::Open };
-        let confirm = live.iter().filter(|producer| reports.of(**producer).is_some()).count();
+        let Some(hash) = reports.of(own) else {
+            return Verdict::Open;
+        };
+        let confirm = live
+            .iter()
+            .filter(|producer| reports.of(**producer).is_some())
+            .count();
         match live {
             [only] if *only == own => Verdict::Alone(hash),
             _ if 2 * confirm > live.len() => Verdict::Confirmed(hash),
@@ -142,16 +165,27 @@ mod tests {
             (&[(B, 7), (C, 8)], &[OWN, B, C], Verdict::Disputed),
         ];
         for (reports, live, verdict) in cases {
-            assert_eq!(votes(reports).verdict(MARKER, OWN, live), *verdict, "{reports:?} of {live:?}");
+            assert_eq!(
+                votes(reports).verdict(MARKER, OWN, live),
+                *verdict,
+                "{reports:?} of {live:?}"
+            );
         }
     }
 
     #[test]
     fn each_other_adapter_is_compared_once_both_have_reported() {
         let mut votes = votes(&[(B, 7), (C, 8)]);
-        assert_eq!(votes.on_report(MARKER, OWN, 7, Some(OWN)), [(B, true), (C, false)]);
+        assert_eq!(
+            votes.on_report(MARKER, OWN, 7, Some(OWN)),
+            [(B, true), (C, false)]
+        );
         assert_eq!(votes.on_report(MARKER, D, 7, Some(OWN)), [(D, true)]);
-        assert_eq!(votes.on_report(MARKER, D, 7, Some(OWN)), [], "a repeated report is ignored");
+        assert_eq!(
+            votes.on_report(MARKER, D, 7, Some(OWN)),
+            [],
+            "a repeated report is ignored"
+        );
         assert_eq!(votes.on_report(MARKER, B, 9, None), []);
     }
 
@@ -165,9 +199,9 @@ mod tests {
         assert_eq!(votes.verdict(MARKER, C, &[C, D, E]), Verdict::Disputed);
     }
 
-    /// A differing report counts only against the producer that sent it (`B`), because that adapter may have rebuilt
-    /// its store since. If the report counted against the adapter's new producer (`D`), the disagreement would remain,
-    /// and would prevent all later checkpoints.
+    /// A differing report counts only against the producer that sent it (`B`), because that adapter
+    /// may have rebuilt its store since. If the report counted against the adapter's new producer
+    /// (`D`), the disagreement would remain, and would prevent all later checkpoints.
     #[test]
     fn no_producer_is_compared_by_the_report_of_an_earlier_one() {
         let mut votes = votes(&[(B, 7)]);
@@ -180,6 +214,9 @@ mod tests {
         let mut votes = votes(&[(OWN, 7)]);
         votes.on_report(Position(u64::MAX), OWN, 7, None);
         (101..=104).for_each(|marker| votes.begin(Position(marker)));
-        assert_eq!(votes.0.keys().map(|marker| marker.0).collect::<Vec<_>>(), [101, 102, 103, 104]);
+        assert_eq!(
+            votes.0.keys().map(|marker| marker.0).collect::<Vec<_>>(),
+            [101, 102, 103, 104]
+        );
     }
 }

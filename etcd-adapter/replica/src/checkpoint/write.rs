@@ -1,8 +1,8 @@
-//! The task that makes checkpoints: it checks whether one is due, writes it, waits for its confirmation, and registers
-//! it.
+//! The task that makes checkpoints: it checks whether one is due, writes it, waits for its
+//! confirmation, and registers it.
 //!
-//! Only an unreadable store stops the adapter. After any other error the task gives up the attempt, and tries again
-//! later.
+//! Only an unreadable store stops the adapter. After any other error the task gives up the attempt,
+//! and tries again later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +26,10 @@ use crate::view::{ReadError, View};
 use etcd_state::checkpoint::Manifest;
 use etcd_state::mvcc::State;
 
-/// Time within which the adapters must report their content hashes. It is longer than the silence after which an
-/// adapter is declared gone, so that a dead adapter no longer counts as live when the time is up. It is shorter than
-/// the time after which another adapter replaces an unfinished checkpoint.
+/// Time within which the adapters must report their content hashes. It is longer than the silence
+/// after which an adapter is declared gone, so that a dead adapter no longer counts as live when
+/// the time is up. It is shorter than the time after which another adapter replaces an unfinished
+/// checkpoint.
 const REPORTS_MAX: Duration = Duration::from_secs(45);
 const REPORTS_EVERY: Duration = Duration::from_millis(100);
 /// How long to keep retrying a registration that gets no answer.
@@ -37,14 +38,14 @@ const REGISTER_MAX: Duration = Duration::from_secs(50);
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for reading the manifest of the newest checkpoint. The next check tries again.
 const MANIFEST_MAX: Duration = Duration::from_secs(10);
-/// Extra bytes in [`bytes_max`]. They cover the records of members and producers, and the writes that are applied
-/// between the estimate and the checkpoint's marker.
+/// Extra bytes in [`bytes_max`]. They cover the records of members and producers, and the writes
+/// that are applied between the estimate and the checkpoint's marker.
 const MARGIN_BYTES: u64 = 16 << 20;
 
-/// The most bytes that a checkpoint of this state can have. The estimate starts from the state's logical size, because
-/// a row takes fewer bytes in a checkpoint than it adds to that size. Users, roles and logins are added separately,
-/// because the logical size leaves them out. Another 1/64 is added, because compression can enlarge data, though by
-/// less than 1 %.
+/// The most bytes that a checkpoint of this state can have. The estimate starts from the state's
+/// logical size, because a row takes fewer bytes in a checkpoint than it adds to that size. Users,
+/// roles and logins are added separately, because the logical size leaves them out. Another 1/64 is
+/// added, because compression can enlarge data, though by less than 1 %.
 pub fn bytes_max(state: &State) -> u64 {
     let bytes = plain_bytes(state);
     bytes + bytes / 64 + MARGIN_BYTES
@@ -64,8 +65,8 @@ pub struct Writer {
     /// The content hashes that apply has received.
     pub votes: Arc<Mutex<Votes>>,
     pub progress: Arc<Mutex<Progress>>,
-    /// Whether the store has enough free disk space. A checkpoint needs extra space, because its snapshot keeps the
-    /// store from dropping old rows.
+    /// Whether the store has enough free disk space. A checkpoint needs extra space, because its
+    /// snapshot keeps the store from dropping old rows.
     pub has_space: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns false if another adapter is known to have a different state.
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,
@@ -106,7 +107,8 @@ impl Writer {
             schedule.failed(id, began.elapsed(), Instant::now());
             tracing::info!(%id, "checkpoint given up, another one follows: {why}");
             if let GivenUp::Snapshot(Closed::Store(error)) = why {
-                // Mark the store as broken. This ends the process, as every error of the store does.
+                // Mark the store as broken. This ends the process, as every error of the store
+                // does.
                 let _ = self.view.record_failure::<()>(Err(ReadError::Store(error)));
             }
         }
@@ -118,40 +120,68 @@ impl Writer {
         let mut since = SinceCheckpoint::of(&description, self.wall_clock.now_ms());
         let is_full = self.proposer.is_out_of_space();
         if is_full {
-            since.next_bytes = timeout(MANIFEST_MAX, self.next_bytes(&description)).await.ok().flatten();
+            since.next_bytes = timeout(MANIFEST_MAX, self.next_bytes(&description))
+                .await
+                .ok()
+                .flatten();
         }
         if !schedule.is_due(&since, is_full, Instant::now()) {
             return Ok(None);
         }
-        let unfinished = description.checkpoints.iter().find(|it| it.registered.is_none());
+        let unfinished = description
+            .checkpoints
+            .iter()
+            .find(|it| it.registered.is_none());
         // A checkpoint with a `bytes_max` of 0 has no writer, so it may be replaced at once.
         if let Some(id) = unfinished.filter(|it| it.bytes_max > 0).map(|it| it.id) {
-            let tail = self.journal.read_checkpoint(id).check_tail().await.ok().map(|it| it.tail);
+            let tail = self
+                .journal
+                .read_checkpoint(id)
+                .check_tail()
+                .await
+                .ok()
+                .map(|it| it.tail);
             if !schedule.is_abandoned(id, tail, Instant::now()) {
                 return Ok(None);
             }
         }
         let is_fit = self.proposer.producer().is_some() && (self.has_space)() && (self.agrees)();
         let state_bytes = self.view.with_state(plain_bytes);
-        let is_ready = schedule.is_ready(Instant::now()) || (is_full && schedule.has_shrunk(state_bytes));
+        let is_ready =
+            schedule.is_ready(Instant::now()) || (is_full && schedule.has_shrunk(state_bytes));
         if !is_ready || !is_fit || self.progress.lock().is_held {
             return Ok(None);
         }
         schedule.begins(state_bytes);
-        match self.journal.begin_checkpoint(unfinished.map(|it| it.id), self.view.with_state(bytes_max)).await {
+        match self
+            .journal
+            .begin_checkpoint(unfinished.map(|it| it.id), self.view.with_state(bytes_max))
+            .await
+        {
             // Another adapter was faster.
             Err(Error::Refused(refusal)) if refusal.reason == Reason::ChangeUnderWay => Ok(None),
             begun => begun.map(Some),
         }
     }
 
-    /// Estimates the size of a checkpoint of the present state, assuming that it compresses as well as the newest
-    /// checkpoint did. Without a checkpoint, it assumes no compression. `None` if the manifest cannot be read.
+    /// Estimates the size of a checkpoint of the present state, assuming that it compresses as well
+    /// as the newest checkpoint did. Without a checkpoint, it assumes no compression. `None` if the
+    /// manifest cannot be read.
     async fn next_bytes(&self, journal: &Description) -> Option<u64> {
-        let Some((id, newest)) = journal.checkpoints.iter().rev().find_map(|it| Some((it.id, it.registered?))) else {
+        let Some((id, newest)) = journal
+            .checkpoints
+            .iter()
+            .rev()
+            .find_map(|it| Some((it.id, it.registered?)))
+        else {
             return Some(self.view.with_state(plain_bytes));
         };
-        let mut runs = self.journal.read_checkpoint(id).tail(Position(newest.end.0.checked_sub(1)?)).await.ok()?;
+        let mut runs = self
+            .journal
+            .read_checkpoint(id)
+            .tail(Position(newest.end.0.checked_sub(1)?))
+            .await
+            .ok()?;
         let last_piece = loop {
             if let Some(piece) = runs.next().await?.ok()?.entries.into_iter().next() {
                 break piece;
@@ -167,38 +197,63 @@ impl Writer {
         let began = Instant::now();
         let opening = self.snapshots.open_after_marker(id);
         let marker = Note::Marker { checkpoint: id }.command();
-        self.proposer.propose_here(marker).await.map_err(GivenUp::Marker)?;
+        self.proposer
+            .propose_here(marker)
+            .await
+            .map_err(GivenUp::Marker)?;
         let snapshot = opening.await?;
         let piece_bytes_max = self.piece_bytes_max;
-        let source = self.drive.run(move || SnapshotPieces::open(snapshot, piece_bytes_max));
+        let source = self
+            .drive
+            .run(move || SnapshotPieces::open(snapshot, piece_bytes_max));
         let source = source.await.ok_or(Closed::Stopped)??;
         let position = source.manifest.position;
         tracing::info!(%id, %position, rows = source.rows(), "checkpoint begun");
-        let mut upload = Upload::new(self.journal.checkpoint(id), self.drive, self.progress.clone());
-        // Upload the pieces while waiting for the adapters' content hashes. An error in either ends both, so the upload
-        // stops as soon as two adapters differ.
+        let mut upload = Upload::new(
+            self.journal.checkpoint(id),
+            self.drive,
+            self.progress.clone(),
+        );
+        // Upload the pieces while waiting for the adapters' content hashes. An error in either ends
+        // both, so the upload stops as soon as two adapters differ.
         let (verdict, hash) = tokio::try_join!(self.confirmed(position), upload.write(source))?;
         match verdict {
             Verdict::Confirmed(expected) | Verdict::Alone(expected) if hash != expected => {
-                let why = format!("the rows up to position {position} do not have the expected content hash");
+                let why = format!(
+                    "the rows up to position {position} do not have the expected content hash"
+                );
                 return Err(Closed::Store(StoreError::Damaged(why)).into());
             }
             Verdict::Alone(_) => upload.read_back(hash).await?,
             _ => {}
         }
-        // Check again, because a differing hash may have been reported after the majority confirmed the content.
+        // Check again, because a differing hash may have been reported after the majority confirmed
+        // the content.
         if self.verdict(position) == Verdict::Disputed {
             return Err(GivenUp::Disputed);
         }
-        // Also require equal state hashes, because content hashes do not cover leases, users and members. If adapters
-        // differ in those, this adapter may be the wrong one. An adapter that then rebuilds its store would load the
-        // wrong state from this checkpoint.
+        // Also require equal state hashes, because content hashes do not cover leases, users and
+        // members. If adapters differ in those, this adapter may be the wrong one. An adapter that
+        // then rebuilds its store would load the wrong state from this checkpoint.
         if !(self.agrees)() {
             return Err(GivenUp::Disagrees);
         }
-        let Upload { bytes, end, rested, .. } = upload;
+        let Upload {
+            bytes, end, rested, ..
+        } = upload;
         let hash = journal_client::ContentHash(hash);
-        self.register(id, Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 }).await?;
+        self.register(
+            id,
+            Registered {
+                position,
+                end,
+                bytes,
+                hash,
+                registered_ms: 0,
+                tail_bytes: 0,
+            },
+        )
+        .await?;
         let seconds = began.elapsed().as_secs_f64();
         let rest = rested.as_secs_f64();
         let mb_per_second = bytes as f64 / 1e6 / seconds.max(0.001);
@@ -207,12 +262,17 @@ impl Writer {
     }
 
     fn verdict(&self, marker: Position) -> Verdict {
-        let Some(own) = self.proposer.producer() else { return Verdict::Open };
-        let live: Vec<Position> = self.view.with_state(|state| state.producers().keys().copied().collect());
+        let Some(own) = self.proposer.producer() else {
+            return Verdict::Open;
+        };
+        let live: Vec<Position> = self
+            .view
+            .with_state(|state| state.producers().keys().copied().collect());
         self.votes.lock().verdict(marker, own, &live)
     }
 
-    /// Waits until the adapters have confirmed the content, or until this adapter turns out to be the only live one.
+    /// Waits until the adapters have confirmed the content, or until this adapter turns out to be
+    /// the only live one.
     async fn confirmed(&self, marker: Position) -> Result<Verdict, GivenUp> {
         let began = Instant::now();
         loop {
@@ -225,11 +285,14 @@ impl Writer {
         }
     }
 
-    /// Registers the checkpoint. A call without an answer is repeated, which is safe because registering is idempotent.
+    /// Registers the checkpoint. A call without an answer is repeated, which is safe because
+    /// registering is idempotent.
     async fn register(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
         let began = Instant::now();
         loop {
-            let Err(error) = self.journal.finish_checkpoint(id, checkpoint).await else { return Ok(()) };
+            let Err(error) = self.journal.finish_checkpoint(id, checkpoint).await else {
+                return Ok(());
+            };
             let is_transient = match &error {
                 Error::Unavailable(_) | Error::Unconfirmed(_) => true,
                 Error::Refused(refusal) => refusal.reason.is_transient(),
@@ -250,13 +313,25 @@ mod tests {
 
     use super::*;
 
-    /// `bytes_max` must cover users and roles, because the nodes refuse pieces beyond that size. No checkpoint could be
-    /// finished then, so the journal would never be trimmed, and would fill the nodes' disks.
+    /// `bytes_max` must cover users and roles, because the nodes refuse pieces beyond that size. No
+    /// checkpoint could be finished then, so the journal would never be trimmed, and would fill the
+    /// nodes' disks.
     #[test]
     fn a_checkpoint_may_be_as_long_as_its_users_and_roles() {
         let users: [(String, User); 0] = [];
-        let auth = Auth::new(false, 1, users, [("r".repeat(2 * MARGIN_BYTES as usize), Role::new(Vec::new()))]);
-        let imported = Imported { revision: 1, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth };
+        let auth = Auth::new(
+            false,
+            1,
+            users,
+            [("r".repeat(2 * MARGIN_BYTES as usize), Role::new(Vec::new()))],
+        );
+        let imported = Imported {
+            revision: 1,
+            compact_revision: -1,
+            leases: Vec::new(),
+            alarms: Vec::new(),
+            auth,
+        };
         let state = Restore::import(imported).finish().unwrap();
         let record = state.record(MetaKey::Auth).unwrap();
         assert!(bytes_max(&state) > record.len() as u64);

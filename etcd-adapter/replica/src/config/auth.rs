@@ -35,11 +35,18 @@ pub enum Tokens {
 }
 
 pub fn build(g: &mut GivenValues) -> Auth {
-    let seconds: Option<u32> = g.get("auth-token-ttl", values::number).filter(|seconds| *seconds > 0);
-    let simple = Tokens::Simple { ttl: seconds.map_or(TTL, |seconds| Duration::from_secs(seconds.into())) };
+    let seconds: Option<u32> = g
+        .get("auth-token-ttl", values::number)
+        .filter(|seconds| *seconds > 0);
+    let simple = Tokens::Simple {
+        ttl: seconds.map_or(TTL, |seconds| Duration::from_secs(seconds.into())),
+    };
     Auth {
         tokens: g.get("auth-token", tokens).flatten().unwrap_or(simple),
-        bcrypt_cost: g.get("bcrypt-cost", values::number).filter(|cost| (4..=31).contains(cost)).unwrap_or(BCRYPT_COST),
+        bcrypt_cost: g
+            .get("bcrypt-cost", values::number)
+            .filter(|cost| (4..=31).contains(cost))
+            .unwrap_or(BCRYPT_COST),
         by_certificate: g.get("client-cert-auth", values::boolean).unwrap_or(false),
     }
 }
@@ -54,17 +61,27 @@ fn tokens(text: &str) -> Result<Option<Tokens>, String> {
     }
     let pairs = options.split(',').filter(|pair| !pair.is_empty());
     let mut options: BTreeMap<&str, &str> = pairs
-        .map(|pair| pair.split_once('=').ok_or(format!("`{pair}` is not NAME=VALUE")))
+        .map(|pair| {
+            pair.split_once('=')
+                .ok_or(format!("`{pair}` is not NAME=VALUE"))
+        })
         .collect::<Result<_, _>>()?;
     let mut file = |name| options.remove(name).map(PathBuf::from);
     let public_key = file("pub-key");
     let private_key = file("priv-key");
     let method = options.remove("sign-method").unwrap_or_default().to_owned();
-    let ttl = options.remove("ttl").map_or(Ok(JWT_TTL), values::duration)?;
+    let ttl = options
+        .remove("ttl")
+        .map_or(Ok(JWT_TTL), values::duration)?;
     if let Some(name) = options.keys().next() {
         return Err(format!("there is no option `{name}`"));
     }
-    Ok(Some(Tokens::Signed(Arc::new(Jwt::load(Options { method, public_key, private_key, ttl })?))))
+    Ok(Some(Tokens::Signed(Arc::new(Jwt::load(Options {
+        method,
+        public_key,
+        private_key,
+        ttl,
+    })?))))
 }
 
 #[cfg(test)]
@@ -74,7 +91,9 @@ mod tests {
 
     fn load(flag: &str) -> Result<Auth, String> {
         let config = Config::load(["etcd-adapter", "--ephemeral", flag], BTreeMap::new());
-        config.map(|config| config.auth).map_err(|error| error.to_string())
+        config
+            .map(|config| config.auth)
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -83,19 +102,41 @@ mod tests {
             Tokens::Simple { ttl } => ttl.as_secs(),
             Tokens::Signed(_) => 0,
         };
-        assert_eq!([ttl("--auth-token=simple"), ttl("--auth-token-ttl=7"), ttl("--auth-token-ttl=0")], [300, 7, 300]);
+        assert_eq!(
+            [
+                ttl("--auth-token=simple"),
+                ttl("--auth-token-ttl=7"),
+                ttl("--auth-token-ttl=0")
+            ],
+            [300, 7, 300]
+        );
         assert_eq!(load("--bcrypt-cost=5").unwrap().bcrypt_cost, 5);
-        assert_eq!(load("--bcrypt-cost=32").unwrap().bcrypt_cost, 10, "as etcd does");
+        assert_eq!(
+            load("--bcrypt-cost=32").unwrap().bcrypt_cost,
+            10,
+            "as etcd does"
+        );
 
         let dir = tempfile::tempdir().unwrap();
         let secret = dir.path().join("secret");
         std::fs::write(&secret, "secret").unwrap();
-        let signed = |more: &str| format!("--auth-token=jwt,sign-method=HS256,priv-key={}{more}", secret.display());
-        assert!(matches!(load(&signed(",ttl=1m")).unwrap().tokens, Tokens::Signed(_)));
+        let signed = |more: &str| {
+            format!(
+                "--auth-token=jwt,sign-method=HS256,priv-key={}{more}",
+                secret.display()
+            )
+        };
+        assert!(matches!(
+            load(&signed(",ttl=1m")).unwrap().tokens,
+            Tokens::Signed(_)
+        ));
         for (flag, expected) in [
             ("--auth-token=other", "write simple, or jwt"),
             ("--auth-token=jwt", "sign-method is one of"),
-            ("--auth-token=jwt,sign-method", "`sign-method` is not NAME=VALUE"),
+            (
+                "--auth-token=jwt,sign-method",
+                "`sign-method` is not NAME=VALUE",
+            ),
             ("--auth-token=jwt,sign-method=HS256", "priv-key"),
             (&signed(",kid=1"), "there is no option `kid`"),
         ] {

@@ -6,8 +6,8 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use super::{Journal, LoadError, journal_flags};
 
-/// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because some subcommands do
-/// not always need a journal.
+/// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because
+/// some subcommands do not always need a journal.
 pub struct JournalFlags(ArgMatches);
 
 impl JournalFlags {

@@ -1,4 +1,5 @@
-//! `--config-file`: etcd's configuration file, in YAML or JSON. This module translates it into flags.
+//! `--config-file`: etcd's configuration file, in YAML or JSON. This module translates it into
+//! flags.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +7,10 @@ use yaml_rust2::parser::{Event, EventReceiver, Parser};
 use yaml_rust2::scanner::TScalarStyle;
 use yaml_rust2::{ScanError, Yaml};
 
-/// The nested blocks of etcd's file. A setting in a block stands for the flag with the same name plus a prefix:
-/// `cert-file` in `peer-transport-security` is `peer-cert-file`. Each tuple has the block's name, the prefix for most
-/// settings, and the prefix for `allowed-cn` and `allowed-hostname`.
+/// The nested blocks of etcd's file. A setting in a block stands for the flag with the same name
+/// plus a prefix: `cert-file` in `peer-transport-security` is `peer-cert-file`. Each tuple has the
+/// block's name, the prefix for most settings, and the prefix for `allowed-cn` and
+/// `allowed-hostname`.
 const BLOCKS: [(&str, &str, &str); 3] = [
     ("client-transport-security", "", "client-cert-"),
     ("peer-transport-security", "peer-", "peer-cert-"),
@@ -24,8 +26,8 @@ const DURATIONS: [&str; 5] = [
     "watch-progress-notify-interval",
 ];
 
-/// Reads YAML as etcd does, which `YamlLoader` does not: `yes`, `off` and the like are booleans (YAML 1.1), and a
-/// repeated key has its last value. Only the first document counts.
+/// Reads YAML as etcd does, which `YamlLoader` does not: `yes`, `off` and the like are booleans
+/// (YAML 1.1), and a repeated key has its last value. Only the first document counts.
 pub fn load(text: &str) -> Result<Yaml, ScanError> {
     let mut loader = Loader::default();
     Parser::new_from_str(text).load(&mut loader, false)?;
@@ -53,11 +55,15 @@ impl EventReceiver for Loader {
                 if event == Event::SequenceEnd {
                     (Yaml::Array(items.collect()), anchor)
                 } else {
-                    (Yaml::Hash(std::iter::from_fn(|| items.next().zip(items.next())).collect()), anchor)
+                    (
+                        Yaml::Hash(std::iter::from_fn(|| items.next().zip(items.next())).collect()),
+                        anchor,
+                    )
                 }
             }
             Event::Scalar(text, style, anchor, tag) => {
-                let is_text = style != TScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
+                let is_text =
+                    style != TScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
                 let node = match text.as_str() {
                     _ if is_text => Yaml::String(text),
                     "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Yaml::Boolean(true),
@@ -66,7 +72,10 @@ impl EventReceiver for Loader {
                 };
                 (node, anchor)
             }
-            Event::Alias(anchor) => (self.anchors.get(&anchor).cloned().unwrap_or(Yaml::BadValue), 0),
+            Event::Alias(anchor) => (
+                self.anchors.get(&anchor).cloned().unwrap_or(Yaml::BadValue),
+                0,
+            ),
             _ => return,
         };
         if anchor > 0 {
@@ -85,21 +94,36 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
     let mut set = |flag: String, value: &Yaml| match value_of(&flag, value) {
         _ if value.is_null() => {}
         None => problems.push(problem(&format_args!("`{flag}` takes no nested settings"))),
-        Some(_) if settings.contains_key(&flag) => problems.push(problem(&format_args!("`{flag}` is set twice"))),
+        Some(_) if settings.contains_key(&flag) => {
+            problems.push(problem(&format_args!("`{flag}` is set twice")))
+        }
         Some(value) => drop(settings.insert(flag, value)),
     };
-    for (name, value) in entries(&top).ok_or_else(|| vec![problem(&"write one `name: value` for each setting")])? {
-        match (BLOCKS.iter().find(|(block, ..)| *block == name), entries(value)) {
+    for (name, value) in
+        entries(&top).ok_or_else(|| vec![problem(&"write one `name: value` for each setting")])?
+    {
+        match (
+            BLOCKS.iter().find(|(block, ..)| *block == name),
+            entries(value),
+        ) {
             (Some((_, prefix, allowed_prefix)), Some(nested)) => {
                 for (name, value) in nested {
-                    let prefix = if name.starts_with("allowed-") { allowed_prefix } else { prefix };
+                    let prefix = if name.starts_with("allowed-") {
+                        allowed_prefix
+                    } else {
+                        prefix
+                    };
                     set(format!("{prefix}{name}"), value);
                 }
             }
             _ => set(name, value),
         }
     }
-    if problems.is_empty() { Ok(settings) } else { Err(problems) }
+    if problems.is_empty() {
+        Ok(settings)
+    } else {
+        Err(problems)
+    }
 }
 
 /// The names and values of a block, which may be empty. `None` if this is not a block.
@@ -107,17 +131,24 @@ fn entries(block: &Yaml) -> Option<Vec<(String, &Yaml)>> {
     if block.is_null() {
         return Some(Vec::new());
     }
-    block.as_hash()?.iter().map(|(name, value)| Some((scalar(name)?, value))).collect()
+    block
+        .as_hash()?
+        .iter()
+        .map(|(name, value)| Some((scalar(name)?, value)))
+        .collect()
 }
 
 /// A value as its flag takes it, with commas between the items of a list.
 fn value_of(flag: &str, value: &Yaml) -> Option<String> {
     let items: Option<Vec<String>> = match value {
         Yaml::Array(items) => items.iter().map(scalar).collect(),
-        Yaml::Hash(_) if flag == "feature-gates" => {
-            entries(value)?.into_iter().map(|(gate, on)| Some(format!("{gate}={}", scalar(on)?))).collect()
-        }
-        Yaml::Integer(nanoseconds) if DURATIONS.contains(&flag.trim_start_matches("experimental-")) => {
+        Yaml::Hash(_) if flag == "feature-gates" => entries(value)?
+            .into_iter()
+            .map(|(gate, on)| Some(format!("{gate}={}", scalar(on)?)))
+            .collect(),
+        Yaml::Integer(nanoseconds)
+            if DURATIONS.contains(&flag.trim_start_matches("experimental-")) =>
+        {
             return Some(format!("{}ns", (*nanoseconds).max(0)));
         }
         _ => return scalar(value),
@@ -172,7 +203,10 @@ mod tests {
             pair("client-cert-allowed-hostname", "c"),
             pair("client-cert-auth", "true"),
             pair("host-whitelist", "a,b"),
-            pair("listen-client-urls", "http://localhost:2379,http://localhost:4001"),
+            pair(
+                "listen-client-urls",
+                "http://localhost:2379,http://localhost:4001",
+            ),
             pair("log-outputs", "stderr,a#b"),
             pair("name", "default"),
             pair("peer-cert-allowed-hostname", "p1,p2"),
@@ -185,7 +219,11 @@ mod tests {
 
     #[test]
     fn generated_files_are_read() {
-        let expected = [pair("cert-file", "c"), pair("feature-gates", "A=true"), pair("name", "a b")];
+        let expected = [
+            pair("cert-file", "c"),
+            pair("feature-gates", "A=true"),
+            pair("name", "a b"),
+        ];
         for text in [
             r#"{"name": "a b", "client-transport-security": {"cert-file": "c"}, "feature-gates": {"A": true}}"#,
             "name: >-\n  a\n  b\npeer-transport-security: {}\ncert-file: \"\\x63\"\nfeature-gates: A=true\n",
@@ -198,8 +236,12 @@ mod tests {
     #[test]
     fn booleans_and_repeated_keys_are_read_as_by_etcd() {
         let text = "name: a\nauto-tls: yes\npre-vote: off\nname: &name 'no'\ndata-dir: *name\n---\nname: b\n";
-        let expected =
-            [pair("auto-tls", "true"), pair("data-dir", "no"), pair("name", "no"), pair("pre-vote", "false")];
+        let expected = [
+            pair("auto-tls", "true"),
+            pair("data-dir", "no"),
+            pair("name", "no"),
+            pair("pre-vote", "false"),
+        ];
         assert_eq!(settings(text), expected);
     }
 
@@ -209,7 +251,10 @@ mod tests {
             ("name", "write one `name: value`"),
             ("- a", "write one `name: value`"),
             ("a: 1\nname: 'a", "line 2"),
-            ("cert-file: a\nclient-transport-security:\n  cert-file: b", "`cert-file` is set twice"),
+            (
+                "cert-file: a\nclient-transport-security:\n  cert-file: b",
+                "`cert-file` is set twice",
+            ),
             ("other:\n  name: a", "`other` takes no nested settings"),
         ] {
             let problems = parse(text).unwrap_err();

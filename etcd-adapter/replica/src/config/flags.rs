@@ -1,8 +1,8 @@
 //! All flags: etcd's, under etcd's names, and the adapter's own.
 //!
-//! Each etcd flag is used, ignored or refused. An ignored flag is accepted with a warning: it means nothing here,
-//! because an adapter has neither Raft nor bbolt. A flag is refused if pretending that it works would be dangerous. An
-//! unknown flag is an error.
+//! Each etcd flag is used, ignored or refused. An ignored flag is accepted with a warning: it means
+//! nothing here, because an adapter has neither Raft nor bbolt. A flag is refused if pretending
+//! that it works would be dangerous. An unknown flag is an error.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,24 +15,49 @@ const CLIENTS: &str = "Clients";
 const JOURNAL: &str = "The journal";
 const TLS: &str = "TLS for client connections";
 const USERS: &str = "Users, once authentication is enabled";
-const PEERS: &str = "Peers: adapters on other machines, which serve this adapter's clients during a failover";
+const PEERS: &str =
+    "Peers: adapters on other machines, which serve this adapter's clients during a failover";
 const LIMITS: &str = "Limits";
 const MAINTENANCE: &str = "Maintenance";
 const LOGS: &str = "Logs and metrics";
 
-/// The flag that names the configuration file. If a file is given, the file replaces all other flags, except for those
-/// under [`JOURNAL`].
+/// The flag that names the configuration file. If a file is given, the file replaces all other
+/// flags, except for those under [`JOURNAL`].
 const FILE: &str = "config-file";
 
-/// The flags of etcd 3.5.21, 3.6.5 and 3.7.3, one a line. A question mark after a name means that the flag needs no
-/// value.
+/// The flags of etcd 3.5.21, 3.6.5 and 3.7.3, one a line. A question mark after a name means that
+/// the flag needs no value.
 pub const ETCD_FLAGS: &str = include_str!("etcd-flags.txt");
 
 pub const FLAGS: &[Flag] = &[
-    flag(IDENTITY, "name", "NAME", "default", "The name of this adapter; must be unique among the journal's adapters"),
-    flag(IDENTITY, "data-dir", "DIR", "", "Directory of the local store, ideally on tmpfs [default: NAME.etcd]"),
-    flag(IDENTITY, "record-dir", "DIR", "", "Directory on a disk that remembers the cluster if --data-dir is lost"),
-    flag(IDENTITY, "initial-cluster-state", "new|existing", "new", "existing: never begin an empty cluster"),
+    flag(
+        IDENTITY,
+        "name",
+        "NAME",
+        "default",
+        "The name of this adapter; must be unique among the journal's adapters",
+    ),
+    flag(
+        IDENTITY,
+        "data-dir",
+        "DIR",
+        "",
+        "Directory of the local store, ideally on tmpfs [default: NAME.etcd]",
+    ),
+    flag(
+        IDENTITY,
+        "record-dir",
+        "DIR",
+        "",
+        "Directory on a disk that remembers the cluster if --data-dir is lost",
+    ),
+    flag(
+        IDENTITY,
+        "initial-cluster-state",
+        "new|existing",
+        "new",
+        "existing: never begin an empty cluster",
+    ),
     flag(
         IDENTITY,
         "config-file",
@@ -47,19 +72,97 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Addresses of the journal's nodes; a subset is enough, because the others are discovered",
     ),
-    flag(JOURNAL, "journal", "NAME", "kubernetes", "The journal that holds the data; `journal create` makes it"),
-    flag(JOURNAL, "ephemeral", "", "", "Run without journal nodes; all data is lost when the process exits"),
-    flag(JOURNAL, "unsafe-no-fsync", "", "", "Accepted only with --ephemeral, which never syncs anyway"),
-    flag(JOURNAL, "journal-ca-file", "FILE", "", "CA certificates for verifying the journal's nodes"),
-    flag(JOURNAL, "journal-cert-file", "FILE", "", "The certificate that this adapter presents to the journal"),
-    flag(JOURNAL, "journal-key-file", "FILE", "", "The private key of --journal-cert-file"),
-    flag(JOURNAL, "journal-server-name", "NAME", "", "Name to expect in the nodes' certificates [default: host name]"),
-    flag(JOURNAL, "journal-allow-plaintext", "", "", "Talk to nodes on other machines without TLS"),
-    flag(CLIENTS, "listen-client-urls", "URL,..", "http://localhost:2379", "http, https, unix or unixs"),
-    flag(CLIENTS, "listen-client-http-urls", "URL,..", "", "Further addresses, treated like --listen-client-urls"),
-    flag(CLIENTS, "listen-metrics-urls", "URL,..", "", "Further addresses, for health and metrics only"),
-    flag(CLIENTS, "advertise-client-urls", "URL,..", "http://localhost:2379", "Where clients reach this adapter"),
-    flag(CLIENTS, "max-concurrent-streams", "N", "10000", "Maximum concurrent calls per connection; 0: no limit"),
+    flag(
+        JOURNAL,
+        "journal",
+        "NAME",
+        "kubernetes",
+        "The journal that holds the data; `journal create` makes it",
+    ),
+    flag(
+        JOURNAL,
+        "ephemeral",
+        "",
+        "",
+        "Run without journal nodes; all data is lost when the process exits",
+    ),
+    flag(
+        JOURNAL,
+        "unsafe-no-fsync",
+        "",
+        "",
+        "Accepted only with --ephemeral, which never syncs anyway",
+    ),
+    flag(
+        JOURNAL,
+        "journal-ca-file",
+        "FILE",
+        "",
+        "CA certificates for verifying the journal's nodes",
+    ),
+    flag(
+        JOURNAL,
+        "journal-cert-file",
+        "FILE",
+        "",
+        "The certificate that this adapter presents to the journal",
+    ),
+    flag(
+        JOURNAL,
+        "journal-key-file",
+        "FILE",
+        "",
+        "The private key of --journal-cert-file",
+    ),
+    flag(
+        JOURNAL,
+        "journal-server-name",
+        "NAME",
+        "",
+        "Name to expect in the nodes' certificates [default: host name]",
+    ),
+    flag(
+        JOURNAL,
+        "journal-allow-plaintext",
+        "",
+        "",
+        "Talk to nodes on other machines without TLS",
+    ),
+    flag(
+        CLIENTS,
+        "listen-client-urls",
+        "URL,..",
+        "http://localhost:2379",
+        "http, https, unix or unixs",
+    ),
+    flag(
+        CLIENTS,
+        "listen-client-http-urls",
+        "URL,..",
+        "",
+        "Further addresses, treated like --listen-client-urls",
+    ),
+    flag(
+        CLIENTS,
+        "listen-metrics-urls",
+        "URL,..",
+        "",
+        "Further addresses, for health and metrics only",
+    ),
+    flag(
+        CLIENTS,
+        "advertise-client-urls",
+        "URL,..",
+        "http://localhost:2379",
+        "Where clients reach this adapter",
+    ),
+    flag(
+        CLIENTS,
+        "max-concurrent-streams",
+        "N",
+        "10000",
+        "Maximum concurrent calls per connection; 0: no limit",
+    ),
     flag(
         CLIENTS,
         "grpc-keepalive-min-time",
@@ -67,11 +170,41 @@ pub const FLAGS: &[Flag] = &[
         "5s",
         "Minimum interval between a client's pings while it receives nothing; faster clients are disconnected; 0: off",
     ),
-    flag(CLIENTS, "grpc-keepalive-interval", "TIME", "2h", "Interval for pinging a silent client; 0: the default"),
-    flag(CLIENTS, "grpc-keepalive-timeout", "TIME", "20s", "Time for a client to answer a ping, or be disconnected"),
-    flag(CLIENTS, "enable-grpc-gateway", "", "true", "Serve the API as JSON over HTTP, too, at /v3/"),
-    flag(CLIENTS, "cors", "ORIGIN,..", "*", "Origins whose web pages may read HTTP responses"),
-    flag(CLIENTS, "host-whitelist", "HOST,..", "*", "Allowed Host headers of HTTP requests without TLS"),
+    flag(
+        CLIENTS,
+        "grpc-keepalive-interval",
+        "TIME",
+        "2h",
+        "Interval for pinging a silent client; 0: the default",
+    ),
+    flag(
+        CLIENTS,
+        "grpc-keepalive-timeout",
+        "TIME",
+        "20s",
+        "Time for a client to answer a ping, or be disconnected",
+    ),
+    flag(
+        CLIENTS,
+        "enable-grpc-gateway",
+        "",
+        "true",
+        "Serve the API as JSON over HTTP, too, at /v3/",
+    ),
+    flag(
+        CLIENTS,
+        "cors",
+        "ORIGIN,..",
+        "*",
+        "Origins whose web pages may read HTTP responses",
+    ),
+    flag(
+        CLIENTS,
+        "host-whitelist",
+        "HOST,..",
+        "*",
+        "Allowed Host headers of HTTP requests without TLS",
+    ),
     flag(
         CLIENTS,
         "serving-threads",
@@ -94,9 +227,27 @@ pub const FLAGS: &[Flag] = &[
         "Send a progress notification at once when a consistent list of Kubernetes waits for its watch cache; \
          off by default with --ephemeral",
     ),
-    flag(TLS, "cert-file", "FILE", "", "The certificate that this adapter presents to clients"),
-    flag(TLS, "key-file", "FILE", "", "The private key of --cert-file"),
-    flag(TLS, "auto-tls", "", "", "Without --cert-file, make a self-signed certificate in the data directory"),
+    flag(
+        TLS,
+        "cert-file",
+        "FILE",
+        "",
+        "The certificate that this adapter presents to clients",
+    ),
+    flag(
+        TLS,
+        "key-file",
+        "FILE",
+        "",
+        "The private key of --cert-file",
+    ),
+    flag(
+        TLS,
+        "auto-tls",
+        "",
+        "",
+        "Without --cert-file, make a self-signed certificate in the data directory",
+    ),
     flag(
         TLS,
         "self-signed-cert-validity",
@@ -104,9 +255,27 @@ pub const FLAGS: &[Flag] = &[
         "1",
         "Lifetime of the certificates of --auto-tls and --peer-auto-tls",
     ),
-    flag(TLS, "client-cert-auth", "", "", "Clients must present a certificate"),
-    flag(TLS, "trusted-ca-file", "FILE", "", "CA certificates for verifying clients"),
-    flag(TLS, "client-crl-file", "FILE", "", "Revocation lists for client certificates: several in PEM, or one in DER"),
+    flag(
+        TLS,
+        "client-cert-auth",
+        "",
+        "",
+        "Clients must present a certificate",
+    ),
+    flag(
+        TLS,
+        "trusted-ca-file",
+        "FILE",
+        "",
+        "CA certificates for verifying clients",
+    ),
+    flag(
+        TLS,
+        "client-crl-file",
+        "FILE",
+        "",
+        "Revocation lists for client certificates: several in PEM, or one in DER",
+    ),
     flag(
         TLS,
         "client-cert-allowed-hostname",
@@ -115,10 +284,34 @@ pub const FLAGS: &[Flag] = &[
         "A client's certificate must contain one of these host names or IP addresses [default: any]",
     ),
     // etcd has the next setting only in its configuration file, not as a flag.
-    flag(TLS, "client-cert-allowed-cn", "NAME,..", "", "Allowed common names of client certificates [default: any]"),
-    flag(TLS, "tls-min-version", "TLS1.2|TLS1.3", "TLS1.2", "The oldest TLS version to accept"),
-    flag(TLS, "tls-max-version", "TLS1.2|TLS1.3", "", "The newest TLS version to accept [default: TLS1.3]"),
-    flag(TLS, "cipher-suites", "NAME,..", "", "Ciphers of TLS1.2, by etcd's names [default: all]"),
+    flag(
+        TLS,
+        "client-cert-allowed-cn",
+        "NAME,..",
+        "",
+        "Allowed common names of client certificates [default: any]",
+    ),
+    flag(
+        TLS,
+        "tls-min-version",
+        "TLS1.2|TLS1.3",
+        "TLS1.2",
+        "The oldest TLS version to accept",
+    ),
+    flag(
+        TLS,
+        "tls-max-version",
+        "TLS1.2|TLS1.3",
+        "",
+        "The newest TLS version to accept [default: TLS1.3]",
+    ),
+    flag(
+        TLS,
+        "cipher-suites",
+        "NAME,..",
+        "",
+        "Ciphers of TLS1.2, by etcd's names [default: all]",
+    ),
     flag(
         USERS,
         "auth-token",
@@ -126,8 +319,20 @@ pub const FLAGS: &[Flag] = &[
         "simple",
         "The kind of auth token; for signed tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=10m",
     ),
-    flag(USERS, "auth-token-ttl", "SECONDS", "300", "Time after which an unused simple token expires"),
-    flag(USERS, "bcrypt-cost", "4..31", "10", "Cost of password hashing; each step doubles the CPU time"),
+    flag(
+        USERS,
+        "auth-token-ttl",
+        "SECONDS",
+        "300",
+        "Time after which an unused simple token expires",
+    ),
+    flag(
+        USERS,
+        "bcrypt-cost",
+        "4..31",
+        "10",
+        "Cost of password hashing; each step doubles the CPU time",
+    ),
     flag(
         PEERS,
         "listen-peer-urls",
@@ -149,8 +354,20 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Peers to use until the members have been read from the journal; needed only with an empty data directory",
     ),
-    flag(PEERS, "peer-cert-file", "FILE", "", "The certificate for connections to and from peers"),
-    flag(PEERS, "peer-key-file", "FILE", "", "The private key of --peer-cert-file"),
+    flag(
+        PEERS,
+        "peer-cert-file",
+        "FILE",
+        "",
+        "The certificate for connections to and from peers",
+    ),
+    flag(
+        PEERS,
+        "peer-key-file",
+        "FILE",
+        "",
+        "The private key of --peer-cert-file",
+    ),
     flag(
         PEERS,
         "peer-auto-tls",
@@ -158,7 +375,13 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Without --peer-cert-file, make a self-signed certificate, which no peer checks",
     ),
-    flag(PEERS, "peer-trusted-ca-file", "FILE", "", "CA certificates for verifying peers"),
+    flag(
+        PEERS,
+        "peer-trusted-ca-file",
+        "FILE",
+        "",
+        "CA certificates for verifying peers",
+    ),
     flag(
         PEERS,
         "peer-client-cert-auth",
@@ -166,7 +389,13 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Use only peers with a certificate; --peer-trusted-ca-file implies it",
     ),
-    flag(PEERS, "peer-crl-file", "FILE", "", "Revocation lists for peer certificates"),
+    flag(
+        PEERS,
+        "peer-crl-file",
+        "FILE",
+        "",
+        "Revocation lists for peer certificates",
+    ),
     flag(
         PEERS,
         "peer-cert-allowed-hostname",
@@ -174,8 +403,20 @@ pub const FLAGS: &[Flag] = &[
         "",
         "A connecting peer's certificate must contain one of these hosts [default: those of the members' peer URLs]",
     ),
-    flag(PEERS, "peer-cert-allowed-cn", "NAME,..", "", "Admit peers by these common names instead of by their hosts"),
-    flag(LIMITS, "max-request-bytes", "BYTES", "1572864", "Maximum size of a request"),
+    flag(
+        PEERS,
+        "peer-cert-allowed-cn",
+        "NAME,..",
+        "",
+        "Admit peers by these common names instead of by their hosts",
+    ),
+    flag(
+        LIMITS,
+        "max-request-bytes",
+        "BYTES",
+        "1572864",
+        "Maximum size of a request",
+    ),
     flag(
         LIMITS,
         "max-client-memory-bytes",
@@ -183,10 +424,34 @@ pub const FLAGS: &[Flag] = &[
         "0",
         "Memory budget for all requests, responses and watches; 0: a quarter of the machine's or container's memory",
     ),
-    flag(LIMITS, "max-txn-ops", "N", "128", "Maximum number of operations in one transaction"),
-    flag(LIMITS, "quota-backend-bytes", "BYTES", "0", "Limit for the data's logical size; 0: 2 GiB, negative: none"),
-    flag(LIMITS, "max-learners", "N", "1", "Maximum number of learners"),
-    flag(LIMITS, "strict-reconfig-check", "", "true", "Refuse to add a voter while too few voters have started"),
+    flag(
+        LIMITS,
+        "max-txn-ops",
+        "N",
+        "128",
+        "Maximum number of operations in one transaction",
+    ),
+    flag(
+        LIMITS,
+        "quota-backend-bytes",
+        "BYTES",
+        "0",
+        "Limit for the data's logical size; 0: 2 GiB, negative: none",
+    ),
+    flag(
+        LIMITS,
+        "max-learners",
+        "N",
+        "1",
+        "Maximum number of learners",
+    ),
+    flag(
+        LIMITS,
+        "strict-reconfig-check",
+        "",
+        "true",
+        "Refuse to add a voter while too few voters have started",
+    ),
     flag(
         LIMITS,
         "election-timeout",
@@ -194,9 +459,27 @@ pub const FLAGS: &[Flag] = &[
         "1000",
         "Determines the minimum lease TTL and the request timeout, by etcd's formulas",
     ),
-    flag(MAINTENANCE, "auto-compaction-mode", "periodic|revision", "periodic", "The unit of auto-compaction-retention"),
-    flag(MAINTENANCE, "auto-compaction-retention", "TIME|N", "0", "History that automatic compaction keeps; 0: off"),
-    flag(MAINTENANCE, "auto-disarm", "", "", "Disarm a NOSPACE alarm once there is space again"),
+    flag(
+        MAINTENANCE,
+        "auto-compaction-mode",
+        "periodic|revision",
+        "periodic",
+        "The unit of auto-compaction-retention",
+    ),
+    flag(
+        MAINTENANCE,
+        "auto-compaction-retention",
+        "TIME|N",
+        "0",
+        "History that automatic compaction keeps; 0: off",
+    ),
+    flag(
+        MAINTENANCE,
+        "auto-disarm",
+        "",
+        "",
+        "Disarm a NOSPACE alarm once there is space again",
+    ),
     flag(
         MAINTENANCE,
         "checkpoint-tail-bytes",
@@ -212,18 +495,60 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Continue a replay whose state hash differs from other adapters' at this position; the log names the position",
     ),
-    flag(MAINTENANCE, "feature-gates", "NAME=BOOL,..", "", "etcd's gates; only SetMemberLocalAddr has an effect"),
-    flag(LOGS, "log-level", "LEVEL", "info", "debug, info, warn, error, panic or fatal"),
-    flag(LOGS, "log-format", "json|console", "json", "The format of log lines"),
-    flag(LOGS, "log-outputs", "PLACE,..", "default", "Where to log: stderr (same as default), stdout, or file paths"),
-    flag(LOGS, "warning-unary-request-duration", "TIME", "300ms", "Requests that take longer are logged"),
-    flag(LOGS, "metrics", "basic|extensive", "basic", "extensive adds histograms of gRPC call durations"),
+    flag(
+        MAINTENANCE,
+        "feature-gates",
+        "NAME=BOOL,..",
+        "",
+        "etcd's gates; only SetMemberLocalAddr has an effect",
+    ),
+    flag(
+        LOGS,
+        "log-level",
+        "LEVEL",
+        "info",
+        "debug, info, warn, error, panic or fatal",
+    ),
+    flag(
+        LOGS,
+        "log-format",
+        "json|console",
+        "json",
+        "The format of log lines",
+    ),
+    flag(
+        LOGS,
+        "log-outputs",
+        "PLACE,..",
+        "default",
+        "Where to log: stderr (same as default), stdout, or file paths",
+    ),
+    flag(
+        LOGS,
+        "warning-unary-request-duration",
+        "TIME",
+        "300ms",
+        "Requests that take longer are logged",
+    ),
+    flag(
+        LOGS,
+        "metrics",
+        "basic|extensive",
+        "basic",
+        "extensive adds histograms of gRPC call durations",
+    ),
 ];
 
 /// Pairs of a flag's former name and its present name. Older manifests still use the former names.
 const FORMER: &[(&str, &str)] = &[
-    ("experimental-warning-unary-request-duration", "warning-unary-request-duration"),
-    ("experimental-watch-progress-notify-interval", "watch-progress-notify-interval"),
+    (
+        "experimental-warning-unary-request-duration",
+        "warning-unary-request-duration",
+    ),
+    (
+        "experimental-watch-progress-notify-interval",
+        "watch-progress-notify-interval",
+    ),
 ];
 
 /// Flags that are accepted without effect.
@@ -322,7 +647,8 @@ const IGNORED_YES_OR_NO: &[&str] = &[
 
 const DISCOVERED: &str = "name the journal's nodes with --journal-endpoints";
 
-/// Refused flags: the name, whether the flag may be given without a value, and advice on what to do instead.
+/// Refused flags: the name, whether the flag may be given without a value, and advice on what to do
+/// instead.
 const REFUSED: &[(&str, bool, &str)] = &[
     ("discovery", false, DISCOVERED),
     ("discovery-cacert", false, DISCOVERED),
@@ -341,7 +667,11 @@ const REFUSED: &[(&str, bool, &str)] = &[
     ("discovery-srv-name", false, DISCOVERED),
     ("discovery-token", false, DISCOVERED),
     ("discovery-user", false, DISCOVERED),
-    ("force-new-cluster", true, "an adapter has no durable state; recover the journal with `journal repair`"),
+    (
+        "force-new-cluster",
+        true,
+        "an adapter has no durable state; recover the journal with `journal repair`",
+    ),
 ];
 
 /// The flag for clap. The help names only the variables that do not follow etcd's rule.
@@ -380,7 +710,9 @@ pub fn command() -> Command {
 /// Turns `-name` into `--name`, because etcd accepts both.
 pub fn with_two_dashes(arg: OsString) -> OsString {
     match arg.to_str() {
-        Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => format!("-{text}").into(),
+        Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
+            format!("-{text}").into()
+        }
         _ => arg,
     }
 }
@@ -401,12 +733,20 @@ fn ignored() -> impl Iterator<Item = &'static str> {
 fn known() -> impl Iterator<Item = &'static str> {
     let refused = REFUSED.iter().map(|(name, _, _)| *name);
     let former = FORMER.iter().map(|(name, _)| *name);
-    FLAGS.iter().map(|flag| flag.name).chain(former).chain(ignored()).chain(refused)
+    FLAGS
+        .iter()
+        .map(|flag| flag.name)
+        .chain(former)
+        .chain(ignored())
+        .chain(refused)
 }
 
 /// The present name of a flag, and its former ones.
 fn spellings(name: &'static str) -> impl Iterator<Item = &'static str> {
-    let former = FORMER.iter().filter(move |(_, now)| *now == name).map(|(name, _)| *name);
+    let former = FORMER
+        .iter()
+        .filter(move |(_, now)| *now == name)
+        .map(|(name, _)| *name);
     std::iter::once(name).chain(former)
 }
 
@@ -414,34 +754,50 @@ fn is_known(name: &str) -> bool {
     known().any(|known| known == name)
 }
 
-/// Reads the command line, the environment variables and the configuration file. Also returns the text of that file.
-pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> (GivenValues, Option<String>) {
+/// Reads the command line, the environment variables and the configuration file. Also returns the
+/// text of that file.
+pub fn collect(
+    matches: &ArgMatches,
+    environment: &BTreeMap<String, String>,
+) -> (GivenValues, Option<String>) {
     let mut given = GivenValues::default();
     let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
-    let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
+    let path = by_flag(FILE)
+        .or_else(|| environment.get(&variable(FILE)).cloned())
+        .filter(|path| !path.is_empty());
     let (file_text, file) = path.map(|path| read_file(&mut given, &path)).unzip();
     for flag in FLAGS {
-        // As with etcd, flags and variables are ignored if there is a configuration file. Journal settings are the
-        // exception, because a file that was written for etcd names no journal. So a journal flag or variable still
-        // counts, unless the file has the same setting.
-        let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
+        // As with etcd, flags and variables are ignored if there is a configuration file. Journal
+        // settings are the exception, because a file that was written for etcd names no journal. So
+        // a journal flag or variable still counts, unless the file has the same setting.
+        let is_replaced = file
+            .as_ref()
+            .is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
         if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
-            given.ignored.push(format!("{} (overridden by config-file)", flag.name));
+            given
+                .ignored
+                .push(format!("{} (overridden by config-file)", flag.name));
         }
         let mut found = Vec::new();
         for name in spellings(flag.name) {
             let by_file = file.as_ref().and_then(|file| file.get(name));
             found.extend(by_file.map(|text| (text.clone(), format!("the file's {name}"))));
             if !is_replaced {
-                let by_variable = environment.get(&variable(name)).filter(|text| !text.is_empty());
+                let by_variable = environment
+                    .get(&variable(name))
+                    .filter(|text| !text.is_empty());
                 // etcd refuses a flag beside its variable. For `journal`, the flag wins.
-                let by_variable = by_variable.filter(|_| !is_shared(name) || by_flag(name).is_none());
+                let by_variable =
+                    by_variable.filter(|_| !is_shared(name) || by_flag(name).is_none());
                 found.extend(by_flag(name).map(|text| (text, format!("flag --{name}"))));
                 found.extend(by_variable.map(|text| (text.clone(), variable(name))));
             }
         }
         if let [(_, one), (_, other), ..] = &found[..] {
-            given.problems.push(format!("{}: set by {one} and by {other}: drop one of the two", flag.name));
+            given.problems.push(format!(
+                "{}: set by {one} and by {other}: drop one of the two",
+                flag.name
+            ));
             continue;
         }
         if let Some((text, place)) = found.pop() {
@@ -453,23 +809,36 @@ pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> 
         Some(file) => file.get(name).cloned(),
         None => by_flag(name).or_else(|| environment.get(&variable(name)).cloned()),
     };
-    given.ignored.extend(ignored().filter(|name| text_of(name).is_some()).map(str::to_owned));
+    given.ignored.extend(
+        ignored()
+            .filter(|name| text_of(name).is_some())
+            .map(str::to_owned),
+    );
     for (name, _, instead) in REFUSED {
         // As with etcd, a variable with an empty value counts as not set.
         if text_of(name).is_some_and(|text| !text.is_empty() && text != "false") {
-            given.problems.push(format!("{name}: an adapter does not support this flag: {instead}"));
+            given.problems.push(format!(
+                "{name}: an adapter does not support this flag: {instead}"
+            ));
         }
     }
-    let unknown =
-        environment.keys().filter(|name| name.starts_with("ETCD_") && !known().any(|known| variable(known) == **name));
-    given.ignored.extend(unknown.filter(|name| !is_service_link(name, environment)).cloned());
+    let unknown = environment.keys().filter(|name| {
+        name.starts_with("ETCD_") && !known().any(|known| variable(known) == **name)
+    });
+    given.ignored.extend(
+        unknown
+            .filter(|name| !is_service_link(name, environment))
+            .cloned(),
+    );
     (given, file_text)
 }
 
-/// Whether Kubernetes has set this variable. A Service named `etcd` puts `ETCD_SERVICE_HOST`, `ETCD_PORT` and more into
-/// every pod of its namespace.
+/// Whether Kubernetes has set this variable. A Service named `etcd` puts `ETCD_SERVICE_HOST`,
+/// `ETCD_PORT` and more into every pod of its namespace.
 fn is_service_link(name: &str, environment: &BTreeMap<String, String>) -> bool {
-    let services = environment.keys().filter_map(|variable| variable.strip_suffix("_SERVICE_HOST"));
+    let services = environment
+        .keys()
+        .filter_map(|variable| variable.strip_suffix("_SERVICE_HOST"));
     let mut rests = services.filter_map(|service| name.strip_prefix(service));
     rests.any(|rest| rest.starts_with("_SERVICE_") || rest.starts_with("_PORT"))
 }
@@ -478,14 +847,19 @@ fn is_service_link(name: &str, environment: &BTreeMap<String, String>) -> bool {
 fn read_file(given: &mut GivenValues, path: &str) -> (String, BTreeMap<String, String>) {
     let (read, text) = match std::fs::read_to_string(path) {
         Ok(text) => (super::file::parse(&text), text),
-        Err(error) => (Err(vec![format!("{FILE}: {path} cannot be read: {error}")]), String::new()),
+        Err(error) => (
+            Err(vec![format!("{FILE}: {path} cannot be read: {error}")]),
+            String::new(),
+        ),
     };
     let values = read.unwrap_or_else(|problems| {
         given.problems.extend(problems);
         BTreeMap::new()
     });
     for name in values.keys().filter(|name| !is_known(name)) {
-        given.problems.push(format!("{FILE}: there is no flag `{name}`"));
+        given
+            .problems
+            .push(format!("{FILE}: there is no flag `{name}`"));
     }
     (text, values)
 }

@@ -12,13 +12,32 @@ pub fn for_clients() -> usize {
 
 /// The memory of this machine or container, in bytes.
 pub fn machine_memory() -> Option<usize> {
-    let number = |path: &str| std::fs::read_to_string(path).ok()?.trim().parse::<usize>().ok();
+    let number = |path: &str| {
+        std::fs::read_to_string(path)
+            .ok()?
+            .trim()
+            .parse::<usize>()
+            .ok()
+    };
     let machine = || {
         let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-        let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        Some(total.trim().strip_suffix("kB")?.trim().parse::<usize>().ok()? << 10)
+        let total = text
+            .lines()
+            .find_map(|line| line.strip_prefix("MemTotal:"))?;
+        Some(
+            total
+                .trim()
+                .strip_suffix("kB")?
+                .trim()
+                .parse::<usize>()
+                .ok()?
+                << 10,
+        )
     };
-    let limits =
-        [number("/sys/fs/cgroup/memory.max"), number("/sys/fs/cgroup/memory/memory.limit_in_bytes"), machine()];
+    let limits = [
+        number("/sys/fs/cgroup/memory.max"),
+        number("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
+        machine(),
+    ];
     limits.into_iter().flatten().min()
 }

@@ -1,8 +1,9 @@
-//! The adapter's configuration: read once, from flags, environment variables or a file, and checked as a whole.
+//! The adapter's configuration: read once, from flags, environment variables or a file, and checked
+//! as a whole.
 //!
-//! Names, defaults and spellings are etcd's wherever etcd has the flag, so that a command line or manifest for etcd
-//! works here, too. All problems are reported together, each with what to change. Nothing outside this module reads
-//! the environment.
+//! Names, defaults and spellings are etcd's wherever etcd has the flag, so that a command line or
+//! manifest for etcd works here, too. All problems are reported together, each with what to change.
+//! Nothing outside this module reads the environment.
 
 mod auth;
 mod commands;
@@ -44,15 +45,16 @@ pub const STORAGE_VERSION: &str = "3.7.0";
 
 /// The value of `quota-backend-bytes` when the flag is 0, in bytes.
 const QUOTA_DEFAULT: i64 = 2 << 30;
-/// If an adapter writes no journal entry for this long, the other adapters propose a command that records the silent
-/// adapter as gone. Tests use a shorter time.
+/// If an adapter writes no journal entry for this long, the other adapters propose a command that
+/// records the silent adapter as gone. Tests use a shorter time.
 pub const SILENT_MAX: Duration = Duration::from_secs(30);
 /// How long compacted rows are kept for reads that are in progress. Tests use a shorter time.
 pub const FORGET_AFTER: Duration = Duration::from_secs(10);
-/// Mean interval between checks whether a checkpoint is due. Each check sends a request to the journal.
+/// Mean interval between checks whether a checkpoint is due. Each check sends a request to the
+/// journal.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
-/// An unfinished checkpoint that has not grown for this long is replaced by a new checkpoint. The simulation uses a
-/// shorter time.
+/// An unfinished checkpoint that has not grown for this long is replaced by a new checkpoint. The
+/// simulation uses a shorter time.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
 /// The value of `watch-progress-notify-interval` when the flag is 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,9 +69,11 @@ const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// Where a second copy of the record is kept, because a reboot empties a data directory on tmpfs.
+    /// Where a second copy of the record is kept, because a reboot empties a data directory on
+    /// tmpfs.
     pub record_dir: Option<PathBuf>,
-    /// The store is on a disk that other programs use too, as a member's is. There is no flag for it.
+    /// The store is on a disk that other programs use too, as a member's is. There is no flag for
+    /// it.
     pub shares_disk: bool,
     pub source: Source,
     /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
@@ -92,16 +96,18 @@ pub struct Config {
     pub limits: Limits,
     pub compaction: AutoCompaction,
     pub auto_disarm: bool,
-    /// A checkpoint is written only after the journal has grown by at least this many bytes since the last one. The
-    /// exception is a smaller growth whose entries would take long to replay. `None`: this adapter writes no
-    /// checkpoints.
+    /// A checkpoint is written only after the journal has grown by at least this many bytes since
+    /// the last one. The exception is a smaller growth whose entries would take long to replay.
+    /// `None`: this adapter writes no checkpoints.
     pub checkpoint_tail_bytes: Option<u64>,
     /// Mean interval between checks whether a checkpoint is due. There is no flag for it.
     pub checkpoint_every: Duration,
-    /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is no flag for it.
+    /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is
+    /// no flag for it.
     pub checkpoint_idle: Duration,
-    /// A replay of the journal is disputed, and stops, if its state hash differs from the hashes that other adapters
-    /// wrote into the journal. To let the replay continue, the operator sets this to the position of that difference.
+    /// A replay of the journal is disputed, and stops, if its state hash differs from the hashes
+    /// that other adapters wrote into the journal. To let the replay continue, the operator sets
+    /// this to the position of that difference.
     pub accept_replay: Option<Position>,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
@@ -110,14 +116,16 @@ pub struct Config {
     pub log: Log,
     /// Requests that take at least this long are logged.
     pub slow: Duration,
-    /// If an adapter writes no journal entry for this long, the other adapters propose a command that records the
-    /// silent adapter as gone. There is no flag, because all adapters of a journal must use the same value.
+    /// If an adapter writes no journal entry for this long, the other adapters propose a command
+    /// that records the silent adapter as gone. There is no flag, because all adapters of a journal
+    /// must use the same value.
     pub silence: Duration,
     /// How long compacted rows are kept for reads that are in progress. There is no flag for it.
     pub forget_after: Duration,
     /// The highest feature level that this adapter reports as supported. There is no flag for it.
     pub level: u32,
-    /// How long all members must support a level before it rises by itself. There is no flag for it.
+    /// How long all members must support a level before it rises by itself. There is no flag for
+    /// it.
     pub level_wait: Duration,
     /// Budget for memory that the process holds on behalf of clients, in bytes.
     pub memory_bytes: usize,
@@ -137,8 +145,8 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnNode {
     pub id: NodeId,
-    /// The operator has named separate journal nodes. So this node is about to be removed, or was removed, and the
-    /// adapter never adds it to the journal.
+    /// The operator has named separate journal nodes. So this node is about to be removed, or was
+    /// removed, and the adapter never adds it to the journal.
     pub is_retiring: bool,
 }
 
@@ -183,8 +191,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The quota as etcd reports it. "No limit" is -1 rather than 0, because monitoring alerts divide the data's size
-    /// by the quota.
+    /// The quota as etcd reports it. "No limit" is -1 rather than 0, because monitoring alerts
+    /// divide the data's size by the quota.
     pub fn reported_quota(&self) -> i64 {
         self.quota_bytes.map_or(-1, |quota| quota as i64)
     }
@@ -210,11 +218,15 @@ pub enum AutoCompaction {
 
 /// The flags that select a journal, for subcommands that operate on one.
 pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
-    flags::FLAGS.iter().filter(|flag| flag.name.starts_with("journal")).map(flags::arg)
+    flags::FLAGS
+        .iter()
+        .filter(|flag| flag.name.starts_with("journal"))
+        .map(flags::arg)
 }
 
 impl Journal {
-    /// The journal that a subcommand's [`journal_flags`] name. Environment variables count as for an adapter.
+    /// The journal that a subcommand's [`journal_flags`] name. Environment variables count as for
+    /// an adapter.
     pub fn from_matches(matches: &ArgMatches) -> Result<Journal, LoadError> {
         Journal::from_matches_or(matches, BTreeMap::new())
     }
@@ -237,48 +249,60 @@ impl Config {
         build(matches, &environment())
     }
 
-    /// Loads the configuration from these arguments (the program's name first) and this process's environment.
+    /// Loads the configuration from these arguments (the program's name first) and this process's
+    /// environment.
     pub fn from_process(args: impl IntoIterator<Item = OsString>) -> Result<Config, LoadError> {
         Config::load(args, environment())
     }
 
-    /// Loads the configuration from these arguments (the program's name first) and environment variables.
+    /// Loads the configuration from these arguments (the program's name first) and environment
+    /// variables.
     pub fn load(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         environment: BTreeMap<String, String>,
     ) -> Result<Config, LoadError> {
-        let matches = command().try_get_matches_from(args.into_iter().map(|arg| with_two_dashes(arg.into())));
+        let matches =
+            command().try_get_matches_from(args.into_iter().map(|arg| with_two_dashes(arg.into())));
         build(&matches.map_err(LoadError::Usage)?, &environment)
     }
 }
 
-/// Finds the path of this program, given the name under which it was started. The supervisor starts each adapter
-/// process from this path. Symbolic links stay unresolved, so that the next adapter process runs the new program if an
-/// upgrade has changed a link.
+/// Finds the path of this program, given the name under which it was started. The supervisor starts
+/// each adapter process from this path. Symbolic links stay unresolved, so that the next adapter
+/// process runs the new program if an upgrade has changed a link.
 pub fn program(name: &Path) -> io::Result<PathBuf> {
     if name.components().count() > 1 {
         return std::path::absolute(name);
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&path).map(|place| place.join(name));
-    places.find(|place| place.is_file()).map_or_else(std::env::current_exe, Ok)
+    places
+        .find(|place| place.is_file())
+        .map_or_else(std::env::current_exe, Ok)
 }
 
-fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result<Config, LoadError> {
+fn build(
+    matches: &ArgMatches,
+    environment: &BTreeMap<String, String>,
+) -> Result<Config, LoadError> {
     let (mut given, file) = flags::collect(matches, environment);
     let g = &mut given;
     let name = g.text("name").unwrap_or_default().to_owned();
-    // An adapter announces its name in a `Hello` entry, and resends that entry until it takes effect. With an empty
-    // name it would resend forever, because apply refuses such a `Hello`.
+    // An adapter announces its name in a `Hello` entry, and resends that entry until it takes
+    // effect. With an empty name it would resend forever, because apply refuses such a `Hello`.
     if name.is_empty() && g.is_given("name") {
         g.problems.push("name: it must not be empty".into());
     }
-    let data_dir = g.text("data-dir").map_or_else(|| PathBuf::from(format!("{name}.etcd")), PathBuf::from);
+    let data_dir = g
+        .text("data-dir")
+        .map_or_else(|| PathBuf::from(format!("{name}.etcd")), PathBuf::from);
     let limits = build_limits(g);
     let transport = build_transport(g);
     let any = |text: &str| Ok(text.to_owned());
     let http = Http {
-        gateway: g.get("enable-grpc-gateway", values::boolean).unwrap_or(true),
+        gateway: g
+            .get("enable-grpc-gateway", values::boolean)
+            .unwrap_or(true),
         origins: g.list("cors", any),
         hosts: g.list("host-whitelist", any),
     };
@@ -287,23 +311,29 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         Some(interval) => interval,
     };
     if progress_interval < Duration::from_millis(100) {
-        g.problems.push("watch-progress-notify-interval: it must be at least 100ms".into());
+        g.problems
+            .push("watch-progress-notify-interval: it must be at least 100ms".into());
     }
     let slow = g.get("warning-unary-request-duration", values::duration);
     let source = build_source(g);
-    // Off by default with `--ephemeral`, which serves the tests of Kubernetes. Some of them expect etcd's timing.
+    // Off by default with `--ephemeral`, which serves the tests of Kubernetes. Some of them expect
+    // etcd's timing.
     let prompt_progress = g.get("prompt-progress", values::boolean).unwrap_or(true)
         && (g.is_given("prompt-progress") || !matches!(source, Source::Ephemeral));
     let mut listen_client = g.list("listen-client-urls", values::url);
     listen_client.extend(g.list("listen-client-http-urls", values::url));
     if listen_client.is_empty() && g.problems.is_empty() {
-        g.problems.push("listen-client-urls: name at least one".into());
+        g.problems
+            .push("listen-client-urls: name at least one".into());
     }
     let listen_metrics = g.list("listen-metrics-urls", values::url);
     let listeners = [&listen_client[..], &listen_metrics[..]].concat();
     let self_signed = tls::self_signed(g, "", &data_dir.join("fixtures/client"), &listeners);
     let tls = tls::build(g, listeners.iter().any(|url| url.tls), self_signed.as_ref());
-    let options = tls.as_ref().map(|tls| tls.options.clone()).unwrap_or_default();
+    let options = tls
+        .as_ref()
+        .map(|tls| tls.options.clone())
+        .unwrap_or_default();
     let advertised = g.list("initial-advertise-peer-urls", values::url);
     let local_address = build_local_address(g, &advertised);
     let context = peers::Context {
@@ -316,7 +346,8 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     };
     let peers = peers::build(g, context);
     if g.is_given("listen-client-urls") && !g.is_given("advertise-client-urls") {
-        g.problems.push("advertise-client-urls: it is required when listen-client-urls is set".into());
+        g.problems
+            .push("advertise-client-urls: it is required when listen-client-urls is set".into());
     }
     let texts = |urls: Vec<Url>| urls.into_iter().map(|url| url.text).collect();
     let config = Config {
@@ -325,7 +356,9 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         auth: auth::build(g),
         compaction: build_compaction(g),
         auto_disarm: g.get("auto-disarm", values::boolean).unwrap_or(false),
-        checkpoint_tail_bytes: g.get("checkpoint-tail-bytes", values::size).filter(|bytes| *bytes > 0),
+        checkpoint_tail_bytes: g
+            .get("checkpoint-tail-bytes", values::size)
+            .filter(|bytes| *bytes > 0),
         checkpoint_every: CHECKPOINT_EVERY,
         checkpoint_idle: CHECKPOINT_IDLE,
         joins_existing: g
@@ -337,18 +370,27 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         node: None,
         accept_replay: g.get("accept-replay", values::number).map(Position),
         prompt_progress,
-        serving_threads: g.get("serving-threads", values::number).unwrap_or_else(threads_by_cores),
+        serving_threads: g
+            .get("serving-threads", values::number)
+            .unwrap_or_else(threads_by_cores),
         log: Log {
             level: g.get("log-level", log_level).unwrap_or_default(),
-            json: g.get("log-format", journal_service::log::is_json).unwrap_or_default(),
+            json: g
+                .get("log-format", journal_service::log::is_json)
+                .unwrap_or_default(),
             outputs: g.list("log-outputs", log_output),
         },
-        slow: slow.filter(|slow| !slow.is_zero()).unwrap_or(crate::metrics::slow_requests::TOO_LONG),
+        slow: slow
+            .filter(|slow| !slow.is_zero())
+            .unwrap_or(crate::metrics::slow_requests::TOO_LONG),
         silence: SILENT_MAX,
         forget_after: FORGET_AFTER,
         level: etcd_state::command::LEVEL,
         level_wait: journal_service::level::WAIT,
-        memory_bytes: match g.get("max-client-memory-bytes", values::size).unwrap_or_default() {
+        memory_bytes: match g
+            .get("max-client-memory-bytes", values::size)
+            .unwrap_or_default()
+        {
             0 => memory::for_clients(),
             bytes => bytes,
         },
@@ -357,7 +399,10 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         extensive_metrics: g.get("metrics", extensive).unwrap_or(false),
         name,
         data_dir,
-        record_dir: g.text("record-dir").filter(|dir| !dir.is_empty()).map(PathBuf::from),
+        record_dir: g
+            .text("record-dir")
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from),
         shares_disk: false,
         source,
         listen_client,
@@ -375,29 +420,48 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     given.finish(config)
 }
 
-/// With the gate `SetMemberLocalAddr`, etcd connects to peers from its first advertised IP address that is not
-/// loopback.
+/// With the gate `SetMemberLocalAddr`, etcd connects to peers from its first advertised IP address
+/// that is not loopback.
 fn build_local_address(g: &mut GivenValues, advertised: &[Url]) -> Option<IpAddr> {
     let gates: BTreeMap<String, bool> = g.list("feature-gates", feature_gate).into_iter().collect();
     let is_on = gates.get("SetMemberLocalAddr").or(gates.get("AllAlpha")) == Some(&true);
-    advertised.iter().filter_map(Url::ip).find(|ip| is_on && !ip.is_loopback() && !ip.is_unspecified())
+    advertised
+        .iter()
+        .filter_map(Url::ip)
+        .find(|ip| is_on && !ip.is_loopback() && !ip.is_unspecified())
 }
 
 fn build_transport(g: &mut GivenValues) -> Transport {
     let keepalive = ["grpc-keepalive-interval", "grpc-keepalive-timeout"]
         .map(|name| g.get(name, values::duration).unwrap_or_default());
-    let [keepalive_interval, keepalive_timeout] =
-        if keepalive.contains(&Duration::ZERO) { KEEPALIVE } else { keepalive };
-    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because a connection cannot exceed
-    // 2^30 streams anyway: stream ids have 31 bits, and clients use only the odd ones.
-    let concurrent_streams = g.get("max-concurrent-streams", values::number).filter(|most| (1..1 << 30).contains(most));
-    let keepalive_min_time = g.get("grpc-keepalive-min-time", values::duration).unwrap_or_default();
-    Transport { concurrent_streams, keepalive_min_time, keepalive_interval, keepalive_timeout }
+    let [keepalive_interval, keepalive_timeout] = if keepalive.contains(&Duration::ZERO) {
+        KEEPALIVE
+    } else {
+        keepalive
+    };
+    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because a
+    // connection cannot exceed 2^30 streams anyway: stream ids have 31 bits, and clients use only
+    // the odd ones.
+    let concurrent_streams = g
+        .get("max-concurrent-streams", values::number)
+        .filter(|most| (1..1 << 30).contains(most));
+    let keepalive_min_time = g
+        .get("grpc-keepalive-min-time", values::duration)
+        .unwrap_or_default();
+    Transport {
+        concurrent_streams,
+        keepalive_min_time,
+        keepalive_interval,
+        keepalive_timeout,
+    }
 }
 
 fn build_limits(g: &mut GivenValues) -> Limits {
-    let quota: i64 =
-        g.get("quota-backend-bytes", |text| values::number(text).or_else(|_| values::size(text))).unwrap_or_default();
+    let quota: i64 = g
+        .get("quota-backend-bytes", |text| {
+            values::number(text).or_else(|_| values::size(text))
+        })
+        .unwrap_or_default();
     let limits = Limits {
         request_bytes: g.get("max-request-bytes", values::size).unwrap_or_default(),
         txn_ops: g.get("max-txn-ops", values::number).unwrap_or_default(),
@@ -406,12 +470,17 @@ fn build_limits(g: &mut GivenValues) -> Limits {
             quota => u64::try_from(quota).ok(),
         },
         learners: g.get("max-learners", values::number).unwrap_or_default(),
-        strict_members: g.get("strict-reconfig-check", values::boolean).unwrap_or(true),
-        election_timeout: g.get("election-timeout", values::millis).unwrap_or_default(),
+        strict_members: g
+            .get("strict-reconfig-check", values::boolean)
+            .unwrap_or(true),
+        election_timeout: g
+            .get("election-timeout", values::millis)
+            .unwrap_or_default(),
     };
     let permitted = Duration::from_millis(10)..=Duration::from_secs(50);
     if g.problems.is_empty() && !permitted.contains(&limits.election_timeout) {
-        g.problems.push("election-timeout: it must lie between 10 and 50000 milliseconds".into());
+        g.problems
+            .push("election-timeout: it must lie between 10 and 50000 milliseconds".into());
     }
     limits
 }
@@ -426,8 +495,12 @@ fn build_source(g: &mut GivenValues) -> Source {
         ["ephemeral", "unsafe-no-fsync"].map(|name| g.get(name, values::boolean).unwrap_or(false));
     if ephemeral {
         // The variable is no conflict, because operators export it for the tool `journal`.
-        if g.text("journal-endpoints").is_some() && g.place("journal-endpoints") != Some("JOURNAL_ENDPOINTS") {
-            g.problems.push("ephemeral: cannot be combined with journal-endpoints: drop one of the two".into());
+        if g.text("journal-endpoints").is_some()
+            && g.place("journal-endpoints") != Some("JOURNAL_ENDPOINTS")
+        {
+            g.problems.push(
+                "ephemeral: cannot be combined with journal-endpoints: drop one of the two".into(),
+            );
         }
         return Source::Ephemeral;
     }
@@ -444,29 +517,42 @@ fn build_source(g: &mut GivenValues) -> Source {
 fn build_journal(g: &mut GivenValues, otherwise: &str) -> Journal {
     let endpoints = g.list("journal-endpoints", values::address);
     if endpoints.is_empty() {
-        g.problems.push(format!("journal-endpoints: list the journal's nodes (host:port,...){otherwise}"));
+        g.problems.push(format!(
+            "journal-endpoints: list the journal's nodes (host:port,...){otherwise}"
+        ));
     }
-    let parse = |text: &str| text.parse::<JournalName>().map_err(|error| error.to_string());
+    let parse = |text: &str| {
+        text.parse::<JournalName>()
+            .map_err(|error| error.to_string())
+    };
     let name = g.get("journal", parse);
-    let [ca, cert, key] =
-        ["journal-ca-file", "journal-cert-file", "journal-key-file"].map(|name| g.text(name).map(PathBuf::from));
+    let [ca, cert, key] = ["journal-ca-file", "journal-cert-file", "journal-key-file"]
+        .map(|name| g.text(name).map(PathBuf::from));
     let identity = match (cert, key) {
         (Some(cert), Some(key)) => Some(Identity { cert, key }),
         (None, None) => None,
         _ => {
-            g.problems.push("journal-cert-file: it must be set together with journal-key-file".into());
+            g.problems
+                .push("journal-cert-file: it must be set together with journal-key-file".into());
             None
         }
     };
     if ca.is_none() && identity.is_some() {
-        g.problems.push("journal-ca-file: it is required when journal-cert-file is set".into());
+        g.problems
+            .push("journal-ca-file: it is required when journal-cert-file is set".into());
     }
     let server_name = g.text("journal-server-name").map(str::to_owned);
     Journal {
         name: name.unwrap_or_else(|| "kubernetes".parse().expect("a valid journal name")),
         endpoints,
-        tls: ca.map(|ca| journal_client::Tls { ca, identity, server_name }),
-        allow_plaintext: g.get("journal-allow-plaintext", values::boolean).unwrap_or(false),
+        tls: ca.map(|ca| journal_client::Tls {
+            ca,
+            identity,
+            server_name,
+        }),
+        allow_plaintext: g
+            .get("journal-allow-plaintext", values::boolean)
+            .unwrap_or(false),
     }
 }
 
@@ -480,12 +566,16 @@ fn build_compaction(g: &mut GivenValues) -> AutoCompaction {
         Some(false) => values::number(text).map(AutoCompaction::Revisions),
         // A bare number means hours.
         _ => match text.parse::<u64>() {
-            Ok(hours) => Ok(AutoCompaction::Periodic(Duration::from_secs(hours.saturating_mul(3600)))),
+            Ok(hours) => Ok(AutoCompaction::Periodic(Duration::from_secs(
+                hours.saturating_mul(3600),
+            ))),
             Err(_) => values::duration(text).map(AutoCompaction::Periodic),
         },
     });
     match retention {
-        None | Some(AutoCompaction::Revisions(..=0) | AutoCompaction::Periodic(Duration::ZERO)) => AutoCompaction::Off,
+        None | Some(AutoCompaction::Revisions(..=0) | AutoCompaction::Periodic(Duration::ZERO)) => {
+            AutoCompaction::Off
+        }
         Some(retention) => retention,
     }
 }
@@ -509,7 +599,8 @@ fn log_level(text: &str) -> Result<String, String> {
 
 fn log_output(text: &str) -> Result<Output, String> {
     Ok(match text {
-        // `systemd/journal` means stderr too, because systemd sends a unit's stderr to its own log (journald).
+        // `systemd/journal` means stderr too, because systemd sends a unit's stderr to its own log
+        // (journald).
         "default" | "stderr" | "systemd/journal" => Output::Stderr,
         "stdout" => Output::Stdout,
         path => Output::File(path.into()),
@@ -537,7 +628,9 @@ fn feature_gate(text: &str) -> Result<(String, bool), String> {
         "SetMemberLocalAddr",
         "StopGRPCServiceOnDefrag",
     ];
-    let (name, value) = text.split_once('=').ok_or("write NAME=true or NAME=false")?;
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("write NAME=true or NAME=false")?;
     let is_on = values::boolean(value)?;
     if GATES.contains(&name) || name == "TxnModeWriteWithSharedBuffer" {
         Ok((name.to_owned(), is_on))

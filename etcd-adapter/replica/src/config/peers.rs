@@ -1,4 +1,5 @@
-//! The settings for peers, and the one rule that says through which peer URLs clients may be forwarded.
+//! The settings for peers, and the one rule that says through which peer URLs clients may be
+//! forwarded.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -14,13 +15,15 @@ use super::{GivenValues, Source, Url};
 pub struct Peers {
     /// Where this adapter accepts forwarded clients.
     pub listen: Vec<Url>,
-    /// The URLs of `--listen-peer-urls` at which this adapter does not listen, each with the reason.
+    /// The URLs of `--listen-peer-urls` at which this adapter does not listen, each with the
+    /// reason.
     pub closed: Vec<(Url, Unsafe)>,
     /// TLS between adapters, in both directions. Without `clients`, it authenticates neither side.
     pub tls: Option<FrontTls>,
     /// The certificate of `--peer-auto-tls`.
     pub self_signed: Option<SelfSigned>,
-    /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the journal has been read.
+    /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the
+    /// journal has been read.
     pub known: Vec<Url>,
     /// The address from which connections to peers leave. `None`: the kernel chooses it.
     pub local_address: Option<IpAddr>,
@@ -31,11 +34,17 @@ pub struct Peers {
 /// Why a peer that is not authenticated must neither send nor receive clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unsafe {
-    #[error("the peer URL is not authenticated, and clients use TLS: use https with --peer-trusted-ca-file")]
+    #[error(
+        "the peer URL is not authenticated, and clients use TLS: use https with --peer-trusted-ca-file"
+    )]
     ClientsUseTls,
-    #[error("the peer URL is not authenticated, and users must log in: use https with --peer-trusted-ca-file")]
+    #[error(
+        "the peer URL is not authenticated, and users must log in: use https with --peer-trusted-ca-file"
+    )]
     HasUsers,
-    #[error("the peer URL is not authenticated, although a flag demands it: use https with --peer-trusted-ca-file")]
+    #[error(
+        "the peer URL is not authenticated, although a flag demands it: use https with --peer-trusted-ca-file"
+    )]
     Demanded,
     #[error(
         "the peer URL is not authenticated, and more can reach it than the client URLs: use https with \
@@ -50,10 +59,10 @@ impl Peers {
         url.tls && self.tls.as_ref().is_some_and(|tls| tls.clients.is_some())
     }
 
-    /// Checks that clients may be forwarded through this peer URL, in either direction. A program that connects to a
-    /// peer port is served as a client, and a program that listens on one sees and answers the forwarded clients. So an
-    /// unauthenticated peer is allowed only if clients have no protection either: no TLS, no users, and a client URL
-    /// that is as easy to reach.
+    /// Checks that clients may be forwarded through this peer URL, in either direction. A program
+    /// that connects to a peer port is served as a client, and a program that listens on one sees
+    /// and answers the forwarded clients. So an unauthenticated peer is allowed only if clients
+    /// have no protection either: no TLS, no users, and a client URL that is as easy to reach.
     pub fn check(&self, url: &Url, has_users: bool) -> Result<(), Unsafe> {
         match self.open {
             _ if self.authenticates(url) => Ok(()),
@@ -64,14 +73,27 @@ impl Peers {
         }
     }
 
-    /// Relaxes the rule for a member, whose node listens at the same URLs. A program that reaches that node can read
-    /// and write all data anyway, so only clients that prove their identity are kept from unauthenticated peers.
+    /// Relaxes the rule for a member, whose node listens at the same URLs. A program that reaches
+    /// that node can read and write all data anyway, so only clients that prove their identity are
+    /// kept from unauthenticated peers.
     pub fn share_with_node(&mut self, clients_have_certificates: bool) {
         // The peers of a member are members and nodes, and are checked as etcd checks them.
-        self.tls.iter_mut().flat_map(|tls| &mut tls.clients).for_each(|clients| clients.role = None);
-        self.open = if clients_have_certificates { Err(Unsafe::ClientsUseTls) } else { Ok(Reach::Network) };
-        let closed = std::mem::take(&mut self.closed).into_iter().map(|(url, _)| url);
-        let urls = std::mem::take(&mut self.listen).into_iter().chain(closed).collect();
+        self.tls
+            .iter_mut()
+            .flat_map(|tls| &mut tls.clients)
+            .for_each(|clients| clients.role = None);
+        self.open = if clients_have_certificates {
+            Err(Unsafe::ClientsUseTls)
+        } else {
+            Ok(Reach::Network)
+        };
+        let closed = std::mem::take(&mut self.closed)
+            .into_iter()
+            .map(|(url, _)| url);
+        let urls = std::mem::take(&mut self.listen)
+            .into_iter()
+            .chain(closed)
+            .collect();
         self.listen_where_safe(urls);
     }
 
@@ -97,16 +119,36 @@ pub struct Context<'a> {
 }
 
 pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
-    let Context { name, data_dir, source, clients, options, local_address } = context;
+    let Context {
+        name,
+        data_dir,
+        source,
+        clients,
+        options,
+        local_address,
+    } = context;
     let mut urls = g.list("listen-peer-urls", values::url);
     if matches!(source, Source::Ephemeral) && !urls.is_empty() {
         urls.clear();
-        g.ignored.push("listen-peer-urls (an ephemeral journal has no other adapters)".into());
+        g.ignored
+            .push("listen-peer-urls (an ephemeral journal has no other adapters)".into());
     }
     let self_signed = tls::self_signed(g, "peer-", &data_dir.join("fixtures/peer"), &urls);
-    let tls = tls::build_peers(g, urls.iter().any(|url| url.tls), self_signed.as_ref(), options);
-    let demands = ["peer-trusted-ca-file", "peer-crl-file", "peer-cert-allowed-hostname", "peer-cert-allowed-cn"];
-    let is_demanded = g.get("peer-client-cert-auth", values::boolean).unwrap_or(false)
+    let tls = tls::build_peers(
+        g,
+        urls.iter().any(|url| url.tls),
+        self_signed.as_ref(),
+        options,
+    );
+    let demands = [
+        "peer-trusted-ca-file",
+        "peer-crl-file",
+        "peer-cert-allowed-hostname",
+        "peer-cert-allowed-cn",
+    ];
+    let is_demanded = g
+        .get("peer-client-cert-auth", values::boolean)
+        .unwrap_or(false)
         || demands.iter().any(|flag| g.text(flag).is_some());
     let open = if clients.iter().any(|url| url.tls) {
         Err(Unsafe::ClientsUseTls)
@@ -116,8 +158,20 @@ pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
         clients.iter().map(Url::reach).max().ok_or(Unsafe::Farther)
     };
     let members = g.list("initial-cluster", values::member);
-    let known = members.into_iter().filter(|(whose, _)| whose != name).map(|(_, url)| url).collect();
-    let mut peers = Peers { listen: Vec::new(), closed: Vec::new(), tls, self_signed, known, local_address, open };
+    let known = members
+        .into_iter()
+        .filter(|(whose, _)| whose != name)
+        .map(|(_, url)| url)
+        .collect();
+    let mut peers = Peers {
+        listen: Vec::new(),
+        closed: Vec::new(),
+        tls,
+        self_signed,
+        known,
+        local_address,
+        open,
+    };
     peers.listen_where_safe(urls);
     peers
 }

@@ -10,8 +10,8 @@ use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
 use super::values;
 use super::{GivenValues, Url};
 
-/// Cipher suites that etcd supports but that are too weak. Naming one is not an error: it is skipped, so that a
-/// configuration that lists both weak and strong suites still works.
+/// Cipher suites that etcd supports but that are too weak. Naming one is not an error: it is
+/// skipped, so that a configuration that lists both weak and strong suites still works.
 const WEAK: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -39,53 +39,91 @@ pub struct SelfSigned {
     pub years: u16,
 }
 
-/// Reads `auto-tls` after this prefix. As with etcd, the flag has no effect if a certificate is given. The certificate
-/// is for the hosts of `urls`, and its files are in `dir`.
-pub fn self_signed(g: &mut GivenValues, prefix: &str, dir: &Path, urls: &[Url]) -> Option<SelfSigned> {
+/// Reads `auto-tls` after this prefix. As with etcd, the flag has no effect if a certificate is
+/// given. The certificate is for the hosts of `urls`, and its files are in `dir`.
+pub fn self_signed(
+    g: &mut GivenValues,
+    prefix: &str,
+    dir: &Path,
+    urls: &[Url],
+) -> Option<SelfSigned> {
     let flag = format!("{prefix}auto-tls");
     if !g.get(&flag, values::boolean).unwrap_or(false) || !urls.iter().any(|url| url.tls) {
         return None;
     }
-    if ["cert-file", "key-file"].iter().any(|file| g.text(&format!("{prefix}{file}")).is_some()) {
+    if ["cert-file", "key-file"]
+        .iter()
+        .any(|file| g.text(&format!("{prefix}{file}")).is_some())
+    {
         g.ignored.push(format!("{flag} (a certificate is given)"));
         return None;
     }
     let years = g.get("self-signed-cert-validity", |text| {
-        text.parse::<u16>().ok().filter(|years| (1..=1000).contains(years)).ok_or("write 1 to 1000 years".to_owned())
+        text.parse::<u16>()
+            .ok()
+            .filter(|years| (1..=1000).contains(years))
+            .ok_or("write 1 to 1000 years".to_owned())
     });
-    let identity = Identity { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
-    Some(SelfSigned { identity, hosts: urls.iter().filter_map(Url::host).collect(), years: years.unwrap_or(1) })
+    let identity = Identity {
+        cert: dir.join("cert.pem"),
+        key: dir.join("key.pem"),
+    };
+    Some(SelfSigned {
+        identity,
+        hosts: urls.iter().filter_map(Url::host).collect(),
+        years: years.unwrap_or(1),
+    })
 }
 
-pub fn build(g: &mut GivenValues, needed: bool, self_signed: Option<&SelfSigned>) -> Option<FrontTls> {
+pub fn build(
+    g: &mut GivenValues,
+    needed: bool,
+    self_signed: Option<&SelfSigned>,
+) -> Option<FrontTls> {
     let [cert, key] = ["cert-file", "key-file"].map(|name| g.text(name).map(PathBuf::from));
     let clients = build_clients(g, needed && self_signed.is_none());
     let options = build_tls_options(g);
     match (cert, key) {
-        (Some(cert), Some(key)) => Some(FrontTls { identity: Identity { cert, key }, clients, options }),
+        (Some(cert), Some(key)) => Some(FrontTls {
+            identity: Identity { cert, key },
+            clients,
+            options,
+        }),
         (None, None) => {
             if needed && self_signed.is_none() {
                 g.problems
                     .push("cert-file: an https or unixs address needs cert-file and key-file, or auto-tls".into());
             }
-            self_signed.map(|made| FrontTls { identity: made.identity.clone(), clients, options })
+            self_signed.map(|made| FrontTls {
+                identity: made.identity.clone(),
+                clients,
+                options,
+            })
         }
         _ => {
-            g.problems.push("cert-file: it must be set together with key-file".into());
+            g.problems
+                .push("cert-file: it must be set together with key-file".into());
             None
         }
     }
 }
 
-/// TLS between adapters. With a CA, both sides must present a certificate. Without one, neither side is checked.
+/// TLS between adapters. With a CA, both sides must present a certificate. Without one, neither
+/// side is checked.
 pub fn build_peers(
     g: &mut GivenValues,
     needed: bool,
     self_signed: Option<&SelfSigned>,
     options: TlsOptions,
 ) -> Option<FrontTls> {
-    let (names, common_names) = build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
-    let files = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-crl-file"];
+    let (names, common_names) =
+        build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
+    let files = [
+        "peer-cert-file",
+        "peer-key-file",
+        "peer-trusted-ca-file",
+        "peer-crl-file",
+    ];
     let [cert, key, ca, revoked] = files.map(|name| g.text(name).map(PathBuf::from));
     let (Some(cert), Some(key)) = (cert, key) else {
         if needed && self_signed.is_none() {
@@ -93,19 +131,36 @@ pub fn build_peers(
                 "listen-peer-urls: an https address needs peer-cert-file and peer-key-file, or peer-auto-tls".into(),
             );
         }
-        // No authority has issued a self-signed certificate, so peers with such certificates cannot check each other.
-        return self_signed.map(|made| FrontTls { identity: made.identity.clone(), clients: None, options });
+        // No authority has issued a self-signed certificate, so peers with such certificates cannot
+        // check each other.
+        return self_signed.map(|made| FrontTls {
+            identity: made.identity.clone(),
+            clients: None,
+            options,
+        });
     };
-    // `servers_only` refuses certificates that are valid only for client authentication. Clients must stay out, even
-    // if their certificates come from the same CA as those of peers, because a peer is trusted to name the user of each
-    // client that it forwards. Clients may have other usages, too, so `StandbyService` also checks the peer's host.
-    let clients =
-        ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: true, role: Some(Role::Adapter) });
-    Some(FrontTls { identity: Identity { cert, key }, clients, options })
+    // `servers_only` refuses certificates that are valid only for client authentication. Clients
+    // must stay out, even if their certificates come from the same CA as those of peers, because a
+    // peer is trusted to name the user of each client that it forwards. Clients may have other
+    // usages, too, so `StandbyService` also checks the peer's host.
+    let clients = ca.map(|ca| Clients {
+        ca,
+        revoked,
+        names,
+        common_names,
+        servers_only: true,
+        role: Some(Role::Adapter),
+    });
+    Some(FrontTls {
+        identity: Identity { cert, key },
+        clients,
+        options,
+    })
 }
 
-/// Reads two lists: the allowed subject alternative names (SANs), and the allowed common names. As with etcd, at most
-/// one of the two lists may be given. If one is given, a certificate must have a name from it.
+/// Reads two lists: the allowed subject alternative names (SANs), and the allowed common names. As
+/// with etcd, at most one of the two lists may be given. If one is given, a certificate must have a
+/// name from it.
 fn build_names(
     g: &mut GivenValues,
     names_flag: &'static str,
@@ -114,7 +169,9 @@ fn build_names(
     let names = g.list(names_flag, name);
     let common_names = g.list(common_names_flag, |text| Ok(text.to_owned()));
     if !names.is_empty() && !common_names.is_empty() {
-        g.problems.push(format!("{common_names_flag}: cannot be combined with {names_flag}: drop one of the two"));
+        g.problems.push(format!(
+            "{common_names_flag}: cannot be combined with {names_flag}: drop one of the two"
+        ));
     }
     (names, common_names)
 }
@@ -123,51 +180,85 @@ fn name(text: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(text.to_owned()).map_err(|_| "write names or IP addresses".into())
 }
 
-/// Reads the rules for client certificates. As with etcd, clients must present a certificate as soon as a CA is
-/// configured, even without `client-cert-auth`.
+/// Reads the rules for client certificates. As with etcd, clients must present a certificate as
+/// soon as a CA is configured, even without `client-cert-auth`.
 ///
-/// Without a CA, etcd ignores `client-cert-auth` unless it `serves_cert_file`. Then it trusts the system's authorities,
-/// which would admit the holder of any public certificate, so that is refused here.
+/// Without a CA, etcd ignores `client-cert-auth` unless it `serves_cert_file`. Then it trusts the
+/// system's authorities, which would admit the holder of any public certificate, so that is refused
+/// here.
 fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<Clients> {
-    let [ca, revoked] = ["trusted-ca-file", "client-crl-file"].map(|name| g.text(name).map(PathBuf::from));
-    let (names, common_names) = build_names(g, "client-cert-allowed-hostname", "client-cert-allowed-cn");
+    let [ca, revoked] =
+        ["trusted-ca-file", "client-crl-file"].map(|name| g.text(name).map(PathBuf::from));
+    let (names, common_names) =
+        build_names(g, "client-cert-allowed-hostname", "client-cert-allowed-cn");
     let demanded = g.get("client-cert-auth", values::boolean).unwrap_or(false);
     let has_lists = revoked.is_some() || !names.is_empty() || !common_names.is_empty();
     if ca.is_none() && (has_lists || demanded && serves_cert_file) {
-        g.problems.push("trusted-ca-file: it is required to verify client certificates".into());
+        g.problems
+            .push("trusted-ca-file: it is required to verify client certificates".into());
     } else if ca.is_none() && demanded {
-        g.ignored.push("client-cert-auth (without trusted-ca-file, no client needs a certificate)".into());
+        g.ignored.push(
+            "client-cert-auth (without trusted-ca-file, no client needs a certificate)".into(),
+        );
     }
-    ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: false, role: None })
+    ca.map(|ca| Clients {
+        ca,
+        revoked,
+        names,
+        common_names,
+        servers_only: false,
+        role: None,
+    })
 }
 
 fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
-    let least = g.get("tls-min-version", version).flatten().unwrap_or(&TLS12);
-    let most = g.get("tls-max-version", version).flatten().unwrap_or(&TLS13);
+    let least = g
+        .get("tls-min-version", version)
+        .flatten()
+        .unwrap_or(&TLS12);
+    let most = g
+        .get("tls-max-version", version)
+        .flatten()
+        .unwrap_or(&TLS13);
     let number = |version: &SupportedProtocolVersion| u16::from(version.version);
-    let within =
-        |version: &&&'static SupportedProtocolVersion| (number(least)..=number(most)).contains(&number(version));
+    let within = |version: &&&'static SupportedProtocolVersion| {
+        (number(least)..=number(most)).contains(&number(version))
+    };
     let versions: Vec<_> = ALL_VERSIONS.iter().filter(within).copied().collect();
     if versions.is_empty() {
-        g.problems.push("tls-min-version: it is greater than tls-max-version".into());
+        g.problems
+            .push("tls-min-version: it is greater than tls-max-version".into());
     }
     let named = g.list("cipher-suites", suite);
     if g.text("cipher-suites").is_none() {
-        return TlsOptions { versions, ..TlsOptions::default() };
+        return TlsOptions {
+            versions,
+            ..TlsOptions::default()
+        };
     }
     if least == &TLS13 {
         g.problems
             .push("cipher-suites: TLS1.3 suites cannot be chosen: drop this flag, or lower tls-min-version".into());
     }
     let weak = named.iter().filter_map(|named| named.as_ref().err());
-    g.ignored.extend(weak.map(|name| format!("cipher-suites: {name} (too weak, not supported)")));
+    g.ignored
+        .extend(weak.map(|name| format!("cipher-suites: {name} (too weak, not supported)")));
     // As with etcd, the list applies only to TLS 1.2. All cipher suites of TLS 1.3 stay enabled.
-    let chosen = named.into_iter().filter_map(Result::ok).filter(|suite| suite.tls13().is_none());
-    let own = TlsOptions::default().suites.into_iter().filter(|suite| suite.tls13().is_some());
+    let chosen = named
+        .into_iter()
+        .filter_map(Result::ok)
+        .filter(|suite| suite.tls13().is_none());
+    let own = TlsOptions::default()
+        .suites
+        .into_iter()
+        .filter(|suite| suite.tls13().is_some());
     let suites: Vec<_> = own.chain(chosen).collect();
-    let is_supported = |version: &&SupportedProtocolVersion| suites.iter().any(|suite| suite.version() == *version);
+    let is_supported = |version: &&SupportedProtocolVersion| {
+        suites.iter().any(|suite| suite.version() == *version)
+    };
     if g.problems.is_empty() && !versions.iter().any(is_supported) {
-        g.problems.push("cipher-suites: none of them is supported, and TLS1.3 is disabled".into());
+        g.problems
+            .push("cipher-suites: none of them is supported, and TLS1.3 is disabled".into());
     }
     TlsOptions { versions, suites }
 }
@@ -182,8 +273,8 @@ fn version(text: &str) -> Result<Option<&'static SupportedProtocolVersion>, Stri
     }
 }
 
-/// Looks up a cipher suite by name. The outer error means that the name is unknown. The inner error holds the name of a
-/// suite that is too weak, which the caller skips.
+/// Looks up a cipher suite by name. The outer error means that the name is unknown. The inner error
+/// holds the name of a suite that is too weak, which the caller skips.
 fn suite(text: &str) -> Result<Result<SupportedCipherSuite, String>, String> {
     let all = TlsOptions::default().suites;
     // Names that Go used before the suites were standardized.
@@ -195,13 +286,20 @@ fn suite(text: &str) -> Result<Result<SupportedCipherSuite, String>, String> {
     match all.iter().find(|suite| cipher(suite) == settled) {
         Some(suite) => Ok(Ok(*suite)),
         None if WEAK.contains(&text) => Ok(Err(text.to_owned())),
-        None => Err(format!("write some of {}", all.iter().map(cipher).collect::<Vec<_>>().join(", "))),
+        None => Err(format!(
+            "write some of {}",
+            all.iter().map(cipher).collect::<Vec<_>>().join(", ")
+        )),
     }
 }
 
 /// etcd's name of a cipher suite.
 fn cipher(suite: &SupportedCipherSuite) -> String {
-    suite.suite().as_str().unwrap_or_default().replacen("TLS13_", "TLS_", 1)
+    suite
+        .suite()
+        .as_str()
+        .unwrap_or_default()
+        .replacen("TLS13_", "TLS_", 1)
 }
 
 #[cfg(test)]
@@ -211,7 +309,12 @@ mod tests {
     use crate::config::{Config, LoadError};
 
     fn load(flags: &[&str]) -> Result<Config, LoadError> {
-        let args = ["etcd-adapter", "--ephemeral", "--cert-file=c", "--key-file=k"];
+        let args = [
+            "etcd-adapter",
+            "--ephemeral",
+            "--cert-file=c",
+            "--key-file=k",
+        ];
         Config::load(args.iter().chain(flags).copied(), BTreeMap::new())
     }
 
@@ -226,34 +329,63 @@ mod tests {
         assert_eq!(count(&["--tls-min-version=", "--tls-max-version="]), 2);
         assert_eq!(count(&["--tls-min-version=TLS1.3"]), 1);
         assert_eq!(count(&["--tls-max-version=TLS1.2"]), 1);
-        assert!(problem(&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"]).contains("greater"));
+        assert!(
+            problem(&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"]).contains("greater")
+        );
         assert!(problem(&["--tls-min-version=TLS1.1"]).contains("write TLS1.2 or TLS1.3"));
     }
 
     #[test]
     fn a_name_list_needs_client_certificates() {
-        let lists = ["--client-crl-file=r", "--client-cert-allowed-hostname=a.example,10.0.0.1"];
+        let lists = [
+            "--client-crl-file=r",
+            "--client-cert-allowed-hostname=a.example,10.0.0.1",
+        ];
         for list in lists {
             assert!(problem(&[list]).contains("trusted-ca-file"), "{list}");
         }
-        let tls = load(&[&lists[..], &["--trusted-ca-file=ca"]].concat()).unwrap().tls.unwrap();
+        let tls = load(&[&lists[..], &["--trusted-ca-file=ca"]].concat())
+            .unwrap()
+            .tls
+            .unwrap();
         let clients = tls.clients.unwrap();
         assert_eq!((clients.revoked.is_some(), clients.names.len()), (true, 2));
     }
 
     #[test]
     fn ciphers_have_etcds_names_and_an_error_lists_them() {
-        let config = load(&["--cipher-suites=TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_RSA_WITH_RC4_128_SHA"]).unwrap();
+        let config = load(&[
+            "--cipher-suites=TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_RSA_WITH_RC4_128_SHA",
+        ])
+        .unwrap();
         let suites = config.tls.unwrap().options.suites;
-        assert_eq!(suites.iter().filter(|suite| suite.tls13().is_none()).count(), 1);
-        assert_eq!(suites.iter().filter(|suite| suite.tls13().is_some()).count(), 3);
+        assert_eq!(
+            suites
+                .iter()
+                .filter(|suite| suite.tls13().is_none())
+                .count(),
+            1
+        );
+        assert_eq!(
+            suites
+                .iter()
+                .filter(|suite| suite.tls13().is_some())
+                .count(),
+            3
+        );
         assert!(
-            config.ignored.iter().any(|ignored| ignored.contains("TLS_RSA_WITH_RC4_128_SHA")),
+            config
+                .ignored
+                .iter()
+                .any(|ignored| ignored.contains("TLS_RSA_WITH_RC4_128_SHA")),
             "{:?}",
             config.ignored
         );
         let error = problem(&["--cipher-suites=TLS_NO_SUCH"]);
-        for known in ["TLS_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"] {
+        for known in [
+            "TLS_AES_128_GCM_SHA256",
+            "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+        ] {
             assert!(error.contains(known), "{error}");
         }
     }

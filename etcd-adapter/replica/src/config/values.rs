@@ -35,7 +35,9 @@ pub enum Reach {
 impl Url {
     /// Which programs can connect. Looks only at the text, and resolves no names.
     pub fn reach(&self) -> Reach {
-        let is_loopback = |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        let is_loopback = |host: &str| {
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        };
         match &self.place {
             Place::Unix(_) => Reach::File,
             Place::Tcp(address) if is_loopback(host_of(address)) => Reach::Machine,
@@ -54,13 +56,16 @@ impl Url {
 
     /// The host, if it is written as an IP address.
     pub fn ip(&self) -> Option<IpAddr> {
-        let Place::Tcp(address) = &self.place else { return None };
+        let Place::Tcp(address) = &self.place else {
+            return None;
+        };
         host_of(address).parse().ok()
     }
 
     /// Whether `urls` name this address both with TLS and without. One listener then serves both.
     pub fn is_shared_in(&self, urls: &[Url]) -> bool {
-        urls.iter().any(|other| other.place == self.place && other.tls != self.tls)
+        urls.iter()
+            .any(|other| other.place == self.place && other.tls != self.tls)
     }
 
     /// Resolves the URL to TCP socket addresses. Empty for a Unix socket.
@@ -78,12 +83,16 @@ impl Url {
 }
 
 fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+    address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']'])
 }
 
 /// `http://host:port`, `https://host:port`, `unix://path` or `unixs://path`.
 pub fn url(text: &str) -> Result<Url, String> {
-    let advice = || "write http://host:port, https://host:port, unix:///path or unixs:///path".to_owned();
+    let advice =
+        || "write http://host:port, https://host:port, unix:///path or unixs:///path".to_owned();
     let (scheme, rest) = text.split_once("://").ok_or_else(advice)?;
     let tls = matches!(scheme, "https" | "unixs");
     let place = match scheme {
@@ -91,7 +100,10 @@ pub fn url(text: &str) -> Result<Url, String> {
             let address = rest.strip_suffix('/').unwrap_or(rest);
             let (host, port) = address.rsplit_once(':').ok_or_else(advice)?;
             let bracketed = host.starts_with('[') && host.ends_with(']');
-            if host.is_empty() || port.parse::<u16>().is_err() || (host.contains([':', '/', '@']) && !bracketed) {
+            if host.is_empty()
+                || port.parse::<u16>().is_err()
+                || (host.contains([':', '/', '@']) && !bracketed)
+            {
                 return Err(advice());
             }
             Place::Tcp(address.to_owned())
@@ -99,7 +111,11 @@ pub fn url(text: &str) -> Result<Url, String> {
         "unix" | "unixs" if !rest.is_empty() => Place::Unix(PathBuf::from(rest)),
         _ => return Err(advice()),
     };
-    Ok(Url { text: text.to_owned(), tls, place })
+    Ok(Url {
+        text: text.to_owned(),
+        tls,
+        place,
+    })
 }
 
 /// `NAME=URL`: a member and its address.
@@ -109,7 +125,9 @@ pub fn member(text: &str) -> Result<(String, Url), String> {
 }
 
 pub fn millis(text: &str) -> Result<Duration, String> {
-    text.parse().map(Duration::from_millis).map_err(|_| "write a number of milliseconds".into())
+    text.parse()
+        .map(Duration::from_millis)
+        .map_err(|_| "write a number of milliseconds".into())
 }
 
 pub fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
@@ -117,8 +135,13 @@ pub fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 }
 
 pub fn address(text: &str) -> Result<String, String> {
-    let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
-    journal_client::transport::check_address(bare).map(|()| bare.to_owned()).map_err(|_| "write host:port".into())
+    let bare = text
+        .strip_prefix("http://")
+        .or_else(|| text.strip_prefix("https://"))
+        .unwrap_or(text);
+    journal_client::transport::check_address(bare)
+        .map(|()| bare.to_owned())
+        .map_err(|_| "write host:port".into())
 }
 
 #[cfg(test)]
@@ -127,11 +150,24 @@ mod tests {
 
     #[test]
     fn a_url_determines_tls_and_the_address() {
-        assert_eq!(url("http://localhost:2379").unwrap().place, Place::Tcp("localhost:2379".into()));
+        assert_eq!(
+            url("http://localhost:2379").unwrap().place,
+            Place::Tcp("localhost:2379".into())
+        );
         assert!(url("https://[::1]:2379").unwrap().tls);
-        assert_eq!(url("unix:///run/a.sock").unwrap().place, Place::Unix("/run/a.sock".into()));
+        assert_eq!(
+            url("unix:///run/a.sock").unwrap().place,
+            Place::Unix("/run/a.sock".into())
+        );
         assert!(url("unixs:///run/a.sock").unwrap().tls);
-        for bad in ["localhost:2379", "http://localhost", "ftp://h:1", "unix://", "http://:80", "http://a@b:80"] {
+        for bad in [
+            "localhost:2379",
+            "http://localhost",
+            "ftp://h:1",
+            "unix://",
+            "http://:80",
+            "http://a@b:80",
+        ] {
             assert!(url(bad).is_err(), "{bad} was accepted as a URL");
         }
     }

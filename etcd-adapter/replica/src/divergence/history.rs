@@ -1,20 +1,22 @@
-//! Detects a disputed replay: one that does not reach the state that adapters had when the entries were new.
+//! Detects a disputed replay: one that does not reach the state that adapters had when the entries
+//! were new.
 //!
-//! If this release interprets an old entry differently from the release that first applied it, a replay may give later
-//! changes different revisions than they had. Clients would not notice, and would continue from revisions that now mean
-//! other changes. The journal has the evidence, because each status report contains its adapter's state hash at a
-//! position.
+//! If this release interprets an old entry differently from the release that first applied it, a
+//! replay may give later changes different revisions than they had. Clients would not notice, and
+//! would continue from revisions that now mean other changes. The journal has the evidence, because
+//! each status report contains its adapter's state hash at a position.
 //!
-//! Status reports count as votes and not as proof, because the adapter that wrote a report may itself have had a wrong
-//! state. So a replay is disputed only if it differs from a majority of the producers that were live then. A producer
-//! votes against the replay once two of its reports in a row differ from the replay's hashes. The dispute ends once a
-//! majority agrees with the replay, again in two reports in a row. Such agreement means that those adapters have
-//! reached this replay's state by replaying the journal themselves, or that an operator has accepted the same result on
-//! one of them.
+//! Status reports count as votes and not as proof, because the adapter that wrote a report may
+//! itself have had a wrong state. So a replay is disputed only if it differs from a majority of the
+//! producers that were live then. A producer votes against the replay once two of its reports in a
+//! row differ from the replay's hashes. The dispute ends once a majority agrees with the replay,
+//! again in two reports in a row. Such agreement means that those adapters have reached this
+//! replay's state by replaying the journal themselves, or that an operator has accepted the same
+//! result on one of them.
 //!
-//! State hashes leave out past versions: those that were overwritten or deleted, but can still be read. Registered
-//! checkpoints cover these versions. At the position of such a checkpoint, a replay must have the content hash that the
-//! adapters confirmed then.
+//! State hashes leave out past versions: those that were overwritten or deleted, but can still be
+//! read. Registered checkpoints cover these versions. At the position of such a checkpoint, a
+//! replay must have the content hash that the adapters confirmed then.
 //!
 //! This module does no I/O. The applier passes in what it reads, and acts on the result.
 
@@ -33,8 +35,9 @@ pub struct Dispute {
     pub agreed: Position,
     /// The first known position with different states.
     pub differs: Position,
-    /// True if the replay differs from a checkpoint's content hash. The difference may then be in past versions, which
-    /// state hashes do not cover, so equal state hashes do not end the dispute.
+    /// True if the replay differs from a checkpoint's content hash. The difference may then be in
+    /// past versions, which state hashes do not cover, so equal state hashes do not end the
+    /// dispute.
     pub past: bool,
 }
 
@@ -46,8 +49,13 @@ impl Dispute {
 
 impl fmt::Display for Dispute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Dispute { agreed, differs, .. } = self;
-        write!(f, "the replayed state differs from what adapters reported, starting between {agreed} and {differs}")
+        let Dispute {
+            agreed, differs, ..
+        } = self;
+        write!(
+            f,
+            "the replayed state differs from what adapters reported, starting between {agreed} and {differs}"
+        )
     }
 }
 
@@ -58,7 +66,8 @@ struct Vote {
     in_a_row: u32,
     /// The last position at which the producer agreed with the replay.
     agreed: Position,
-    /// The first position after `agreed` at which the producer differed. Meaningful only while `agrees` is false.
+    /// The first position after `agreed` at which the producer differed. Meaningful only while
+    /// `agrees` is false.
     differs: Position,
 }
 
@@ -80,7 +89,8 @@ pub struct History {
     /// The position of the last registered checkpoint whose content hash the replay matched.
     confirmed: Position,
     dispute: Option<Dispute>,
-    /// The positions of the replayed entries that could begin a producer: about one for each start of an adapter.
+    /// The positions of the replayed entries that could begin a producer: about one for each start
+    /// of an adapter.
     hellos: BTreeSet<Position>,
     /// The first replayed entry whose producer never existed.
     foreign: Option<Position>,
@@ -88,16 +98,26 @@ pub struct History {
 }
 
 impl History {
-    /// `began` is where the replay begins, and `live` are the producers that are live at that position.
+    /// `began` is where the replay begins, and `live` are the producers that are live at that
+    /// position.
     pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
         let hellos = BTreeSet::new();
         let evidence = Evidence::default();
-        History { began, live, confirmed: Position::NONE, dispute: None, hellos, foreign: None, evidence }
+        History {
+            began,
+            live,
+            confirmed: Position::NONE,
+            dispute: None,
+            hellos,
+            foreign: None,
+            evidence,
+        }
     }
 
-    /// Takes the producer that the entry at `position` names. A producer's id is the position of its `Hello`. So if the
-    /// replay has passed that position without finding a `Hello`, the entry belongs to another history.
+    /// Takes the producer that the entry at `position` names. A producer's id is the position of
+    /// its `Hello`. So if the replay has passed that position without finding a `Hello`, the entry
+    /// belongs to another history.
     pub fn on_entry(&mut self, position: Position, producer: Position) {
         if producer == Position::NONE {
             self.hellos.insert(position);
@@ -119,12 +139,20 @@ impl History {
         self.live.remove(&producer);
     }
 
-    /// Takes a producer's status report: `agrees` is whether its adapter had this replay's state at `position`.
+    /// Takes a producer's status report: `agrees` is whether its adapter had this replay's state at
+    /// `position`.
     pub fn on_report(&mut self, producer: Position, position: Position, agrees: bool) {
-        let Some(vote) = self.live.get_mut(&producer) else { return };
+        let Some(vote) = self.live.get_mut(&producer) else {
+            return;
+        };
         self.evidence.agreed += u64::from(agrees);
         self.evidence.differed += u64::from(!agrees);
-        let before = vote.unwrap_or(Vote { agrees, in_a_row: 0, agreed: self.began, differs: position });
+        let before = vote.unwrap_or(Vote {
+            agrees,
+            in_a_row: 0,
+            agreed: self.began,
+            differs: position,
+        });
         let turned = before.agrees != agrees;
         *vote = Some(Vote {
             agrees,
@@ -132,29 +160,48 @@ impl History {
             agreed: if agrees { position } else { before.agreed },
             differs: if turned { position } else { before.differs },
         });
-        let votes = |agrees| self.live.values().flatten().filter(move |v| v.agrees == agrees && v.in_a_row >= IN_A_ROW);
+        let votes = |agrees| {
+            self.live
+                .values()
+                .flatten()
+                .filter(move |v| v.agrees == agrees && v.in_a_row >= IN_A_ROW)
+        };
         let is_majority = |agrees| 2 * votes(agrees).count() > self.live.len();
         if self.dispute.is_some_and(|dispute| !dispute.past) && is_majority(true) {
             self.dispute = None;
         } else if self.dispute.is_none() && is_majority(false) {
-            // Narrow down where the difference began, using the producers that vote against the replay. It began after
-            // the latest position at which any of them agreed, and no later than the earliest position at which any of
-            // them differed.
-            let agreed = votes(false).map(|vote| vote.agreed).max().unwrap_or(self.began);
-            let differs = votes(false).map(|vote| vote.differs).min().unwrap_or(position);
+            // Narrow down where the difference began, using the producers that vote against the
+            // replay. It began after the latest position at which any of them agreed, and no later
+            // than the earliest position at which any of them differed.
+            let agreed = votes(false)
+                .map(|vote| vote.agreed)
+                .max()
+                .unwrap_or(self.began);
+            let differs = votes(false)
+                .map(|vote| vote.differs)
+                .min()
+                .unwrap_or(position);
             let agreed = agreed.min(Position(differs.0.saturating_sub(1)));
-            self.begin(Dispute { agreed, differs, past: false });
+            self.begin(Dispute {
+                agreed,
+                differs,
+                past: false,
+            });
         }
     }
 
-    /// Records whether the replay's content hash `agrees` with the checkpoint that is registered at `position`. A
-    /// majority of the adapters had that checkpoint's content.
+    /// Records whether the replay's content hash `agrees` with the checkpoint that is registered at
+    /// `position`. A majority of the adapters had that checkpoint's content.
     pub fn on_checkpoint(&mut self, position: Position, agrees: bool) {
         if agrees {
             self.confirmed = position;
             self.dispute = self.dispute.filter(|dispute| !dispute.past);
         } else if self.dispute.is_none() {
-            self.begin(Dispute { agreed: self.confirmed, differs: position, past: true });
+            self.begin(Dispute {
+                agreed: self.confirmed,
+                differs: position,
+                past: true,
+            });
         }
     }
 
@@ -172,8 +219,8 @@ impl History {
         self.dispute
     }
 
-    /// Sets the dispute. The caller passes the dispute that was saved in the store when it continues a replay, or
-    /// `None` when an operator has accepted the replay.
+    /// Sets the dispute. The caller passes the dispute that was saved in the store when it
+    /// continues a replay, or `None` when an operator has accepted the replay.
     pub fn resume(&mut self, dispute: Option<Dispute>) {
         self.dispute = dispute;
     }
@@ -192,27 +239,49 @@ mod tests {
     }
 
     fn report(history: &mut History, status_reports: &[(Position, u64, bool)]) -> Option<Dispute> {
-        status_reports.iter().for_each(|(producer, at, agrees)| history.on_report(*producer, Position(*at), *agrees));
+        status_reports.iter().for_each(|(producer, at, agrees)| {
+            history.on_report(*producer, Position(*at), *agrees)
+        });
         history.dispute()
     }
 
     #[test]
     fn a_majority_in_two_reports_in_a_row_counts_against_a_replay() {
         let mut history = of_three();
-        let first = [(ONE, 10, true), (TWO, 11, true), (ONE, 20, false), (TWO, 21, false), (ONE, 30, false)];
+        let first = [
+            (ONE, 10, true),
+            (TWO, 11, true),
+            (ONE, 20, false),
+            (TWO, 21, false),
+            (ONE, 30, false),
+        ];
         assert_eq!(report(&mut history, &first), None);
-        let dispute = Dispute { agreed: Position(11), differs: Position(20), past: false };
+        let dispute = Dispute {
+            agreed: Position(11),
+            differs: Position(20),
+            past: false,
+        };
         assert_eq!(report(&mut history, &[(TWO, 31, false)]), Some(dispute));
         assert!(dispute.contains(Position(12)) && dispute.contains(Position(20)));
         assert!(!dispute.contains(Position(11)) && !dispute.contains(Position(21)));
     }
 
-    /// Only a majority disputes a replay, because an adapter that differs may itself have had the wrong state.
+    /// Only a majority disputes a replay, because an adapter that differs may itself have had the
+    /// wrong state.
     #[test]
     fn a_minority_or_a_half_is_ignored() {
-        let against = |producer| [(producer, 10, false), (producer, 20, false), (producer, 30, false)];
+        let against = |producer| {
+            [
+                (producer, 10, false),
+                (producer, 20, false),
+                (producer, 30, false),
+            ]
+        };
         assert_eq!(report(&mut of_three(), &against(TWO)), None);
-        assert_eq!(report(&mut History::new(ONE, [ONE, TWO]), &against(TWO)), None);
+        assert_eq!(
+            report(&mut History::new(ONE, [ONE, TWO]), &against(TWO)),
+            None
+        );
         assert!(report(&mut History::new(ONE, [TWO]), &against(TWO)).is_some());
     }
 
@@ -220,9 +289,22 @@ mod tests {
     fn the_evidence_keeps_a_dispute_that_has_ended() {
         let mut history = History::new(ONE, [ONE]);
         let first_dispute = report(&mut history, &[(ONE, 10, false), (ONE, 20, false)]);
-        assert_eq!(report(&mut history, &[(ONE, 30, true), (ONE, 40, true), (ONE, 50, true)]), None);
+        assert_eq!(
+            report(
+                &mut history,
+                &[(ONE, 30, true), (ONE, 40, true), (ONE, 50, true)]
+            ),
+            None
+        );
         assert!(first_dispute.is_some());
-        assert_eq!(history.evidence(), Evidence { agreed: 3, differed: 2, first_dispute });
+        assert_eq!(
+            history.evidence(),
+            Evidence {
+                agreed: 3,
+                differed: 2,
+                first_dispute
+            }
+        );
     }
 
     #[test]
@@ -238,16 +320,24 @@ mod tests {
         history.remove_producer(ONE);
         history.remove_producer(THREE);
         history.add_producer(Position(21));
-        assert_eq!(report(&mut history, &[(TWO, 30, false)]), None, "one of two");
+        assert_eq!(
+            report(&mut history, &[(TWO, 30, false)]),
+            None,
+            "one of two"
+        );
         history.remove_producer(Position(21));
         assert!(report(&mut history, &[(TWO, 40, false)]).is_some());
     }
 
-    /// A majority comes to agree if those adapters have replayed the journal too, or if an operator has accepted the
-    /// same result on another adapter.
+    /// A majority comes to agree if those adapters have replayed the journal too, or if an operator
+    /// has accepted the same result on another adapter.
     #[test]
     fn a_dispute_ends_once_a_majority_agrees_in_two_reports_in_a_row() {
-        let dispute = Some(Dispute { agreed: ONE, differs: TWO, past: false });
+        let dispute = Some(Dispute {
+            agreed: ONE,
+            differs: TWO,
+            past: false,
+        });
         let mut history = History::new(ONE, [ONE]);
         history.resume(dispute);
         history.remove_producer(ONE);
@@ -256,15 +346,25 @@ mod tests {
         assert_eq!(report(&mut history, &[(TWO, 20, true)]), None);
     }
 
-    /// Only a matching checkpoint ends this dispute. Matching status reports do not, because the difference may be in
-    /// past versions, which state hashes do not cover.
+    /// Only a matching checkpoint ends this dispute. Matching status reports do not, because the
+    /// difference may be in past versions, which state hashes do not cover.
     #[test]
     fn a_checkpoint_dispute_ends_with_the_next_agreement() {
         let mut history = History::new(ONE, [ONE]);
         history.on_checkpoint(Position(5), true);
         history.on_checkpoint(Position(9), false);
-        let dispute = Some(Dispute { agreed: Position(5), differs: Position(9), past: true });
-        assert_eq!(report(&mut history, &[(ONE, 10, true), (ONE, 20, true), (ONE, 30, true)]), dispute);
+        let dispute = Some(Dispute {
+            agreed: Position(5),
+            differs: Position(9),
+            past: true,
+        });
+        assert_eq!(
+            report(
+                &mut history,
+                &[(ONE, 10, true), (ONE, 20, true), (ONE, 30, true)]
+            ),
+            dispute
+        );
         history.on_checkpoint(Position(40), true);
         assert_eq!(history.dispute(), None);
     }

@@ -1,15 +1,17 @@
-//! Statistics of the supervisor. The adapter process shows them on its metrics page, because the supervisor serves no
-//! metrics page.
+//! Statistics of the supervisor. The adapter process shows them on its metrics page, because the
+//! supervisor serves no metrics page.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Time without statistics after which the supervisor counts as hung. It normally sends them twice a second.
+/// Time without statistics after which the supervisor counts as hung. It normally sends them twice
+/// a second.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// The supervisor's counters. Missing fields default to 0, because a supervisor of an older release sends fewer fields.
+/// The supervisor's counters. Missing fields default to 0, because a supervisor of an older release
+/// sends fewer fields.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct SupervisorStats {
@@ -27,7 +29,8 @@ pub struct SupervisorStats {
     pub forwarded_total: u64,
     /// The supervisor is going to stop the adapter process, which still serves meanwhile.
     pub is_stopping: bool,
-    /// The supervisor accepts the clients in place of the adapter process, and forwards them to standby adapters.
+    /// The supervisor accepts the clients in place of the adapter process, and forwards them to
+    /// standby adapters.
     pub is_forwarding: bool,
 }
 
@@ -47,9 +50,12 @@ pub fn stats() -> Option<SupervisorStats> {
     STATS.lock().map(|(stats, _)| stats)
 }
 
-/// Whether the supervisor hangs, in which case it would neither restart this process nor forward its clients.
+/// Whether the supervisor hangs, in which case it would neither restart this process nor forward
+/// its clients.
 pub fn is_silent() -> bool {
-    STATS.lock().is_some_and(|(_, at)| at.elapsed() > SILENT_MAX)
+    STATS
+        .lock()
+        .is_some_and(|(_, at)| at.elapsed() > SILENT_MAX)
 }
 
 impl SupervisorStats {

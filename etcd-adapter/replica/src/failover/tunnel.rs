@@ -1,22 +1,27 @@
-//! Both ends of the tunnel through which a standby adapter on another machine serves a client during a failover.
+//! Both ends of the tunnel through which a standby adapter on another machine serves a client
+//! during a failover.
 //!
-//! A tunnel ([`Tunnel`]) carries one client, from the supervisor that accepted the client to the peer port of the
-//! standby adapter. The supervisor opens the tunnel before it accepts a client, so that every accepted client can be
-//! served. The protocol:
+//! A tunnel ([`Tunnel`]) carries one client, from the supervisor that accepted the client to the
+//! peer port of the standby adapter. The supervisor opens the tunnel before it accepts a client, so
+//! that every accepted client can be served. The protocol:
 //!
-//! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients of that journal
-//!    now. If it does, it adds its applied position.
-//! 2. Once a client has connected, the supervisor sends the served position of its own adapter, whether the client
-//!    uses TLS, and the name in the client's verified certificate. The standby adapter sends no response until it has
-//!    applied the journal up to that position, so that the client never reads an older state than it has already seen.
-//!    The standby adapter trusts these claims only if the supervisor has proved its identity.
-//! 3. From then on, the client's bytes are sent in length-prefixed pieces. Each piece carries the served position
-//!    again ([`Seen`]), because an adapter that drains still answers on the client's old connection.
-//! 4. Responses come back in pieces, too, each with the position that the standby adapter has applied. The supervisor
-//!    records that position as served before it passes the piece to the client. So after another failover, the next
-//!    adapter also catches up to everything that the client has seen.
-//! 5. When its own adapter can serve again, the supervisor recalls the client by sending a piece of length zero. The
-//!    standby adapter then lets the client's calls finish and closes the connection, so that the client reconnects.
+//! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients
+//!    of that journal now. If it does, it adds its applied position.
+//! 2. Once a client has connected, the supervisor sends the served position of its own adapter,
+//!    whether the client uses TLS, and the name in the client's verified certificate. The standby
+//!    adapter sends no response until it has applied the journal up to that position, so that the
+//!    client never reads an older state than it has already seen. The standby adapter trusts these
+//!    claims only if the supervisor has proved its identity.
+//! 3. From then on, the client's bytes are sent in length-prefixed pieces. Each piece carries the
+//!    served position again ([`Seen`]), because an adapter that drains still answers on the
+//!    client's old connection.
+//! 4. Responses come back in pieces, too, each with the position that the standby adapter has
+//!    applied. The supervisor records that position as served before it passes the piece to the
+//!    client. So after another failover, the next adapter also catches up to everything that the
+//!    client has seen.
+//! 5. When its own adapter can serve again, the supervisor recalls the client by sending a piece of
+//!    length zero. The standby adapter then lets the client's calls finish and closes the
+//!    connection, so that the client reconnects.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -34,8 +39,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::process::drain::{Drain, SPREAD};
 
-/// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows. With TLS, these bytes are
-/// also the name of the protocol (ALPN), by which a member's peer port tells a tunnel from a call to its node.
+/// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows. With TLS,
+/// these bytes are also the name of the protocol (ALPN), by which a member's peer port tells a
+/// tunnel from a call to its node.
 pub const GREETING: [u8; 8] = *b"etcd-fw1";
 /// Maximum length of a piece, in bytes.
 const PIECE_BYTES: usize = 32 << 10;
@@ -49,15 +55,16 @@ const HAS_TLS: u16 = 1 << 15;
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long one direction may stay open after the other has closed.
 const HALF_CLOSED_MAX: Duration = Duration::from_secs(5);
-/// How long a standby adapter may take to catch up to the client's served position. After that, it refuses the client.
+/// How long a standby adapter may take to catch up to the client's served position. After that, it
+/// refuses the client.
 const FOLLOW_MAX: Duration = Duration::from_secs(10);
 const FOLLOW_EVERY: Duration = Duration::from_millis(5);
-/// How long a recalled client may stay connected. The standby adapter's drain takes [`SPREAD`], so this limit is
-/// reached only if that adapter is faulty.
+/// How long a recalled client may stay connected. The standby adapter's drain takes [`SPREAD`], so
+/// this limit is reached only if that adapter is faulty.
 const RECALL_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(10));
 
-/// The message with which a supervisor asks a standby adapter to serve the supervisor's clients. It identifies the
-/// journal and the supervisor's own adapter, each by a hash.
+/// The message with which a supervisor asks a standby adapter to serve the supervisor's clients. It
+/// identifies the journal and the supervisor's own adapter, each by a hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelRequest {
     pub journal: u64,
@@ -68,7 +75,10 @@ pub struct TunnelRequest {
 impl TunnelRequest {
     /// A request on behalf of the adapter `name`, for clients of `journal`.
     pub fn by(name: &str, journal: u64) -> TunnelRequest {
-        TunnelRequest { journal, adapter: xxh3_64(name.as_bytes()) }
+        TunnelRequest {
+            journal,
+            adapter: xxh3_64(name.as_bytes()),
+        }
     }
 }
 
@@ -96,7 +106,16 @@ pub enum Answer {
 impl Answer {
     fn of(byte: u8) -> Option<Answer> {
         use Answer::*;
-        [Ready, NotReady, OtherJournal, Itself, NotAuthenticated, NotMember].into_iter().find(|it| *it as u8 == byte)
+        [
+            Ready,
+            NotReady,
+            OtherJournal,
+            Itself,
+            NotAuthenticated,
+            NotMember,
+        ]
+        .into_iter()
+        .find(|it| *it as u8 == byte)
     }
 }
 
@@ -111,30 +130,43 @@ impl Tunnel {
     /// Opens a tunnel, if the adapter at the other end serves these clients now.
     pub async fn open(mut io: Box<dyn Io>, request: TunnelRequest) -> io::Result<Tunnel> {
         let answered = async {
-            let greeting = [GREETING, request.journal.to_be_bytes(), request.adapter.to_be_bytes()].concat();
+            let greeting = [
+                GREETING,
+                request.journal.to_be_bytes(),
+                request.adapter.to_be_bytes(),
+            ]
+            .concat();
             io.write_all(&greeting).await?;
             io.flush().await?;
             match Answer::of(io.read_u8().await?) {
                 Some(Answer::Ready) => io.read_u64().await,
                 Some(refused) => Err(io::Error::other(refused)),
-                None => Err(io::Error::new(io::ErrorKind::InvalidData, "not an adapter's peer port")),
+                None => Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "not an adapter's peer port",
+                )),
             }
         };
-        let applied = timeout(ANSWER_MAX, answered).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        Ok(Tunnel { io, applied: Position(applied) })
+        let applied = timeout(ANSWER_MAX, answered)
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)??;
+        Ok(Tunnel {
+            io,
+            applied: Position(applied),
+        })
     }
 
     /// Returns when the other end has closed the tunnel.
     pub async fn lost(&mut self) {
-        // The other end sends data only in response to a client, and this tunnel has no client yet. So this read
-        // returns only when the connection closes.
+        // The other end sends data only in response to a client, and this tunnel has no client yet.
+        // So this read returns only when the connection closes.
         let _ = self.io.read_u8().await;
     }
 
-    /// Forwards a client until either side closes. `served` returns the served position of the moment.
-    /// Before each response piece goes to the client, `advance` is called with the standby adapter's applied position,
-    /// so that the caller can record it. When `recall` is cancelled, the client is recalled, and has `RECALL_MAX` to
-    /// finish its calls.
+    /// Forwards a client until either side closes. `served` returns the served position of the
+    /// moment. Before each response piece goes to the client, `advance` is called with the standby
+    /// adapter's applied position, so that the caller can record it. When `recall` is cancelled,
+    /// the client is recalled, and has `RECALL_MAX` to finish its calls.
     pub async fn forward(
         self,
         client: Client,
@@ -145,9 +177,18 @@ impl Tunnel {
         let (mut from_client, mut to_client) = split(client.io);
         let (from_standby, mut to_standby) = split(self.io);
         let mut requests = pin!(async {
-            let name = client.name.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX).unwrap_or_default();
+            let name = client
+                .name
+                .as_deref()
+                .filter(|name| name.len() <= NAME_BYTES_MAX)
+                .unwrap_or_default();
             let length = name.len() as u16 | if client.has_tls { HAS_TLS } else { 0 };
-            let head = [&served().0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
+            let head = [
+                &served().0.to_be_bytes()[..],
+                &length.to_be_bytes(),
+                name.as_bytes(),
+            ]
+            .concat();
             to_standby.write_all(&head).await?;
             let mut piece = vec![0; HEAD_BYTES + PIECE_BYTES];
             let mut recalled = false;
@@ -164,7 +205,8 @@ impl Tunnel {
                     },
                 };
                 piece[..4].copy_from_slice(&(length as u32).to_be_bytes());
-                // Read after the request has arrived, so it covers every answer that the client had before it asked.
+                // Read after the request has arrived, so it covers every answer that the client had
+                // before it asked.
                 piece[4..HEAD_BYTES].copy_from_slice(&served().0.to_be_bytes());
                 to_standby.write_all(&piece[..HEAD_BYTES + length]).await?;
                 to_standby.flush().await?;
@@ -175,7 +217,9 @@ impl Tunnel {
             let mut piece = vec![0; PIECE_BYTES];
             // When the standby adapter closes the tunnel, there are no more responses.
             while let Ok(length) = from_standby.read_u32().await {
-                let piece = piece.get_mut(..length as usize).ok_or(io::ErrorKind::InvalidData)?;
+                let piece = piece
+                    .get_mut(..length as usize)
+                    .ok_or(io::ErrorKind::InvalidData)?;
                 let applied = from_standby.read_u64().await?;
                 from_standby.read_exact(piece).await?;
                 advance(Position(applied))?;
@@ -205,8 +249,8 @@ pub struct Client {
     pub has_tls: bool,
 }
 
-/// The position up to which a forwarded client may have seen the journal when it sent its latest request. Cheap to
-/// clone.
+/// The position up to which a forwarded client may have seen the journal when it sent its latest
+/// request. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Seen(Arc<AtomicU64>);
 
@@ -226,8 +270,9 @@ pub trait Host {
     fn shown(&self) -> Position;
 }
 
-/// Accepts a tunnel. Returns the client's connection once a client has connected and `host` has caught up to that
-/// client's served position. `drain` begins when the supervisor recalls the client.
+/// Accepts a tunnel. Returns the client's connection once a client has connected and `host` has
+/// caught up to that client's served position. `drain` begins when the supervisor recalls the
+/// client.
 pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     io: I,
     host: H,
@@ -237,11 +282,19 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     let mut greeting = [0; 8];
     let greeted = async {
         io.read_exact(&mut greeting).await?;
-        Ok::<_, io::Error>(TunnelRequest { journal: io.read_u64().await?, adapter: io.read_u64().await? })
+        Ok::<_, io::Error>(TunnelRequest {
+            journal: io.read_u64().await?,
+            adapter: io.read_u64().await?,
+        })
     };
-    let request = timeout(ANSWER_MAX, greeted).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let request = timeout(ANSWER_MAX, greeted)
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)??;
     if greeting != GREETING {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the other end is not an adapter's supervisor"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the other end is not an adapter's supervisor",
+        ));
     }
     let answer = host.answer(request);
     io.write_u8(answer as u8).await?;
@@ -261,20 +314,30 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         let head = io.read_u16().await?;
         let length = usize::from(head & !HAS_TLS);
         if length > NAME_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the client's name is too long"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the client's name is too long",
+            ));
         }
         let mut name = vec![0; length];
         io.read_exact(&mut name).await?;
-        Ok::<_, io::Error>((String::from_utf8(name).ok().filter(|name| !name.is_empty()), head & HAS_TLS != 0))
+        Ok::<_, io::Error>((
+            String::from_utf8(name).ok().filter(|name| !name.is_empty()),
+            head & HAS_TLS != 0,
+        ))
     };
-    let (name, has_tls) = timeout(ANSWER_MAX, named).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let (name, has_tls) = timeout(ANSWER_MAX, named)
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)??;
     let name = name.map(Arc::from);
     let follow = async {
         while host.applied() < served_position {
             sleep(FOLLOW_EVERY).await;
         }
     };
-    timeout(FOLLOW_MAX, follow).await.map_err(|_| io::ErrorKind::TimedOut)?;
+    timeout(FOLLOW_MAX, follow)
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?;
     Ok(ForwardedConnection {
         io,
         host,
@@ -313,7 +376,11 @@ pub struct ForwardedConnection<I, H> {
 }
 
 impl<I: AsyncRead + Unpin, H: Unpin> AsyncRead for ForwardedConnection<I, H> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.left == 0 {
             let mut head = ReadBuf::new(&mut this.head[this.known..]);
@@ -326,7 +393,9 @@ impl<I: AsyncRead + Unpin, H: Unpin> AsyncRead for ForwardedConnection<I, H> {
                 this.known = 0;
                 let [a, b, c, d, served @ ..] = this.head;
                 this.left = u32::from_be_bytes([a, b, c, d]) as usize;
-                this.seen.0.fetch_max(u64::from_be_bytes(served), Ordering::AcqRel);
+                this.seen
+                    .0
+                    .fetch_max(u64::from_be_bytes(served), Ordering::AcqRel);
                 if this.left == 0 {
                     this.drain.begin();
                 }
@@ -356,21 +425,26 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H> ForwardedConnection<I, H> {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for ForwardedConnection<I, H> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_rest(context))?;
         let length = bytes.len().min(PIECE_BYTES);
-        // The response was built from the current state or an older one, so this position covers everything that it
-        // shows the client.
+        // The response was built from the current state or an older one, so this position covers
+        // everything that it shows the client.
         let applied = this.host.shown().0;
         this.unsent.clear();
         this.unsent.reserve(HEAD_BYTES + length);
-        this.unsent.extend_from_slice(&(length as u32).to_be_bytes());
+        this.unsent
+            .extend_from_slice(&(length as u32).to_be_bytes());
         this.unsent.extend_from_slice(&applied.to_be_bytes());
         this.unsent.extend_from_slice(&bytes[..length]);
         this.sent = 0;
-        // Report the bytes as written even if the send is still pending, because they are buffered in `unsent`. The
-        // next write or flush sends the rest.
+        // Report the bytes as written even if the send is still pending, because they are buffered
+        // in `unsent`. The next write or flush sends the rest.
         let _ = this.poll_rest(context)?;
         Poll::Ready(Ok(length))
     }
@@ -395,7 +469,10 @@ mod tests {
     use super::*;
     use crate::failover::served::{self, ServedPosition, Writer};
 
-    const REQUEST: TunnelRequest = TunnelRequest { journal: 7, adapter: 1 };
+    const REQUEST: TunnelRequest = TunnelRequest {
+        journal: 7,
+        adapter: 1,
+    };
 
     /// A standby adapter that has applied the journal up to this position.
     #[derive(Clone)]
@@ -408,7 +485,11 @@ mod tests {
     }
 
     fn client(io: tokio::io::DuplexStream) -> Client {
-        Client { io: Box::new(io), name: Some("one".into()), has_tls: true }
+        Client {
+            io: Box::new(io),
+            name: Some("one".into()),
+            has_tls: true,
+        }
     }
 
     fn ignore(_: Position) -> io::Result<()> {
@@ -442,10 +523,15 @@ mod tests {
         let recalled = recall.clone();
         let supervisor = tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
-            tunnel.forward(client(ours), || Position(5), ignore, &recalled).await
+            tunnel
+                .forward(client(ours), || Position(5), ignore, &recalled)
+                .await
         });
         let mut served = receive(far, At::new(5), drain.clone()).await.unwrap();
-        assert_eq!((served.name.as_deref(), served.has_tls), (Some("one"), true));
+        assert_eq!(
+            (served.name.as_deref(), served.has_tls),
+            (Some("one"), true)
+        );
         let (mut receiver, mut sender) = split(user);
         let sent: Vec<u8> = (0..100_000u32).map(|n| n as u8).collect();
         let sending = sent.clone();
@@ -476,7 +562,9 @@ mod tests {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
             let recall = CancellationToken::new();
             recall.cancel();
-            tunnel.forward(client(ours), || Position(1), ignore, &recall).await
+            tunnel
+                .forward(client(ours), || Position(1), ignore, &recall)
+                .await
         });
         let drain = Drain::within(&CancellationToken::new());
         let mut served = receive(far, At::new(5), drain.clone()).await.unwrap();
@@ -493,16 +581,28 @@ mod tests {
         tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
             assert_eq!(tunnel.applied, Position(5));
-            tunnel.forward(client(ours), || Position(9), ignore, &CancellationToken::new()).await
+            tunnel
+                .forward(
+                    client(ours),
+                    || Position(9),
+                    ignore,
+                    &CancellationToken::new(),
+                )
+                .await
         });
         let host = At::new(5);
         let mut receiving = pin!(receive(far, host.clone(), Drain::default()));
-        assert!(timeout(Duration::from_secs(1), &mut receiving).await.is_err());
+        assert!(
+            timeout(Duration::from_secs(1), &mut receiving)
+                .await
+                .is_err()
+        );
         host.0.store(9, Ordering::Relaxed);
         assert!(receiving.await.is_ok());
     }
 
-    /// The client's own adapter drains, and answers a last call after the client has been forwarded.
+    /// The client's own adapter drains, and answers a last call after the client has been
+    /// forwarded.
     #[tokio::test]
     async fn a_request_names_what_its_client_has_seen_meanwhile() {
         let (near, far) = duplex(1000);
@@ -511,7 +611,14 @@ mod tests {
         let draining = own.clone();
         tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
-            tunnel.forward(client(ours), || draining.applied(), ignore, &CancellationToken::new()).await
+            tunnel
+                .forward(
+                    client(ours),
+                    || draining.applied(),
+                    ignore,
+                    &CancellationToken::new(),
+                )
+                .await
         });
         let mut standby = receive(far, At::new(5), Drain::default()).await.unwrap();
         for (position, is_behind) in [(5, false), (6, true)] {
@@ -522,12 +629,17 @@ mod tests {
         }
     }
 
-    /// A client is forwarded to a second adapter and then to a third, while its own adapter stays down.
+    /// A client is forwarded to a second adapter and then to a third, while its own adapter stays
+    /// down.
     #[tokio::test(start_paused = true)]
     async fn reads_never_go_back_over_two_failovers() {
         let dir = tempfile::tempdir().unwrap();
-        ServedPosition::open(dir.path(), REQUEST.journal, Writer::Adapter).unwrap().advance(Position(850)).unwrap();
-        let elsewhere = ServedPosition::open(dir.path(), REQUEST.journal, Writer::Supervisor).unwrap();
+        ServedPosition::open(dir.path(), REQUEST.journal, Writer::Adapter)
+            .unwrap()
+            .advance(Position(850))
+            .unwrap();
+        let elsewhere =
+            ServedPosition::open(dir.path(), REQUEST.journal, Writer::Supervisor).unwrap();
         let elsewhere = Arc::new(parking_lot::Mutex::new(elsewhere));
         let begin = |host: &At| {
             let (near, far) = duplex(1000);
@@ -537,7 +649,9 @@ mod tests {
             tokio::spawn(async move {
                 let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
                 let advance = |position| elsewhere.lock().advance(position);
-                tunnel.forward(client(ours), || served, advance, &CancellationToken::new()).await
+                tunnel
+                    .forward(client(ours), || served, advance, &CancellationToken::new())
+                    .await
             });
             (user, receive(far, host.clone(), Drain::default()))
         };
@@ -551,15 +665,24 @@ mod tests {
         let third = At::new(870);
         let (_user, serving) = begin(&third);
         let mut serving = pin!(serving);
-        assert!(timeout(Duration::from_secs(1), &mut serving).await.is_err(), "the third adapter is behind");
+        assert!(
+            timeout(Duration::from_secs(1), &mut serving).await.is_err(),
+            "the third adapter is behind"
+        );
         third.0.store(900, Ordering::Relaxed);
         assert!(serving.await.is_ok());
     }
 
     #[tokio::test]
     async fn an_unready_or_foreign_adapter_accepts_no_tunnel() {
-        let other_journal = TunnelRequest { journal: 8, ..REQUEST };
-        for (request, applied, answer) in [(REQUEST, 0, Answer::NotReady), (other_journal, 5, Answer::OtherJournal)] {
+        let other_journal = TunnelRequest {
+            journal: 8,
+            ..REQUEST
+        };
+        for (request, applied, answer) in [
+            (REQUEST, 0, Answer::NotReady),
+            (other_journal, 5, Answer::OtherJournal),
+        ] {
             let (near, far) = duplex(1000);
             let received = receive(far, At::new(applied), Drain::default());
             let (opened, received) = tokio::join!(Tunnel::open(Box::new(near), request), received);

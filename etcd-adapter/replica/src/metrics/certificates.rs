@@ -23,22 +23,32 @@ struct Certificate {
 impl Certificates {
     pub fn add(&self, flag: &'static str, shown: Arc<dyn PresentsCertificate>) {
         let status = shown.certificate();
-        self.0.lock().push(Certificate { flag, shown, status });
+        self.0.lock().push(Certificate {
+            flag,
+            shown,
+            status,
+        });
     }
 
     /// The status of each certificate, with the flag that names its file.
     pub fn all(&self) -> Vec<(&'static str, CertificateStatus)> {
-        self.0.lock().iter().filter_map(|certificate| Some((certificate.flag, certificate.status?))).collect()
+        self.0
+            .lock()
+            .iter()
+            .filter_map(|certificate| Some((certificate.flag, certificate.status?)))
+            .collect()
     }
 
-    /// Reloads changed certificate files periodically. Otherwise only a new connection would trigger a reload, so
-    /// errors in the files would be logged late and the metrics would be stale. Never returns.
+    /// Reloads changed certificate files periodically. Otherwise only a new connection would
+    /// trigger a reload, so errors in the files would be logged late and the metrics would be
+    /// stale. Never returns.
     pub async fn keep_reading(&self) {
         loop {
             tokio::time::sleep(RELOAD_EVERY).await;
             let certificates = self.0.lock().clone();
             for (i, Certificate { shown, .. }) in certificates.into_iter().enumerate() {
-                // An error means that the closure panicked, and the panic has already been reported.
+                // An error means that the closure panicked, and the panic has already been
+                // reported.
                 if let Ok(status) = tokio::task::spawn_blocking(move || shown.certificate()).await {
                     self.0.lock()[i].status = status;
                 }

@@ -71,7 +71,8 @@ proto::declare_metrics! {
 }
 
 proto::declare_metrics! {
-    /// etcd's metrics. They keep etcd's names, types and labels, so that dashboards and alerts for etcd work.
+    /// etcd's metrics. They keep etcd's names, types and labels, so that dashboards and alerts for
+    /// etcd work.
     ETCD:
     Counter grpc_server_started_total(grpc_method, grpc_service, grpc_type) "Calls started";
     Counter grpc_server_handled_total(grpc_code, grpc_method, grpc_service, grpc_type) "Calls ended";

@@ -1,7 +1,7 @@
 //! Metrics: the counters and histograms that `/metrics` shows.
 //!
-//! Each task updates the metrics of its own work. Plain counters and histograms need no lock. The measured speed of
-//! apply also helps to decide when a checkpoint is due.
+//! Each task updates the metrics of its own work. Plain counters and histograms need no lock. The
+//! measured speed of apply also helps to decide when a checkpoint is due.
 
 pub mod certificates;
 pub mod declared;
@@ -47,17 +47,22 @@ pub const TRANSFERS: &[f64] = &doubles::<10>(0.1);
 /// The bounds of `PAUSES` and `COMPACTIONS` are in milliseconds.
 const PAUSES: &[f64] = &doubles::<13>(1.0);
 const COMPACTIONS: &[f64] = &doubles::<14>(100.0);
-/// The bounds of `DISK`, and 15 ms, because the dashboard shows the share of writes within that time.
-const REQUESTS: &[f64] =
-    &[0.001, 0.002, 0.004, 0.008, 0.015, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
+/// The bounds of `DISK`, and 15 ms, because the dashboard shows the share of writes within that
+/// time.
+const REQUESTS: &[f64] = &[
+    0.001, 0.002, 0.004, 0.008, 0.015, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048,
+    4.096, 8.192,
+];
 /// Prometheus's default buckets, which the gRPC servers of etcd use.
-pub const CALLS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+pub const CALLS: &[f64] = &[
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 /// An apply that takes longer counts as slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 /// The mean apply time is meaningful only after this many entries have been applied.
 const MEASURED_ENTRIES: u64 = 100_000;
-/// Linearizable reads ask the journal for its tail. If such a request takes longer than this, it counts as a slow read,
-/// as in etcd.
+/// Linearizable reads ask the journal for its tail. If such a request takes longer than this, it
+/// counts as a slow read, as in etcd.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// Byte counters for a set of connections.
@@ -128,7 +133,8 @@ pub struct Metrics {
     pub round_trip: Histogram,
     /// Time to apply a batch of received entries and make their changes visible.
     pub apply: Histogram,
-    /// Duration of successful and of failed range requests, including the confirmation that the read is linearizable.
+    /// Duration of successful and of failed range requests, including the confirmation that the
+    /// read is linearizable.
     pub ranges_done: Histogram,
     pub ranges_failed: Histogram,
     /// Request durations, indexed by [`Kind`].
@@ -138,8 +144,8 @@ pub struct Metrics {
     pub hash_kv: Histogram,
     /// Snapshots that were sent to clients.
     pub snapshots: Histogram,
-    /// Duration of one step of a compaction. A step either removes old versions from the index, which it locks
-    /// exclusively, or deletes a part of the old rows from the store.
+    /// Duration of one step of a compaction. A step either removes old versions from the index,
+    /// which it locks exclusively, or deletes a part of the old rows from the store.
     pub compaction_pause: Histogram,
     /// Total duration of a compaction, from its first step to its last, pauses included.
     pub compaction: Histogram,
@@ -204,7 +210,10 @@ impl Default for Metrics {
             apply: quick(),
             ranges_done: quick(),
             ranges_failed: quick(),
-            requests: Kind::ALL.map(|_| Requests { done: Histogram::new(REQUESTS), failed: Histogram::new(REQUESTS) }),
+            requests: Kind::ALL.map(|_| Requests {
+                done: Histogram::new(REQUESTS),
+                failed: Histogram::new(REQUESTS),
+            }),
             slow: Slow::new(slow_requests::TOO_LONG),
             hash: Histogram::new(HASHES),
             hash_kv: Histogram::new(HASHES),
@@ -253,7 +262,10 @@ impl Default for Metrics {
 impl Metrics {
     /// Creates the metrics. Requests that take at least `slow` are logged.
     pub fn with_slow_from(slow: Duration) -> Metrics {
-        Metrics { slow: Slow::new(slow), ..Metrics::default() }
+        Metrics {
+            slow: Slow::new(slow),
+            ..Metrics::default()
+        }
     }
 
     /// Records the time that it took to apply a batch of entries and make it visible.
@@ -266,7 +278,11 @@ impl Metrics {
     pub fn request(&self, kind: Kind, done: bool, took: Duration, key: &[u8]) {
         self.slow.ended(kind, done, took, key);
         let requests = &self.requests[kind as usize];
-        if done { requests.done.observe(took) } else { requests.failed.observe(took) }
+        if done {
+            requests.done.observe(took)
+        } else {
+            requests.failed.observe(took)
+        }
     }
 
     pub fn requests(&self, kind: Kind) -> &Requests {
@@ -276,18 +292,21 @@ impl Metrics {
     /// Records one round of a watch stream, which sent `events` events.
     pub fn watched(&self, events: usize, took: Duration) {
         self.watch_turn.observe(took);
-        self.watch_event.observe(took / u32::try_from(events).unwrap_or(u32::MAX).max(1));
+        self.watch_event
+            .observe(took / u32::try_from(events).unwrap_or(u32::MAX).max(1));
     }
 
     /// Records that a compaction has finished deleting its rows, and how long it took.
     pub fn compacted(&self, took: Duration) {
         self.compaction.observe_millis(took);
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         self.compacted_at.store(now.as_secs(), Ordering::Relaxed);
     }
 
-    /// Records a request for the journal's tail. `readers` is the number of linearizable reads that its answer
-    /// confirmed.
+    /// Records a request for the journal's tail. `readers` is the number of linearizable reads that
+    /// its answer confirmed.
     pub fn observe_tail_request(&self, took: Duration, readers: usize) {
         self.round_trip.observe(took);
         self.tail_requests.add(1);
@@ -295,11 +314,12 @@ impl Metrics {
         self.slow_reads.add(u64::from(took > SLOW_READ));
     }
 
-    /// The speed of apply: entries per second of the time spent applying. `None` if too few entries have been applied
-    /// for a reliable mean.
+    /// The speed of apply: entries per second of the time spent applying. `None` if too few entries
+    /// have been applied for a reliable mean.
     pub fn entries_per_second(&self) -> Option<f64> {
         let entries = self.entries.get();
-        (entries >= MEASURED_ENTRIES).then(|| entries as f64 / self.apply.sum().as_secs_f64().max(0.001))
+        (entries >= MEASURED_ENTRIES)
+            .then(|| entries as f64 / self.apply.sum().as_secs_f64().max(0.001))
     }
 
     /// Counts the commands of an entry, and their effects.
@@ -308,7 +328,10 @@ impl Metrics {
         self.commands.add(applied.replies.len() as u64);
         self.events.add(applied.changes.len() as u64);
         let rows = applied.changes.iter().filter(|row| !row.is_tombstone());
-        self.put_bytes.add(rows.map(|row| (row.key.len() + row.value.len()) as u64).sum());
+        self.put_bytes.add(
+            rows.map(|row| (row.key.len() + row.value.len()) as u64)
+                .sum(),
+        );
         for reply in &applied.replies {
             match &reply.result {
                 Ok(Answer::Put { .. }) => self.puts.add(1),
@@ -319,7 +342,8 @@ impl Metrics {
                 }
                 Ok(Answer::LeaseGrant { ttl, .. }) => {
                     self.leases_granted.add(1);
-                    self.lease_ttl.observe(Duration::from_secs(u64::try_from(*ttl).unwrap_or(0)));
+                    self.lease_ttl
+                        .observe(Duration::from_secs(u64::try_from(*ttl).unwrap_or(0)));
                 }
                 Ok(Answer::LeaseRevoke) => self.leases_revoked.add(1),
                 Ok(Answer::KeepAlive { ttl, .. }) => self.leases_renewed.add(u64::from(*ttl > 0)),

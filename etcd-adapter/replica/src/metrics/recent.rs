@@ -31,12 +31,20 @@ impl Recent {
         samples.push_back(sample);
     }
 
-    /// The changes a second, and the part of the time that apply was busy, from the oldest sample until `now`.
+    /// The changes a second, and the part of the time that apply was busy, from the oldest sample
+    /// until `now`.
     pub fn rates(&self, now: Sample) -> (f64, f64) {
         let oldest = self.0.lock().front().copied().unwrap_or(now);
-        let seconds = now.at.duration_since(oldest.at).max(SAMPLE_EVERY).as_secs_f64();
+        let seconds = now
+            .at
+            .duration_since(oldest.at)
+            .max(SAMPLE_EVERY)
+            .as_secs_f64();
         let busy = now.applying.saturating_sub(oldest.applying);
-        (now.changes.saturating_sub(oldest.changes) as f64 / seconds, busy.as_secs_f64() / seconds)
+        (
+            now.changes.saturating_sub(oldest.changes) as f64 / seconds,
+            busy.as_secs_f64() / seconds,
+        )
     }
 }
 

@@ -1,7 +1,7 @@
 //! Logs slow requests as etcd does, because operators search the log for these lines first.
 //!
-//! The log has a rate limit of one line per second, because slow requests usually come in large numbers. Each line
-//! reports how many slow requests were left out since the previous line.
+//! The log has a rate limit of one line per second, because slow requests usually come in large
+//! numbers. Each line reports how many slow requests were left out since the previous line.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use etcd_state::command::{Command, Op};
 
-/// Requests that take at least this long are logged, unless the operator sets another threshold. It is etcd's
-/// default.
+/// Requests that take at least this long are logged, unless the operator sets another threshold. It
+/// is etcd's default.
 pub const TOO_LONG: Duration = Duration::from_millis(300);
 const LOG_EVERY: Duration = Duration::from_secs(1);
 /// Bytes of a key that a log line shows.
@@ -35,7 +35,10 @@ pub struct LogLimit {
 impl Slow {
     /// Creates a log for the requests that take at least the time `from`.
     pub fn new(from: Duration) -> Slow {
-        Slow { from, limit: Mutex::default() }
+        Slow {
+            from,
+            limit: Mutex::default(),
+        }
     }
 
     /// Logs a finished request if it was slow. `key` is the first key in the request.
@@ -51,8 +54,8 @@ impl Slow {
 }
 
 impl LogLimit {
-    /// If the rate limit allows a line now, returns the number of requests that were skipped since the last line.
-    /// Otherwise returns `None`.
+    /// If the rate limit allows a line now, returns the number of requests that were skipped since
+    /// the last line. Otherwise returns `None`.
     pub fn due(&mut self, now: Instant) -> Option<u64> {
         if self.last.is_some_and(|last| now - last < LOG_EVERY) {
             self.unlogged += 1;
@@ -91,6 +94,9 @@ mod tests {
         let mut limit = LogLimit::default();
         let began = Instant::now();
         let mut at = |millis| limit.due(began + Duration::from_millis(millis));
-        assert_eq!([at(0), at(10), at(999), at(1000), at(2500)], [Some(0), None, None, Some(2), Some(0)]);
+        assert_eq!(
+            [at(0), at(10), at(999), at(1000), at(2500)],
+            [Some(0), None, None, Some(2), Some(0)]
+        );
     }
 }

@@ -19,10 +19,14 @@ pub struct CountingIo<I> {
 }
 
 impl<I> CountingIo<I> {
-    /// `traffic` selects which counters of `metrics` this connection adds to: those for clients, or those for the
-    /// journal.
+    /// `traffic` selects which counters of `metrics` this connection adds to: those for clients, or
+    /// those for the journal.
     pub fn new(io: I, metrics: Arc<Metrics>, traffic: fn(&Metrics) -> &Traffic) -> Self {
-        CountingIo { io, metrics, traffic }
+        CountingIo {
+            io,
+            metrics,
+            traffic,
+        }
     }
 
     fn traffic(&self) -> &Traffic {
@@ -40,21 +44,35 @@ pub struct CountingConnector {
 impl Connector for CountingConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let io = self.connector.connect(address).await?;
-        Ok(Box::new(CountingIo::new(io, self.metrics.clone(), |metrics| &metrics.journal)))
+        Ok(Box::new(CountingIo::new(
+            io,
+            self.metrics.clone(),
+            |metrics| &metrics.journal,
+        )))
     }
 }
 
 impl<I: AsyncRead + Unpin> AsyncRead for CountingIo<I> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(context, into))?;
-        self.traffic().received.add((into.filled().len() - before) as u64);
+        self.traffic()
+            .received
+            .add((into.filled().len() - before) as u64);
         Poll::Ready(Ok(()))
     }
 }
 
 impl<I: AsyncWrite + Unpin> AsyncWrite for CountingIo<I> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.io).poll_write(context, bytes))?;
         self.traffic().sent.add(written as u64);
         Poll::Ready(Ok(written))
@@ -106,12 +124,21 @@ mod tests {
     #[tokio::test]
     async fn journal_traffic_is_counted_apart_from_client_traffic() {
         let metrics: Arc<Metrics> = Arc::default();
-        let connector = CountingConnector { connector: Arc::new(Echo), metrics: metrics.clone() };
+        let connector = CountingConnector {
+            connector: Arc::new(Echo),
+            metrics: metrics.clone(),
+        };
         let mut io = connector.connect("node:1").await.unwrap();
         io.write_all(b"hello").await.unwrap();
         let mut received = [0; 3];
         io.read_exact(&mut received).await.unwrap();
-        assert_eq!((metrics.journal.sent.get(), metrics.journal.received.get()), (5, 3));
-        assert_eq!((metrics.clients.sent.get(), metrics.clients.received.get()), (0, 0));
+        assert_eq!(
+            (metrics.journal.sent.get(), metrics.journal.received.get()),
+            (5, 3)
+        );
+        assert_eq!(
+            (metrics.clients.sent.get(), metrics.clients.received.get()),
+            (0, 0)
+        );
     }
 }

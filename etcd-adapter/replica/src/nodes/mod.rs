@@ -1,21 +1,25 @@
-//! Membership of the program `etcd`: keeps the journal's nodes in agreement with the members that have a node.
+//! Membership of the program `etcd`: keeps the journal's nodes in agreement with the members that
+//! have a node.
 //!
-//! The catalogue and the member list cannot change atomically. Yet **a node must vote only while its member is listed
-//! as a voter**, because operators count the majority by that list, and kubeadm wipes a machine as soon as it is not
-//! listed. So the order is fixed:
+//! The catalogue and the member list cannot change atomically. Yet **a node must vote only while
+//! its member is listed as a voter**, because operators count the majority by that list, and
+//! kubeadm wipes a machine as soon as it is not listed. So the order is fixed:
 //!
 //! 1. `MemberAdd` writes the record.
-//! 2. The new member adds its node as a learner ([`Nodes::enter`]), and then names it in its `Hello`.
+//! 2. The new member adds its node as a learner ([`Nodes::enter`]), and then names it in its
+//!    `Hello`.
 //! 3. The member promotes its node once the record says so ([`Nodes::follow`]).
-//! 4. `MemberRemove` removes the node from every Raft group ([`Nodes::remove`]), and then the record.
+//! 4. `MemberRemove` removes the node from every Raft group ([`Nodes::remove`]), and then the
+//!    record.
 //!
-//! A node that has a record is never added again, and the catalogue promotes no node that it does not list. So after
-//! step 4 has removed the node, step 3 cannot take effect. If step 2 names a node while step 4 runs, apply refuses
-//! the removal of the record, and the client must call again.
+//! A node that has a record is never added again, and the catalogue promotes no node that it does
+//! not list. So after step 4 has removed the node, step 3 cannot take effect. If step 2 names a
+//! node while step 4 runs, apply refuses the removal of the record, and the client must call again.
 //! Each step may be interrupted and repeated.
 //!
-//! No change depends on the call that began it. A member takes steps 2 and 3 whenever it runs, and the catalogue
-//! finishes a removal that it has recorded. Every member then removes the record that such a removal has left behind.
+//! No change depends on the call that began it. A member takes steps 2 and 3 whenever it runs, and
+//! the catalogue finishes a removal that it has recorded. Every member then removes the record that
+//! such a removal has left behind.
 
 mod roster;
 mod vote;
@@ -46,14 +50,17 @@ pub use vote::MissingVote;
 const STEP_EVERY: Duration = Duration::from_millis(50);
 /// Time between two looks at the member list. A look asks no node.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Time between two reads of the catalogue while the member list is unchanged. These reads find the changes that an
-/// operator has made with `journal members`, and the removals that were left half done.
+/// Time between two reads of the catalogue while the member list is unchanged. These reads find the
+/// changes that an operator has made with `journal members`, and the removals that were left half
+/// done.
 const READ_EVERY: Duration = Duration::from_secs(10);
-/// How long a removal may stay half done before another member finishes it, because its call may still be under way.
+/// How long a removal may stay half done before another member finishes it, because its call may
+/// still be under way.
 const FINISH_AFTER: Duration = Duration::from_secs(2);
 /// Pause after a step that failed.
 const RETRY: Duration = Duration::from_millis(250);
-/// A step that has failed for this long is logged. Shorter failures are elections, or the changes of other members.
+/// A step that has failed for this long is logged. Shorter failures are elections, or the changes
+/// of other members.
 const LOG_AFTER: Duration = Duration::from_secs(3);
 
 /// The nodes of the journal that an adapter runs on.
@@ -89,25 +96,52 @@ impl Nodes {
             Source::Ephemeral => Vec::new(),
         };
         let missing_vote = Mutex::new(config.node.map(|_| MissingVote::at_start()));
-        Nodes { cluster, journal, endpoints, catalogue: OnceLock::new(), missing_vote, has_grown: false.into() }
+        Nodes {
+            cluster,
+            journal,
+            endpoints,
+            catalogue: OnceLock::new(),
+            missing_vote,
+            has_grown: false.into(),
+        }
     }
 
-    /// Prepares the node's part of the adapter's `Hello`, and adds the node to the journal if its member is new. Fails
-    /// if the member list has no place for this node, and changes nothing then.
-    pub async fn enter(&self, own: OwnNode, config: &Config, view: &View) -> Result<HelloNode, End> {
+    /// Prepares the node's part of the adapter's `Hello`, and adds the node to the journal if its
+    /// member is new. Fails if the member list has no place for this node, and changes nothing
+    /// then.
+    pub async fn enter(
+        &self,
+        own: OwnNode,
+        config: &Config,
+        view: &View,
+    ) -> Result<HelloNode, End> {
         if view.with_state(|state| state.member_of(&config.name, Some(own.id)).is_some()) {
-            return Ok(HelloNode { id: own.id, founders: Vec::new() });
+            return Ok(HelloNode {
+                id: own.id,
+                founders: Vec::new(),
+            });
         }
-        let url = config.peer_urls.first().context("the member has no peer URL")?;
-        let (scheme, address) = url.split_once("://").context("the peer URL has no scheme")?;
+        let url = config
+            .peer_urls
+            .first()
+            .context("the member has no peer URL")?;
+        let (scheme, address) = url
+            .split_once("://")
+            .context("the peer URL has no scheme")?;
         let mut failures = Failures::default();
         loop {
             let stepped = match self.roster().await {
                 Ok(roster) => {
-                    let mut node = HelloNode { id: own.id, founders: roster.founders(scheme) };
+                    let mut node = HelloNode {
+                        id: own.id,
+                        founders: roster.founders(scheme),
+                    };
                     match view.with_state(|state| state.member_for(&hello_of(config, &node))) {
-                        // A restore has dropped the record. Like a plain adapter, this one lists itself again.
-                        Err(Refusal::HelloNotAdded) if own.is_retiring => node.founders.push((own.id, url.clone())),
+                        // A restore has dropped the record. Like a plain adapter, this one lists
+                        // itself again.
+                        Err(Refusal::HelloNotAdded) if own.is_retiring => {
+                            node.founders.push((own.id, url.clone()))
+                        }
                         Err(refusal) => return Err(End::of_hello(refusal)),
                         Ok(_) => {}
                     }
@@ -122,24 +156,46 @@ impl Nodes {
         }
     }
 
-    /// Runs for ever. Makes the adapter's own node match its member's record, and finishes the removals of all members.
+    /// Runs for ever. Makes the adapter's own node match its member's record, and finishes the
+    /// removals of all members.
     pub async fn follow(self: Arc<Self>, own: OwnNode, replica: Arc<Replica>, env: Env) {
         let mut failures = Failures::default();
         let mut was_listed = true;
         let view = &replica.view;
-        // Any member's change counts, because a read also tells the journal's client about new nodes. So does a change
-        // of the own vote, because the node may have been removed.
+        // Any member's change counts, because a read also tells the journal's client about new
+        // nodes. So does a change of the own vote, because the node may have been removed.
         let look = || {
-            let of = |member: &Member| (member.node, member.learner, member.peer_urls.first().cloned());
-            let members: Vec<_> =
-                view.with_state(|state| state.members().filter(|member| member.node.is_some()).map(of).collect());
-            (members, view.has_auth(), self.missing_vote.lock().as_ref().map(|missing| missing.trouble))
+            let of = |member: &Member| {
+                (
+                    member.node,
+                    member.learner,
+                    member.peer_urls.first().cloned(),
+                )
+            };
+            let members: Vec<_> = view.with_state(|state| {
+                state
+                    .members()
+                    .filter(|member| member.node.is_some())
+                    .map(of)
+                    .collect()
+            });
+            (
+                members,
+                view.has_auth(),
+                self.missing_vote
+                    .lock()
+                    .as_ref()
+                    .map(|missing| missing.trouble),
+            )
         };
         loop {
             let seen = look();
             let members = members_of(view);
             if let Some(keep) = env.keep_peer_urls.clone() {
-                let urls = members.iter().flat_map(|member| member.peer_urls.clone()).collect();
+                let urls = members
+                    .iter()
+                    .flat_map(|member| member.peer_urls.clone())
+                    .collect();
                 let has_users = view.has_auth();
                 env.drive.run(move || keep(urls, has_users)).await;
             }
@@ -152,10 +208,13 @@ impl Nodes {
                     }
                 };
                 let is_listed = roster.node(own.id).is_some();
-                self.has_grown.store(!is_listed && roster.has_separate_voter(), Ordering::Relaxed);
+                self.has_grown
+                    .store(!is_listed && roster.has_separate_voter(), Ordering::Relaxed);
                 let step = roster.to_match(member);
                 if step != Step::Done {
-                    failures.pause_after(self.take(step).await.map_err(anyhow::Error::from)).await;
+                    failures
+                        .pause_after(self.take(step).await.map_err(anyhow::Error::from))
+                        .await;
                     continue;
                 }
                 failures = Failures::default();
@@ -174,19 +233,32 @@ impl Nodes {
         }
     }
 
-    /// Removes the records and the nodes that interrupted removals have left. `members` was read before `roster`, so a
-    /// node that is named there and not listed here was removed. The next read of the catalogue repeats a failed step.
+    /// Removes the records and the nodes that interrupted removals have left. `members` was read
+    /// before `roster`, so a node that is named there and not listed here was removed. The next
+    /// read of the catalogue repeats a failed step.
     async fn finish_removals(&self, members: &[Member], roster: &Roster, replica: &Replica) {
-        for member in members.iter().filter(|member| roster.is_half_removed(member)) {
+        for member in members
+            .iter()
+            .filter(|member| roster.is_half_removed(member))
+        {
             sleep(FINISH_AFTER).await;
-            if replica.view.with_state(|state| state.member(member.id).is_some()) {
+            if replica
+                .view
+                .with_state(|state| state.member(member.id).is_some())
+            {
                 tracing::info!(member = %format_args!("{:x}", member.id), "removing a member whose node has left");
-                replica.proposer.submit(Command::MemberRemove { id: member.id, node: member.node });
+                replica.proposer.submit(Command::MemberRemove {
+                    id: member.id,
+                    node: member.node,
+                });
             }
         }
-        // The local records may lack a member that was just added, so decide on a linearizable read.
+        // The local records may lack a member that was just added, so decide on a linearizable
+        // read.
         if roster.to_remove_stray(members) != Step::Done && replica.reads.confirm().await.is_ok() {
-            let _ = self.take(roster.to_remove_stray(&members_of(&replica.view))).await;
+            let _ = self
+                .take(roster.to_remove_stray(&members_of(&replica.view)))
+                .await;
         }
     }
 
@@ -198,8 +270,13 @@ impl Nodes {
             loop {
                 match self.roster().await.map(|roster| roster.to_remove(member)) {
                     Ok(Step::Done) => return true,
-                    // A lasting refusal counts only now, because another caller may have removed the node first.
-                    Ok(Step::Ask(_)) if refusal.as_ref().is_some_and(|it| !it.reason.is_transient()) => return false,
+                    // A lasting refusal counts only now, because another caller may have removed
+                    // the node first.
+                    Ok(Step::Ask(_))
+                        if refusal.as_ref().is_some_and(|it| !it.reason.is_transient()) =>
+                    {
+                        return false;
+                    }
                     Ok(step) => {
                         refusal = None;
                         if let Err(Error::Refused(refused)) = self.take(step).await {
@@ -214,14 +291,24 @@ impl Nodes {
         if tokio::time::timeout(timeout, removing).await == Ok(true) {
             return Ok(());
         }
-        Err(refusal.map_or(NotRemoved::Timeout, |refusal| NotRemoved::Refused(refusal.message)))
+        Err(refusal.map_or(NotRemoved::Timeout, |refusal| {
+            NotRemoved::Refused(refusal.message)
+        }))
     }
 
     /// Whether the node is in every Raft group, and follows their leaders closely.
     pub async fn has_caught_up(&self, id: NodeId) -> bool {
-        let Ok(roster) = self.roster().await else { return false };
-        let Some(node) = roster.node(id).filter(|_| !roster.is_changing) else { return false };
-        self.cluster.admin().status(&node.address).await.is_ok_and(|status| status.node_id == id.0 && status.ready)
+        let Ok(roster) = self.roster().await else {
+            return false;
+        };
+        let Some(node) = roster.node(id).filter(|_| !roster.is_changing) else {
+            return false;
+        };
+        self.cluster
+            .admin()
+            .status(&node.address)
+            .await
+            .is_ok_and(|status| status.node_id == id.0 && status.ready)
     }
 
     /// Returns once the member is no learner, or its node has caught up.
@@ -233,7 +320,9 @@ impl Nodes {
 
     /// Whether enough nodes of voting members answer now to add a member.
     pub async fn may_add(&self, view: &View) -> bool {
-        let Ok(roster) = self.roster().await else { return false };
+        let Ok(roster) = self.roster().await else {
+            return false;
+        };
         let (voters, needed) = roster.quorum_to_add(&members_of(view));
         let admin = self.cluster.admin();
         let mut answers = FuturesUnordered::new();
@@ -243,7 +332,9 @@ impl Nodes {
         }
         let mut answered = 0;
         while answered < needed {
-            let Some(counts) = answers.next().await else { return false };
+            let Some(counts) = answers.next().await else {
+                return false;
+            };
             answered += usize::from(counts);
         }
         true
@@ -251,23 +342,28 @@ impl Nodes {
 
     /// Returns once the node votes in every Raft group.
     pub async fn wait_for_vote(&self, id: NodeId) {
-        let votes = |roster: Roster| !roster.is_changing && roster.node(id).is_some_and(|node| node.votes);
+        let votes =
+            |roster: Roster| !roster.is_changing && roster.node(id).is_some_and(|node| node.votes);
         while !self.roster().await.is_ok_and(votes) {
             sleep(STEP_EVERY).await;
         }
     }
 
     async fn take(&self, step: Step) -> Result<(), Error> {
-        let Step::Ask(change) = step else { return Ok(()) };
+        let Step::Ask(change) = step else {
+            return Ok(());
+        };
         self.cluster.admin().change_members(change.clone()).await?;
         tracing::info!(?change, "changing the nodes of the journal");
         Ok(())
     }
 
-    /// A linearizable read of the catalogue's nodes. A stale list would not do, because a list from before a node was
-    /// added looks like one from after its removal.
+    /// A linearizable read of the catalogue's nodes. A stale list would not do, because a list from
+    /// before a node was added looks like one from after its removal.
     async fn roster(&self) -> anyhow::Result<Roster> {
-        let catalogue = self.catalogue.get_or_init(|| self.cluster.journal_with_id(JournalId::SYSTEM));
+        let catalogue = self
+            .catalogue
+            .get_or_init(|| self.cluster.journal_with_id(JournalId::SYSTEM));
         let tail = catalogue.check_tail().await?.tail;
         let mut addresses = self.journal.describe().await?.nodes;
         addresses.extend_from_slice(&self.endpoints);
@@ -280,7 +376,9 @@ impl Nodes {
         }
         while let Some(answer) = answers.next().await {
             let Ok(status) = answer else { continue };
-            let is_current = status.group(JournalId::SYSTEM).is_some_and(|system| system.applied >= tail.0);
+            let is_current = status
+                .group(JournalId::SYSTEM)
+                .is_some_and(|system| system.applied >= tail.0);
             if is_current && status.follows_changes() && !status.members.is_empty() {
                 return Ok(Roster::of(&status));
             }
@@ -315,7 +413,9 @@ struct Failures {
 
 impl Failures {
     async fn pause_after(&mut self, stepped: anyhow::Result<()>) {
-        let Err(error) = stepped else { return sleep(STEP_EVERY).await };
+        let Err(error) = stepped else {
+            return sleep(STEP_EVERY).await;
+        };
         if self.since.get_or_insert_with(Instant::now).elapsed() >= LOG_AFTER && !self.is_logged {
             self.is_logged = true;
             tracing::warn!("this member's node cannot follow the member list yet: {error:#}");

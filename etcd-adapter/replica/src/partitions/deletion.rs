@@ -1,22 +1,26 @@
 //! Recognizes the puts that Kubernetes needs to delete an object.
 //!
-//! Kubernetes first marks the object with a `deletionTimestamp`. Controllers then report their progress in it, and
-//! remove their finalizers. Only these puts may use the last part of a full partition, because a controller that keeps
-//! updating its objects would otherwise use that part up.
+//! Kubernetes first marks the object with a `deletionTimestamp`. Controllers then report their
+//! progress in it, and remove their finalizers. Only these puts may use the last part of a full
+//! partition, because a controller that keeps updating its objects would otherwise use that part
+//! up.
 
 use prost::Message;
 
-/// Most bytes that one step of a deletion adds to an object. The largest steps are a namespace's conditions, and the
-/// last status of a pod's containers.
+/// Most bytes that one step of a deletion adds to an object. The largest steps are a namespace's
+/// conditions, and the last status of a pod's containers.
 const GROWTH_BYTES_MAX: usize = 4 << 10;
-/// The mark in JSON, in which custom resources are stored. An object without the mark lacks the field, or has `null`.
+/// The mark in JSON, in which custom resources are stored. An object without the mark lacks the
+/// field, or has `null`.
 const JSON_MARK: &[u8] = br#""deletionTimestamp":""#;
 /// The beginning of an object in protobuf.
 const PROTOBUF: &[u8] = b"k8s\0";
-/// The beginnings of an encrypted object, and of one in CBOR. The adapter cannot see whether these have the mark.
+/// The beginnings of an encrypted object, and of one in CBOR. The adapter cannot see whether these
+/// have the mark.
 const OPAQUE: [&[u8]; 2] = [b"k8s:enc:", b"\xd9\xd9\xf7"];
 
-/// Kubernetes' `runtime.Unknown`. Like the next two messages, it has only the field that leads to the mark.
+/// Kubernetes' `runtime.Unknown`. Like the next two messages, it has only the field that leads to
+/// the mark.
 #[derive(Clone, PartialEq, Message)]
 struct Envelope {
     #[prost(message, optional, tag = "2")]
@@ -35,15 +39,18 @@ struct Metadata {
     deletion_timestamp: Option<()>,
 }
 
-/// Whether a deletion may need to put `value` in the place of a value of `old_bytes`. A shorter value passes without
-/// the mark, because an operator may remove a finalizer first.
+/// Whether a deletion may need to put `value` in the place of a value of `old_bytes`. A shorter
+/// value passes without the mark, because an operator may remove a finalizer first.
 pub(super) fn is_step(old_bytes: usize, value: &[u8]) -> bool {
     value.len() < old_bytes || (value.len() <= old_bytes + GROWTH_BYTES_MAX && may_be_marked(value))
 }
 
 fn may_be_marked(value: &[u8]) -> bool {
     if let Some(envelope) = value.strip_prefix(PROTOBUF) {
-        return Envelope::decode(envelope).ok().and_then(|it| it.object?.metadata?.deletion_timestamp).is_some();
+        return Envelope::decode(envelope)
+            .ok()
+            .and_then(|it| it.object?.metadata?.deletion_timestamp)
+            .is_some();
     }
     OPAQUE.iter().any(|start| value.starts_with(start))
         || (value.starts_with(b"{") && value.windows(JSON_MARK.len()).any(|part| part == JSON_MARK))
@@ -64,10 +71,18 @@ mod tests {
         for value in steps {
             assert!(is_step(0, value), "{}", value.escape_ascii());
         }
-        let others: [&[u8]; 4] =
-            [br#"{"metadata":{"deletionTimestamp":null}}"#, b"k8s\0\x12\x05\x0a\x03\x0a\x01a", b"k8s\0\xff", b""];
+        let others: [&[u8]; 4] = [
+            br#"{"metadata":{"deletionTimestamp":null}}"#,
+            b"k8s\0\x12\x05\x0a\x03\x0a\x01a",
+            b"k8s\0\xff",
+            b"",
+        ];
         for value in others {
-            assert!(!is_step(value.len(), value) && is_step(value.len() + 1, value), "{}", value.escape_ascii());
+            assert!(
+                !is_step(value.len(), value) && is_step(value.len() + 1, value),
+                "{}",
+                value.escape_ascii()
+            );
         }
         assert!(!is_step(0, &[steps[0], &[b' '; GROWTH_BYTES_MAX]].concat()));
     }

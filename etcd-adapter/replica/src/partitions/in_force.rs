@@ -10,14 +10,15 @@ use parking_lot::{Mutex, RwLock};
 
 use super::lookup::{Lookup, Span};
 use super::table::{
-    COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, Quota, SYSTEM, TABLE_KEY, Table,
+    COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, Quota, SYSTEM,
+    TABLE_KEY, Table,
 };
 
-/// The least quota of `system`, in bytes: 200,000 leases. A small default quota must not keep an API server from
-/// getting a lease.
+/// The least quota of `system`, in bytes: 200,000 leases. A small default quota must not keep an
+/// API server from getting a lease.
 const SYSTEM_QUOTA_MIN: u64 = 64 << 20;
-/// Bytes that the newest version of a key is taken to need beside its value, because the index does not sum up the
-/// lengths of keys. It is more than a key of Kubernetes needs.
+/// Bytes that the newest version of a key is taken to need beside its value, because the index does
+/// not sum up the lengths of keys. It is more than a key of Kubernetes needs.
 const KEY_BYTES: u64 = 256;
 
 /// The handle to the table in force. Cheap to clone.
@@ -46,7 +47,8 @@ impl Partitions {
     }
 }
 
-/// The part of a store that decides its table. It is cheap to find, and changes whenever the table does.
+/// The part of a store that decides its table. It is cheap to find, and changes whenever the table
+/// does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Source {
     #[default]
@@ -59,7 +61,12 @@ pub enum Source {
 
 impl Source {
     pub fn at(state: &State, revision: Revision) -> Source {
-        let live = |key: &str| state.index().at(key.as_bytes(), At::end_of(revision)).filter(|it| !it.is_tombstone());
+        let live = |key: &str| {
+            state
+                .index()
+                .at(key.as_bytes(), At::end_of(revision))
+                .filter(|it| !it.is_tombstone())
+        };
         match live(TABLE_KEY) {
             Some(version) => Source::Key(version.at),
             None if live(KUBERNETES_KEY).is_some() => Source::Kubernetes,
@@ -75,8 +82,8 @@ pub enum Origin {
     BuiltIn,
     /// The table's key, as this revision wrote it.
     Key(Revision),
-    /// The table's key holds no table, so the built-in one is in force. Admission refuses such a value, so it came by
-    /// an import or from another release.
+    /// The table's key holds no table, so the built-in one is in force. Admission refuses such a
+    /// value, so it came by an import or from another release.
     Invalid(InvalidTable),
 }
 
@@ -111,7 +118,8 @@ pub struct Partition {
     /// The keys that belong to it.
     pub(super) spans: Vec<Span>,
     size: Mutex<Size>,
-    /// Shared with the partition of the same name in earlier tables, so that a change of the table resets no counter.
+    /// Shared with the partition of the same name in earlier tables, so that a change of the table
+    /// resets no counter.
     pub(super) counters: Arc<Counters>,
 }
 
@@ -139,8 +147,16 @@ impl Size {
 
     /// The size before any span is added. Leases have no key, so they count for `system`.
     pub(super) fn begin(partition: &Partition, state: &State) -> Size {
-        let leases = if &*partition.name == SYSTEM { state.leases().len() as u64 } else { 0 };
-        Size { bytes: LEASE_BYTES * leases, written_bytes: state.index().written_bytes(), ..Size::default() }
+        let leases = if &*partition.name == SYSTEM {
+            state.leases().len() as u64
+        } else {
+            0
+        };
+        Size {
+            bytes: LEASE_BYTES * leases,
+            written_bytes: state.index().written_bytes(),
+            ..Size::default()
+        }
     }
 
     /// Returns the work that it took, as a number of ranges.
@@ -149,7 +165,9 @@ impl Size {
         self.bytes += live.logical_bytes;
         self.keys += live.keys;
         if live.versions > live.keys {
-            self.history_bytes += live.logical_bytes.saturating_sub(live.bytes + KEY_BYTES * live.keys);
+            self.history_bytes += live
+                .logical_bytes
+                .saturating_sub(live.bytes + KEY_BYTES * live.keys);
         }
         ranges
     }
@@ -181,18 +199,31 @@ impl InForce {
         InForce::new(table, origin, defaults, earlier)
     }
 
-    /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is the table that this
-    /// one replaces.
-    pub fn new(mut table: Table, origin: Origin, defaults: Defaults, earlier: Option<&InForce>) -> Option<InForce> {
+    /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is
+    /// the table that this one replaces.
+    pub fn new(
+        mut table: Table,
+        origin: Origin,
+        defaults: Defaults,
+        earlier: Option<&InForce>,
+    ) -> Option<InForce> {
         if table.partitions.is_empty() {
-            table = Table { tier: Some(table.tier?), ..Table::built_in() };
+            table = Table {
+                tier: Some(table.tier?),
+                ..Table::built_in()
+            };
         }
         let default_quota = table.tier.map(|tier| tier.bytes).or(defaults.quota);
         let quota = |definition: &Definition| match (definition.quota, defaults.file_system_bytes) {
             (Quota::Bytes(bytes), _) => Some(bytes),
-            _ if definition.name == SYSTEM => default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN)),
-            // The store is often on a tmpfs that is smaller than the quota, and events must not be able to fill it.
-            (_, Some(total)) if definition.name == EVENTS => Some(default_quota.unwrap_or(u64::MAX).min(total / 4)),
+            _ if definition.name == SYSTEM => {
+                default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN))
+            }
+            // The store is often on a tmpfs that is smaller than the quota, and events must not be
+            // able to fill it.
+            (_, Some(total)) if definition.name == EVENTS => {
+                Some(default_quota.unwrap_or(u64::MAX).min(total / 4))
+            }
             _ => default_quota,
         };
         let fixed = |name: &str, is_essential| Definition {
@@ -203,14 +234,28 @@ impl InForce {
         };
         let system = fixed(SYSTEM, true);
         let other = fixed(OTHER, false);
-        let other = table.partitions.iter().find(|it| it.name == OTHER).unwrap_or(&other);
+        let other = table
+            .partitions
+            .iter()
+            .find(|it| it.name == OTHER)
+            .unwrap_or(&other);
         let named = table.partitions.iter().filter(|it| it.name != OTHER);
-        let definitions: Vec<&Definition> = [&system].into_iter().chain(named).chain([other]).collect();
+        let definitions: Vec<&Definition> =
+            [&system].into_iter().chain(named).chain([other]).collect();
 
-        let prefixes = (0..).zip(&definitions).flat_map(|(i, it)| it.prefixes.iter().map(move |it| (it.as_str(), i)));
-        let lookup = Lookup::new(prefixes.collect(), &[(TABLE_KEY, 0), (COMPACTOR_KEY, 0)], definitions.len() - 1);
-        let counters: BTreeMap<&str, &Arc<Counters>> =
-            earlier.into_iter().flat_map(InForce::all).map(|it| (&*it.name, &it.counters)).collect();
+        let prefixes = (0..)
+            .zip(&definitions)
+            .flat_map(|(i, it)| it.prefixes.iter().map(move |it| (it.as_str(), i)));
+        let lookup = Lookup::new(
+            prefixes.collect(),
+            &[(TABLE_KEY, 0), (COMPACTOR_KEY, 0)],
+            definitions.len() - 1,
+        );
+        let counters: BTreeMap<&str, &Arc<Counters>> = earlier
+            .into_iter()
+            .flat_map(InForce::all)
+            .map(|it| (&*it.name, &it.counters))
+            .collect();
         let partition = |definition: &Definition| Partition {
             name: definition.name.as_str().into(),
             quota: quota(definition),
@@ -218,11 +263,23 @@ impl InForce {
             prefixes: definition.prefixes.clone(),
             spans: Vec::new(),
             size: Mutex::default(),
-            counters: counters.get(definition.name.as_str()).copied().cloned().unwrap_or_default(),
+            counters: counters
+                .get(definition.name.as_str())
+                .copied()
+                .cloned()
+                .unwrap_or_default(),
         };
         let mut partitions: Vec<Partition> = definitions.into_iter().map(partition).collect();
-        lookup.spans().for_each(|(span, owner)| partitions[owner].spans.push(span));
-        Some(InForce { table, origin, default_quota, partitions, lookup })
+        lookup
+            .spans()
+            .for_each(|(span, owner)| partitions[owner].spans.push(span));
+        Some(InForce {
+            table,
+            origin,
+            default_quota,
+            partitions,
+            lookup,
+        })
     }
 
     /// `system`, the table's partitions in its order, and `other`.
@@ -232,7 +289,9 @@ impl InForce {
 
     /// The sum of all quotas. `None`: no limit.
     pub fn total_quota(&self) -> Option<u64> {
-        self.partitions.iter().try_fold(0u64, |sum, partition| Some(sum.saturating_add(partition.quota?)))
+        self.partitions.iter().try_fold(0u64, |sum, partition| {
+            Some(sum.saturating_add(partition.quota?))
+        })
     }
 
     pub fn system(&self) -> &Partition {
@@ -243,9 +302,10 @@ impl InForce {
         &self.partitions[self.lookup.owner(key)]
     }
 
-    /// The partition whose share of the write path a command uses, and whose writes it counts among: the first one that
-    /// it writes to. A partition that is not essential is preferred, so that an essential key in a Txn gains the other
-    /// keys nothing. A Txn that writes nothing belongs to `other`, and a command without a key to `system`.
+    /// The partition whose share of the write path a command uses, and whose writes it counts
+    /// among: the first one that it writes to. A partition that is not essential is preferred, so
+    /// that an essential key in a Txn gains the other keys nothing. A Txn that writes nothing
+    /// belongs to `other`, and a command without a key to `system`.
     pub fn of_command(&self, command: &Command) -> &Partition {
         let mut found: Option<&Partition> = None;
         writes(command, &mut |write| {
@@ -254,7 +314,11 @@ impl InForce {
                 found = Some(partition);
             }
         });
-        let keyless = if matches!(command, Command::Txn(_)) { self.partitions.len() - 1 } else { 0 };
+        let keyless = if matches!(command, Command::Txn(_)) {
+            self.partitions.len() - 1
+        } else {
+            0
+        };
         found.unwrap_or(&self.partitions[keyless])
     }
 }
@@ -289,7 +353,8 @@ impl Partition {
         self.counters.refusals.load(Ordering::Relaxed)
     }
 
-    /// Commands that this adapter refused because too many waited for the partition's share of the write path.
+    /// Commands that this adapter refused because too many waited for the partition's share of the
+    /// write path.
     pub fn overloads(&self) -> u64 {
         self.counters.overloads.load(Ordering::Relaxed)
     }

@@ -1,11 +1,14 @@
-//! Partitions: named sets of key prefixes, each with its own quota, inside the one journal and revision order.
+//! Partitions: named sets of key prefixes, each with its own quota, inside the one journal and
+//! revision order.
 //!
-//! The [`Table`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never reads it. Only admission
-//! does, before a command is proposed, so the rules can change without changing a replay (ADR 33). A store without
-//! that key has the built-in table if it holds a Kubernetes cluster, and otherwise no partitions.
+//! The [`Table`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never
+//! reads it. Only admission does, before a command is proposed, so the rules can change without
+//! changing a replay (ADR 33). A store without that key has the built-in table if it holds a
+//! Kubernetes cluster, and otherwise no partitions.
 //!
-//! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota, size and counters.
-//! [`Refresh`] keeps it up to date. [`Quotas`] has the rules, which `api/quota.rs` and the proposal task apply.
+//! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota,
+//! size and counters. [`Refresh`] keeps it up to date. [`Quotas`] has the rules, which
+//! `api/quota.rs` and the proposal task apply.
 
 mod admission;
 mod deletion;
@@ -18,11 +21,13 @@ mod table;
 mod tests;
 mod tier;
 
-pub use admission::{DELETED_KEYS_MAX, Growth, Quotas, TableWrites, deleted_keys, only_frees_space};
+pub use admission::{
+    DELETED_KEYS_MAX, Growth, Quotas, TableWrites, deleted_keys, only_frees_space,
+};
 pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source, Write, writes};
 pub use refresh::{Refresh, source};
 pub use table::{
-    COMPACTOR_KEY, Definition, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX, Quota, SYSTEM,
-    TABLE_BYTES_MAX, TABLE_KEY, Table,
+    COMPACTOR_KEY, Definition, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX,
+    Quota, SYSTEM, TABLE_BYTES_MAX, TABLE_KEY, Table,
 };
 pub use tier::{TIERS, Tier, Usage};

@@ -1,8 +1,8 @@
 //! Keeps the table in force and the partitions' sizes up to date.
 //!
-//! A size is a sum over the partition's ranges, each of which costs two descents of the index. So the work depends on
-//! the table and on the number of API groups, and not on the number of keys. It is bounded for each tick, and for each
-//! hold of the state's lock.
+//! A size is a sum over the partition's ranges, each of which costs two descents of the index. So
+//! the work depends on the table and on the number of API groups, and not on the number of keys. It
+//! is bounded for each tick, and for each hold of the state's lock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,11 +16,14 @@ use super::in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, So
 use super::table::TABLE_KEY;
 use crate::view::{ReadError, View};
 
-/// Time between two looks at the table's key, and between two measurements of a table with few prefixes.
+/// Time between two looks at the table's key, and between two measurements of a table with few
+/// prefixes.
 const TICK: Duration = Duration::from_millis(100);
-/// A tick begins no further partition once it has measured this many ranges. A thousand tenants then take four ticks.
+/// A tick begins no further partition once it has measured this many ranges. A thousand tenants
+/// then take four ticks.
 const RANGES_PER_TICK: usize = 512;
-/// The task yields once it has measured this many ranges, so that the other tasks of its thread can run.
+/// The task yields once it has measured this many ranges, so that the other tasks of its thread can
+/// run.
 const RANGES_PER_STEP: usize = 32;
 
 pub struct Refresh {
@@ -37,22 +40,37 @@ pub struct Refresh {
 
 impl Refresh {
     pub fn new(view: View, partitions: Partitions, defaults: Defaults) -> Refresh {
-        Refresh { view, partitions, defaults, ranges: 0, full: BTreeSet::new(), full_of_history: BTreeSet::new() }
+        Refresh {
+            view,
+            partitions,
+            defaults,
+            ranges: 0,
+            full: BTreeSet::new(),
+            full_of_history: BTreeSet::new(),
+        }
     }
 
-    /// Puts the store's table in force, if it has changed. All sizes are measured first, so that no command is admitted
-    /// by a size of 0.
+    /// Puts the store's table in force, if it has changed. All sizes are measured first, so that no
+    /// command is admitted by a size of 0.
     pub async fn reload(&mut self) -> Result<(), ReadError> {
         // Taken before the read. If the table changes in between, the next call reads it again.
         let source = source(&self.view);
         if self.partitions.source() == source {
             return Ok(());
         }
-        let request = Range { key: TABLE_KEY.into(), ..Range::default() };
+        let request = Range {
+            key: TABLE_KEY.into(),
+            ..Range::default()
+        };
         let page = self.view.range(&request, &mut Claim::unbounded()).await?;
         let value = page.kvs.first().map(|kv| (kv.mod_revision, &kv.value[..]));
         let earlier = self.partitions.in_force();
-        let in_force = InForce::of_store(value, source == Source::Kubernetes, self.defaults, earlier.as_deref());
+        let in_force = InForce::of_store(
+            value,
+            source == Source::Kubernetes,
+            self.defaults,
+            earlier.as_deref(),
+        );
         if let Some(in_force) = &in_force {
             if let Origin::Invalid(why) = &in_force.origin {
                 tracing::error!(trouble = %Trouble::PARTITION_TABLE, "using the built-in partitions: {why}");
@@ -60,7 +78,12 @@ impl Refresh {
             let partitions = in_force.all().len();
             let tier = in_force.table.tier.map(|tier| tier.name);
             tracing::info!(partitions, tier, "a partition table is in force");
-            self.full.retain(|name| in_force.all().iter().any(|partition| partition.name == *name));
+            self.full.retain(|name| {
+                in_force
+                    .all()
+                    .iter()
+                    .any(|partition| partition.name == *name)
+            });
             self.full_of_history.retain(|name| self.full.contains(name));
             for partition in in_force.all() {
                 self.measure(partition).await;
@@ -84,9 +107,14 @@ impl Refresh {
             tokio::time::sleep(TICK).await;
             // The view has recorded a failure of the store, and apply ends the process.
             let _ = self.reload().await;
-            let Some(in_force) = self.partitions.in_force() else { continue };
+            let Some(in_force) = self.partitions.in_force() else {
+                continue;
+            };
             let all = in_force.all();
-            let now = Some(self.view.with_state(|state| (state.revision(), state.logical_bytes())));
+            let now = Some(
+                self.view
+                    .with_state(|state| (state.revision(), state.logical_bytes())),
+            );
             if std::mem::replace(&mut seen, now) != now {
                 left = all.len();
             }
@@ -124,8 +152,14 @@ impl Refresh {
                 "a partition is full, refusing to create keys in it"
             );
         } else if bytes < quota / 10 * 9 && self.full.remove(name) {
-            // Only well below the quota, because a flooded partition crosses its quota at each step of forgetting.
-            tracing::info!(partition = name, bytes, quota, "a partition has space again");
+            // Only well below the quota, because a flooded partition crosses its quota at each step
+            // of forgetting.
+            tracing::info!(
+                partition = name,
+                bytes,
+                quota,
+                "a partition has space again"
+            );
             self.full_of_history.remove(name);
         }
         if partition.is_full_of_history() && self.full_of_history.insert(partition.name.clone()) {

@@ -9,7 +9,8 @@
 //! other   4GiB                                # optional: all keys that match no prefix
 //! ```
 //!
-//! A line that begins with `/` adds prefixes to the partition above it. A word that begins with `#` starts a comment.
+//! A line that begins with `/` adds prefixes to the partition above it. A word that begins with `#`
+//! starts a comment.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,8 +21,8 @@ use super::tier::{TIERS, Tier};
 
 /// The key whose value is the table.
 pub const TABLE_KEY: &str = "/etcd-adapter/partitions";
-/// The key that kube-apiserver puts before each compaction. It does not get the `--etcd-prefix`, so the API servers of
-/// all tenants share it.
+/// The key that kube-apiserver puts before each compaction. It does not get the `--etcd-prefix`, so
+/// the API servers of all tenants share it.
 pub const COMPACTOR_KEY: &str = "compact_rev_key";
 /// A store that has this key holds a Kubernetes cluster.
 pub const KUBERNETES_KEY: &str = "/registry/namespaces/kube-system";
@@ -33,9 +34,11 @@ pub const OTHER: &str = "other";
 /// After a `/` at the end of a prefix, this stands for the API groups of all custom resources.
 pub(super) const GROUPS: &str = "*.*/";
 
-/// Maximum number of partitions, beside [`SYSTEM`] and [`OTHER`]. It bounds the series of the metrics.
+/// Maximum number of partitions, beside [`SYSTEM`] and [`OTHER`]. It bounds the series of the
+/// metrics.
 pub const PARTITIONS_MAX: usize = 1000;
-/// Maximum number of prefixes in a table: five for each tenant. It bounds the work of measuring all sizes.
+/// Maximum number of prefixes in a table: five for each tenant. It bounds the work of measuring all
+/// sizes.
 pub const PREFIXES_MAX: usize = 5 * PARTITIONS_MAX;
 /// Maximum length of a table's text, in bytes. Well below the default limit for a request.
 pub const TABLE_BYTES_MAX: usize = 512 << 10;
@@ -50,8 +53,8 @@ pub(super) const EVENTS: &str = "events";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     pub tier: Option<&'static Tier>,
-    /// In the order of their lines. If there are none, a table with a tier has the built-in partitions, and a table
-    /// without one turns partitions off.
+    /// In the order of their lines. If there are none, a table with a tier has the built-in
+    /// partitions, and a table without one turns partitions off.
     pub partitions: Vec<Definition>,
 }
 
@@ -88,9 +91,17 @@ impl Table {
             name: name.into(),
             quota: Quota::Default,
             is_essential,
-            prefixes: kinds.iter().map(|kind| format!("/registry/{kind}/")).collect(),
+            prefixes: kinds
+                .iter()
+                .map(|kind| format!("/registry/{kind}/"))
+                .collect(),
         };
-        let leases = ["leases/kube-node-lease", "leases/kube-system", "masterleases", "peerserverleases"];
+        let leases = [
+            "leases/kube-node-lease",
+            "leases/kube-system",
+            "masterleases",
+            "peerserverleases",
+        ];
         let partitions = vec![
             partition("leases", true, &leases),
             partition("nodes", true, &["minions"]),
@@ -98,7 +109,10 @@ impl Table {
             partition(EVENTS, false, &["events"]),
             partition("custom", false, &["*.*"]),
         ];
-        Table { tier: None, partitions }
+        Table {
+            tier: None,
+            partitions,
+        }
     }
 
     pub fn parse(text: &[u8]) -> Result<Table, InvalidTable> {
@@ -107,17 +121,24 @@ impl Table {
         for (line, text) in (1..).zip(text.split_inclusive(|byte| *byte == b'\n')) {
             bytes += text.len();
             let parsed = match std::str::from_utf8(text) {
-                _ if bytes > TABLE_BYTES_MAX => Err(format!("the table is longer than {TABLE_BYTES_MAX} bytes")),
+                _ if bytes > TABLE_BYTES_MAX => {
+                    Err(format!("the table is longer than {TABLE_BYTES_MAX} bytes"))
+                }
                 Ok(text) => parser.line(line, text),
                 Err(_) => Err("the line is not UTF-8".into()),
             };
             parsed.map_err(|reason| InvalidTable { line, reason })?;
         }
         let Parser { table, names, .. } = parser;
-        match table.partitions.iter().find(|it| it.prefixes.is_empty() && it.name != OTHER) {
-            Some(Definition { name, .. }) => {
-                Err(InvalidTable { line: names[name.as_str()], reason: format!("`{name}` has no prefix") })
-            }
+        match table
+            .partitions
+            .iter()
+            .find(|it| it.prefixes.is_empty() && it.name != OTHER)
+        {
+            Some(Definition { name, .. }) => Err(InvalidTable {
+                line: names[name.as_str()],
+                reason: format!("`{name}` has no prefix"),
+            }),
             None => Ok(table),
         }
     }
@@ -134,29 +155,54 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn line(&mut self, line: usize, text: &'a str) -> Result<(), String> {
-        let mut words = text.split_whitespace().take_while(|word| !word.starts_with('#')).peekable();
+        let mut words = text
+            .split_whitespace()
+            .take_while(|word| !word.starts_with('#'))
+            .peekable();
         if let Some(name) = words.next_if(|word| !word.starts_with('/')) {
             if name == "tier" {
                 return self.tier(words.next().filter(|_| words.peek().is_none()));
             }
             self.name(line, name)?;
-            let quota: Quota = words.next().ok_or("write NAME QUOTA [essential] PREFIX...")?.parse()?;
+            let quota: Quota = words
+                .next()
+                .ok_or("write NAME QUOTA [essential] PREFIX...")?
+                .parse()?;
             let is_essential = words.next_if_eq(&"essential").is_some();
-            self.table.partitions.push(Definition { name: name.into(), quota, is_essential, prefixes: Vec::new() });
+            self.table.partitions.push(Definition {
+                name: name.into(),
+                quota,
+                is_essential,
+                prefixes: Vec::new(),
+            });
         }
         words.try_for_each(|prefix| self.prefix(line, prefix))
     }
 
     fn tier(&mut self, name: Option<&str>) -> Result<(), String> {
-        let names = || TIERS.iter().map(|tier| tier.name).collect::<Vec<_>>().join(", ");
-        let tier = name.and_then(Tier::named).ok_or_else(|| format!("write `tier` and one of: {}", names()))?;
-        if self.table.tier.replace(tier).is_some() { Err("the table has a tier already".into()) } else { Ok(()) }
+        let names = || {
+            TIERS
+                .iter()
+                .map(|tier| tier.name)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let tier = name
+            .and_then(Tier::named)
+            .ok_or_else(|| format!("write `tier` and one of: {}", names()))?;
+        if self.table.tier.replace(tier).is_some() {
+            Err("the table has a tier already".into())
+        } else {
+            Ok(())
+        }
     }
 
     fn name(&mut self, line: usize, name: &'a str) -> Result<(), String> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if name.len() > NAME_BYTES_MAX || !name.bytes().all(is_allowed) {
-            return Err(format!("a name has at most {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"));
+            return Err(format!(
+                "a name has at most {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"
+            ));
         }
         if name == SYSTEM {
             return Err(format!("the partition `{SYSTEM}` is fixed"));
@@ -171,21 +217,33 @@ impl<'a> Parser<'a> {
     }
 
     fn prefix(&mut self, line: usize, prefix: &'a str) -> Result<(), String> {
-        let partition = self.table.partitions.last_mut().ok_or("write NAME QUOTA before the first prefix")?;
+        let partition = self
+            .table
+            .partitions
+            .last_mut()
+            .ok_or("write NAME QUOTA before the first prefix")?;
         if partition.name == OTHER {
-            return Err(format!("`{OTHER}` takes no prefix, because it has the keys that match none"));
+            return Err(format!(
+                "`{OTHER}` takes no prefix, because it has the keys that match none"
+            ));
         }
         if prefix.len() > PREFIX_BYTES_MAX || prefix.contains(char::is_control) {
-            return Err(format!("a prefix has at most {PREFIX_BYTES_MAX} bytes, and no control character"));
+            return Err(format!(
+                "a prefix has at most {PREFIX_BYTES_MAX} bytes, and no control character"
+            ));
         }
         if prefix == "essential" {
             return Err("write `essential` directly after the quota".into());
         }
         if prefix.ends_with(['*', ',']) {
-            return Err(format!("`{prefix}` ends with `*` or `,`: write plain prefixes, with spaces between them"));
+            return Err(format!(
+                "`{prefix}` ends with `*` or `,`: write plain prefixes, with spaces between them"
+            ));
         }
         if let Some(earlier) = self.prefixes.insert(prefix, line) {
-            return Err(format!("the prefix `{prefix}` is used in line {earlier} already"));
+            return Err(format!(
+                "the prefix `{prefix}` is used in line {earlier} already"
+            ));
         }
         if self.prefixes.len() > PREFIXES_MAX {
             return Err(format!("a table has at most {PREFIXES_MAX} prefixes"));
@@ -201,11 +259,25 @@ impl fmt::Display for Table {
         if let Some(tier) = self.tier {
             writeln!(out, "tier {}", tier.name)?;
         }
-        let width = self.partitions.iter().map(|partition| partition.name.len()).max().unwrap_or(0);
-        for Definition { name, quota, is_essential, prefixes } in &self.partitions {
+        let width = self
+            .partitions
+            .iter()
+            .map(|partition| partition.name.len())
+            .max()
+            .unwrap_or(0);
+        for Definition {
+            name,
+            quota,
+            is_essential,
+            prefixes,
+        } in &self.partitions
+        {
             let quota = quota.to_string();
             let essential = if *is_essential { "essential" } else { "" };
-            let line = format!("{name:width$}  {quota:7}  {essential:9}  {}", prefixes.join(" "));
+            let line = format!(
+                "{name:width$}  {quota:7}  {essential:9}  {}",
+                prefixes.join(" ")
+            );
             writeln!(out, "{}", line.trim_end())?;
         }
         Ok(())
@@ -219,7 +291,9 @@ impl std::str::FromStr for Quota {
         match values::size::<u64>(text) {
             _ if text == "default" => Ok(Quota::Default),
             // In `--quota-backend-bytes`, 0 means the default. Here it would refuse every put.
-            Ok(0) | Err(_) => Err("write the quota as `default`, or as a size above 0 such as 512MiB".into()),
+            Ok(0) | Err(_) => {
+                Err("write the quota as `default`, or as a size above 0 such as 512MiB".into())
+            }
             Ok(bytes) => Ok(Quota::Bytes(bytes)),
         }
     }

@@ -1,7 +1,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_state::command::{AuthCommand, Caller, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
+use etcd_state::command::{
+    AuthCommand, Caller, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn,
+};
 use etcd_state::mvcc::{self, Applied, At, MetaKey, Restore, State, ValueLost, Values};
 use parking_lot::RwLock;
 use proptest::collection::{btree_map, vec};
@@ -12,7 +14,10 @@ use super::*;
 use crate::store::{Memory, Store};
 use crate::view::{Published, View};
 
-const DEFAULTS: Defaults = Defaults { quota: Some(1 << 30), file_system_bytes: Some(400 << 20) };
+const DEFAULTS: Defaults = Defaults {
+    quota: Some(1 << 30),
+    file_system_bytes: Some(400 << 20),
+};
 
 fn of(text: &str) -> Option<InForce> {
     InForce::of_store(Some((2, text.as_bytes())), false, DEFAULTS, None)
@@ -23,11 +28,17 @@ fn quota(in_force: &InForce, key: &str) -> u64 {
 }
 
 fn put(key: &str) -> Put {
-    Put { key: key.to_owned().into(), ..Put::default() }
+    Put {
+        key: key.to_owned().into(),
+        ..Put::default()
+    }
 }
 
 fn fill(partition: &Partition, bytes: u64) {
-    partition.set_size(Size { bytes, ..Size::default() });
+    partition.set_size(Size {
+        bytes,
+        ..Size::default()
+    });
 }
 
 #[test]
@@ -43,7 +54,9 @@ fn a_printed_table_is_read_again() {
 
 #[test]
 fn a_wrong_table_gets_its_line_and_the_reason() {
-    let many: String = (0..=PARTITIONS_MAX).map(|n| format!("t{n} 1MiB /{n}/\n")).collect();
+    let many: String = (0..=PARTITIONS_MAX)
+        .map(|n| format!("t{n} 1MiB /{n}/\n"))
+        .collect();
     let prefixes: String = (0..=PREFIXES_MAX).map(|n| format!(" /{n}/")).collect();
     for (text, line, reason) in [
         ("a 1MiB /a/\nb lots /b/", 2, "write the quota"),
@@ -61,12 +74,23 @@ fn a_wrong_table_gets_its_line_and_the_reason() {
         ("tier enormous", 1, "one of"),
         ("tier small\ntier small", 2, "already"),
         (many.as_str(), PARTITIONS_MAX + 1, "at most 1000 partitions"),
-        (format!("a 1MiB {prefixes}").as_str(), 1, "at most 5000 prefixes"),
-        (format!("a 1MiB /{}", "x".repeat(600)).as_str(), 1, "a prefix has"),
+        (
+            format!("a 1MiB {prefixes}").as_str(),
+            1,
+            "at most 5000 prefixes",
+        ),
+        (
+            format!("a 1MiB /{}", "x".repeat(600)).as_str(),
+            1,
+            "a prefix has",
+        ),
         ("#".repeat(TABLE_BYTES_MAX + 1).as_str(), 1, "longer than"),
     ] {
         let invalid = Table::parse(text.as_bytes()).unwrap_err();
-        assert!(invalid.line == line && invalid.reason.contains(reason), "{invalid}, instead of: {reason}");
+        assert!(
+            invalid.line == line && invalid.reason.contains(reason),
+            "{invalid}, instead of: {reason}"
+        );
     }
     assert_eq!(Table::parse(b"\n\xff").unwrap_err().line, 2);
 }
@@ -76,7 +100,13 @@ fn the_store_decides_which_table_is_in_force() {
     assert!(InForce::of_store(None, false, DEFAULTS, None).is_none());
     assert!(of("# none").is_none());
     let built_in = InForce::of_store(None, true, DEFAULTS, None).unwrap();
-    assert_eq!((quota(&built_in, "/registry/pods/a"), quota(&built_in, "/registry/events/a")), (1 << 30, 100 << 20));
+    assert_eq!(
+        (
+            quota(&built_in, "/registry/pods/a"),
+            quota(&built_in, "/registry/events/a")
+        ),
+        (1 << 30, 100 << 20)
+    );
 
     let invalid = of("nonsense").unwrap();
     assert!(matches!(invalid.origin, Origin::Invalid(_)) && invalid.table == Table::built_in());
@@ -85,12 +115,18 @@ fn the_store_decides_which_table_is_in_force() {
     let only_tier = of(&format!("tier {}", tier.name)).unwrap();
     assert_eq!(only_tier.table.partitions, Table::built_in().partitions);
     assert_eq!(
-        (quota(&only_tier, "/registry/pods/a"), quota(&only_tier, "/registry/events/a")),
+        (
+            quota(&only_tier, "/registry/pods/a"),
+            quota(&only_tier, "/registry/events/a")
+        ),
         (tier.bytes, 100 << 20)
     );
 
     let own = of("events default /e/\nother 5").unwrap();
-    assert_eq!((quota(&own, "/e/a"), quota(&own, "/registry/pods/a")), (100 << 20, 5));
+    assert_eq!(
+        (quota(&own, "/e/a"), quota(&own, "/registry/pods/a")),
+        (100 << 20, 5)
+    );
 }
 
 #[test]
@@ -98,10 +134,19 @@ fn custom_resources_have_a_built_in_partition() {
     let in_force = InForce::of_store(None, true, DEFAULTS, None).unwrap();
     for (key, name) in [
         ("/registry/example.com/widgets/default/w", "custom"),
-        ("/registry/gateway.networking.k8s.io/gateways/default/g", "custom"),
+        (
+            "/registry/gateway.networking.k8s.io/gateways/default/g",
+            "custom",
+        ),
         ("/registry/pods.example.com/widgets/w", "custom"),
-        ("/registry/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com", OTHER),
-        ("/registry/apiregistration.k8s.io/apiservices/v1.apps", OTHER),
+        (
+            "/registry/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com",
+            OTHER,
+        ),
+        (
+            "/registry/apiregistration.k8s.io/apiservices/v1.apps",
+            OTHER,
+        ),
         ("/registry/secrets/default/tls.example.com", OTHER),
         ("/registry/minions/node.example.com", "nodes"),
         ("/acme/example.com/widgets/w", OTHER),
@@ -121,10 +166,31 @@ impl World {
         let state = Arc::new(RwLock::new(State::new(1)));
         let name = "one".into();
         let replaces = Position::NONE;
-        let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1, node: None };
-        mvcc::apply(&mut state.write(), Position(1), &EntryBody::hello(hello), &NoValues).unwrap();
+        let hello = Hello {
+            name,
+            peer_urls: vec![],
+            client_urls: vec![],
+            nonce: 1,
+            replaces,
+            level: 1,
+            node: None,
+        };
+        mvcc::apply(
+            &mut state.write(),
+            Position(1),
+            &EntryBody::hello(hello),
+            &NoValues,
+        )
+        .unwrap();
         let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
-        World { state, quotas: Quotas { view, partitions: Partitions::default(), quota_bytes: Some(320_000) } }
+        World {
+            state,
+            quotas: Quotas {
+                view,
+                partitions: Partitions::default(),
+                quota_bytes: Some(320_000),
+            },
+        }
     }
 
     /// Applies a command, past admission.
@@ -135,7 +201,14 @@ impl World {
         let callers = vec![caller];
         let producer = Position(1);
         let seq = position.0 - 1;
-        let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
+        let body = EntryBody {
+            producer,
+            seq,
+            level: 1,
+            status_report: None,
+            commands,
+            callers,
+        };
         let applied = mvcc::apply(&mut state, position, &body, &NoValues).unwrap();
         assert_eq!(applied.replies.len(), 1);
         self.quotas.view.publish(Published::of(&state));
@@ -143,12 +216,16 @@ impl World {
     }
 
     fn may_queue(&self, in_force: &InForce, command: Command) -> bool {
-        self.quotas.may_queue(Some(in_force), &command, &Caller::default())
+        self.quotas
+            .may_queue(Some(in_force), &command, &Caller::default())
     }
 }
 
 fn put_of(key: &str, value: impl Into<Bytes>) -> Command {
-    Command::Put(Put { value: value.into(), ..put(key) })
+    Command::Put(Put {
+        value: value.into(),
+        ..put(key)
+    })
 }
 
 #[test]
@@ -158,11 +235,29 @@ fn a_full_partition_refuses_creations_first_and_deletions_last() {
     world.run(put_of("/a/old", vec![0; 30]), None);
     let marked = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
     // The second put adds 100 bytes.
-    let puts = [put_of("/a/new", ""), put_of("/a/old", vec![0; 30]), put_of("/a/old", marked), put_of("/a/old", "")];
-    for (bytes, refused) in [(999, 0), (1000, 1), (1150, 1), (1151, 2), (1499, 2), (1500, 3), (1749, 3), (1750, 4)] {
+    let puts = [
+        put_of("/a/new", ""),
+        put_of("/a/old", vec![0; 30]),
+        put_of("/a/old", marked),
+        put_of("/a/old", ""),
+    ];
+    for (bytes, refused) in [
+        (999, 0),
+        (1000, 1),
+        (1150, 1),
+        (1151, 2),
+        (1499, 2),
+        (1500, 3),
+        (1749, 3),
+        (1750, 4),
+    ] {
         fill(in_force.of_key(b"/a/"), bytes);
         let are_admitted = puts.clone().map(|put| world.may_queue(&in_force, put));
-        assert_eq!(are_admitted, [0, 1, 2, 3].map(|number| number >= refused), "{bytes}");
+        assert_eq!(
+            are_admitted,
+            [0, 1, 2, 3].map(|number| number >= refused),
+            "{bytes}"
+        );
         assert!(world.may_queue(&in_force, put_of("/b", "")));
     }
 }
@@ -171,20 +266,27 @@ fn a_full_partition_refuses_creations_first_and_deletions_last() {
 fn puts_in_flight_and_unmeasured_ones_count_before_sending() {
     let world = World::new();
     let in_force = of("a 1000 /a/").unwrap();
-    let may_send =
-        |command, growth: &mut Growth| world.quotas.may_send(Some(&in_force), &command, &Caller::default(), growth);
+    let may_send = |command, growth: &mut Growth| {
+        world
+            .quotas
+            .may_send(Some(&in_force), &command, &Caller::default(), growth)
+    };
     let may_create = || may_send(put_of("/a/new", ""), &mut Growth::default());
     let mut entry = Growth::default();
     let large = put_of("/a/large", vec![0; 2000]);
     assert!(may_send(large.clone(), &mut entry) && !may_create());
     drop(entry);
     world.run(put_of("/b", vec![0; 2000]), None);
-    assert!(may_create(), "the put was given up, and the other is in another partition");
+    assert!(
+        may_create(),
+        "the put was given up, and the other is in another partition"
+    );
     world.run(large, None);
     assert!(!may_create());
 }
 
-/// The API servers of all tenants may share the compactor's key, so none of them may be able to close `system`.
+/// The API servers of all tenants may share the compactor's key, so none of them may be able to
+/// close `system`.
 #[test]
 fn keys_in_system_stop_no_table_no_compaction_and_no_lease() {
     let world = World::new();
@@ -192,9 +294,16 @@ fn keys_in_system_stop_no_table_no_compaction_and_no_lease() {
     assert_eq!(&*in_force.of_key(b"compact_rev_key2").name, "all");
     fill(in_force.system(), 1 << 29);
     assert!(!world.may_queue(&in_force, put_of(COMPACTOR_KEY, vec![0; 20])));
-    in_force.all().iter().for_each(|partition| fill(partition, u64::MAX));
+    in_force
+        .all()
+        .iter()
+        .for_each(|partition| fill(partition, u64::MAX));
     let compactor = put_of(COMPACTOR_KEY, i64::MAX.to_string());
-    for command in [put_of(TABLE_KEY, ""), compactor, Command::LeaseGrant { id: 0, ttl: 9 }] {
+    for command in [
+        put_of(TABLE_KEY, ""),
+        compactor,
+        Command::LeaseGrant { id: 0, ttl: 9 },
+    ] {
         assert!(world.may_queue(&in_force, command));
     }
 }
@@ -203,32 +312,74 @@ fn keys_in_system_stop_no_table_no_compaction_and_no_lease() {
 fn the_leases_of_tenants_are_counted_across_restarts() {
     let world = World::new();
     let root = || "root".to_owned();
-    let add = AuthCommand::UserAdd { name: root(), password: None };
-    for command in [add, AuthCommand::UserGrantRole { user: root(), role: root() }, AuthCommand::Enable] {
+    let add = AuthCommand::UserAdd {
+        name: root(),
+        password: None,
+    };
+    for command in [
+        add,
+        AuthCommand::UserGrantRole {
+            user: root(),
+            role: root(),
+        },
+        AuthCommand::Enable,
+    ] {
         world.run(Command::Auth(command), None);
     }
     for (id, user) in (1..).zip(["root", "alice", "alice", "alice", "bob"]) {
-        world.run(Command::LeaseGrant { id, ttl: 9 }, Some(Caller::new(user, 1)));
+        world.run(
+            Command::LeaseGrant { id, ttl: 9 },
+            Some(Caller::new(user, 1)),
+        );
     }
     world.run(Command::LeaseRevoke { id: 2 }, None);
     let renewed_at = world.state.read().lease(5).unwrap().renewed_at;
-    world.run(Command::Expire { lease: 5, renewed_at }, None);
+    world.run(
+        Command::Expire {
+            lease: 5,
+            renewed_at,
+        },
+        None,
+    );
 
     let state = world.state.read();
     let mut restore = Restore::new();
     for key in state.leases().keys().map(|id| MetaKey::Lease(*id)) {
-        restore.record(key, state.record(key).unwrap().into()).unwrap();
+        restore
+            .record(key, state.record(key).unwrap().into())
+            .unwrap();
     }
-    for tenants in [state.tenant_leases(), restore.without_rows().tenant_leases()] {
-        assert_eq!((tenants.of("alice"), tenants.total(), tenants.by_user().len()), (2, 2, 1));
+    for tenants in [
+        state.tenant_leases(),
+        restore.without_rows().tenant_leases(),
+    ] {
+        assert_eq!(
+            (
+                tenants.of("alice"),
+                tenants.total(),
+                tenants.by_user().len()
+            ),
+            (2, 2, 1)
+        );
     }
 }
 
 #[test]
 fn a_txn_is_essential_only_if_all_its_writes_are() {
     let in_force = of("a 1MiB essential /a/\nb 1MiB /b/").unwrap();
-    let name = |success, failure| &*in_force.of_command(&Command::Txn(Txn { compare: vec![], success, failure })).name;
-    let nested = Op::Txn(Txn { failure: vec![Op::Put(put("/b/1"))], ..Txn::default() });
+    let name = |success, failure| {
+        &*in_force
+            .of_command(&Command::Txn(Txn {
+                compare: vec![],
+                success,
+                failure,
+            }))
+            .name
+    };
+    let nested = Op::Txn(Txn {
+        failure: vec![Op::Put(put("/b/1"))],
+        ..Txn::default()
+    });
     assert_eq!(name(vec![Op::Put(put("/a/1"))], vec![]), "a");
     assert_eq!(name(vec![Op::Put(put("/a/1"))], vec![nested]), "b");
     assert_eq!(name(vec![], vec![]), OTHER);
@@ -245,7 +396,11 @@ impl Values for NoValues {
 
 fn command() -> impl Strategy<Value = Command> {
     let key = || prop_oneof![9 => "/[ab./]{0,5}", 1 => Just(COMPACTOR_KEY.to_owned())];
-    let delete = |(key, end): (String, String)| DeleteRange { key: key.into(), range_end: end.into(), prev_kv: false };
+    let delete = |(key, end): (String, String)| DeleteRange {
+        key: key.into(),
+        range_end: end.into(),
+        prev_kv: false,
+    };
     prop_oneof![
         8 => (key(), 0..99usize).prop_map(|(key, len)| Command::Put(Put { value: vec![0; len].into(), ..put(&key) })),
         2 => (key(), key()).prop_map(delete).prop_map(Command::DeleteRange),
@@ -257,7 +412,8 @@ fn command() -> impl Strategy<Value = Command> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// For any table, and at any step of forgetting. Each size is also compared with the versions that the index holds.
+    /// For any table, and at any step of forgetting. Each size is also compared with the versions
+    /// that the index holds.
     #[test]
     fn the_sizes_add_up_to_the_logical_size(
         prefixes in btree_map(prop_oneof![3 => "/[ab./]{0,3}", 1 => r"/([a.]/)?\*\.\*/"], 0..4usize, 1..12),

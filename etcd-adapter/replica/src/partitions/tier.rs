@@ -1,13 +1,14 @@
 //! Tiers: named sizes of a cluster, each with its envelope.
 //!
-//! Kubernetes keeps up to ten minutes of history. In each tier, the objects at 1 KiB and ten minutes of writes fit into
-//! the bytes. The needs for memory and disk assume values that compress three times. Publish a tier only after its row
-//! of `make figures` has passed.
+//! Kubernetes keeps up to ten minutes of history. In each tier, the objects at 1 KiB and ten
+//! minutes of writes fit into the bytes. The needs for memory and disk assume values that compress
+//! three times. Publish a tier only after its row of `make figures` has passed.
 
 use serde::{Deserialize, Serialize};
 
-/// A named size. Only `bytes` is enforced, as the quota that `default` means, and so for each partition. The other
-/// numbers are an envelope, and assume that all partitions together hold `bytes`.
+/// A named size. Only `bytes` is enforced, as the quota that `default` means, and so for each
+/// partition. The other numbers are an envelope, and assume that all partitions together hold
+/// `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tier {
     pub name: &'static str,
@@ -22,7 +23,8 @@ pub struct Tier {
     pub memory_bytes: u64,
     /// The size that the file system of an adapter's store needs.
     pub store_bytes: u64,
-    /// The disk space that a journal node needs: three checkpoints, the entries of two intervals, and a reserve.
+    /// The disk space that a journal node needs: three checkpoints, the entries of two intervals,
+    /// and a reserve.
     pub disk_bytes: u64,
 }
 
@@ -77,7 +79,10 @@ impl Tier {
         [
             ("bytes", usage.bytes as f64 / self.bytes as f64),
             ("objects", usage.objects as f64 / self.objects as f64),
-            ("writes", usage.writes_per_second / self.writes_per_second as f64),
+            (
+                "writes",
+                usage.writes_per_second / self.writes_per_second as f64,
+            ),
             ("watchers", usage.watchers as f64 / self.watchers as f64),
         ]
     }
@@ -91,7 +96,8 @@ pub struct Usage {
     /// Changes of keys through all adapters, averaged over the last minute.
     pub writes_per_second: f64,
     pub watchers: u64,
-    /// The part of the last minute in which apply was busy. Apply is one thread, so 1 is the limit in every tier.
+    /// The part of the last minute in which apply was busy. Apply is one thread, so 1 is the limit
+    /// in every tier.
     pub apply_busy: f64,
 }
 
@@ -103,9 +109,21 @@ mod tests {
     fn objects_and_ten_minutes_of_history_fit_into_each_tier() {
         for tier in TIERS {
             // A value of 1 KiB, its key, and the fixed cost of a version.
-            assert!((tier.objects + 600 * tier.writes_per_second) * 1150 < tier.bytes, "{}", tier.name);
-            assert!(tier.bytes / 3 < tier.store_bytes && tier.store_bytes < tier.memory_bytes, "{}", tier.name);
-            assert!(5 * (tier.bytes / 3) + GIB < tier.disk_bytes, "{}", tier.name);
+            assert!(
+                (tier.objects + 600 * tier.writes_per_second) * 1150 < tier.bytes,
+                "{}",
+                tier.name
+            );
+            assert!(
+                tier.bytes / 3 < tier.store_bytes && tier.store_bytes < tier.memory_bytes,
+                "{}",
+                tier.name
+            );
+            assert!(
+                5 * (tier.bytes / 3) + GIB < tier.disk_bytes,
+                "{}",
+                tier.name
+            );
         }
     }
 }

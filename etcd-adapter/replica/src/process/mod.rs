@@ -1,5 +1,6 @@
-//! Process infrastructure that is independent of etcd's semantics. For clients: [`drain`] and [`per_client`]. For the
-//! machine and its operator: [`store_space`], [`liveness`] and [`progress_bar`]. Background [`tasks`] stop together.
+//! Process infrastructure that is independent of etcd's semantics. For clients: [`drain`] and
+//! [`per_client`]. For the machine and its operator: [`store_space`], [`liveness`] and
+//! [`progress_bar`]. Background [`tasks`] stop together.
 
 pub mod drain;
 pub mod liveness;

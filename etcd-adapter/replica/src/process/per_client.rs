@@ -1,8 +1,8 @@
 //! Fair queuing by per-client limits.
 //!
-//! A shared queue is first come, first served, so one client can fill it. If each client must first get a permit from a
-//! semaphore of its own, it has only a few places in the shared queue, and its other requests wait where they delay no
-//! other client. The clients then take turns.
+//! A shared queue is first come, first served, so one client can fill it. If each client must first
+//! get a permit from a semaphore of its own, it has only a few places in the shared queue, and its
+//! other requests wait where they delay no other client. The clients then take turns.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -10,10 +10,12 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-/// Idle clients are forgotten when the map has doubled, but not while it has fewer clients than this.
+/// Idle clients are forgotten when the map has doubled, but not while it has fewer clients than
+/// this.
 const PRUNE_FROM: usize = 64;
 
-/// One semaphore for each client. A semaphore exists only while a request holds or awaits its permits.
+/// One semaphore for each client. A semaphore exists only while a request holds or awaits its
+/// permits.
 pub struct PerClient {
     permits: usize,
     clients: Mutex<Clients>,
@@ -28,7 +30,10 @@ struct Clients {
 
 impl PerClient {
     pub fn new(permits: usize) -> PerClient {
-        PerClient { permits, clients: Mutex::default() }
+        PerClient {
+            permits,
+            clients: Mutex::default(),
+        }
     }
 
     pub fn of(&self, client: &str) -> Arc<Semaphore> {
@@ -37,11 +42,15 @@ impl PerClient {
             return semaphore;
         }
         if clients.semaphores.len() >= PRUNE_FROM.max(2 * clients.active) {
-            clients.semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+            clients
+                .semaphores
+                .retain(|_, semaphore| semaphore.strong_count() > 0);
             clients.active = clients.semaphores.len();
         }
         let semaphore = Arc::new(Semaphore::new(self.permits));
-        clients.semaphores.insert(client.into(), Arc::downgrade(&semaphore));
+        clients
+            .semaphores
+            .insert(client.into(), Arc::downgrade(&semaphore));
         semaphore
     }
 }

@@ -1,5 +1,6 @@
-//! File permissions: only the owner may read what this process writes, because stores, archives and work directories
-//! hold all Secrets. The umask does this for every file, also for those that RocksDB and `object_store` create.
+//! File permissions: only the owner may read what this process writes, because stores, archives and
+//! work directories hold all Secrets. The umask does this for every file, also for those that
+//! RocksDB and `object_store` create.
 
 use std::fs::Permissions;
 use std::io;
@@ -17,9 +18,11 @@ pub fn begin() {
     INHERITED.get_or_init(|| rustix::process::umask(Mode::RWXG | Mode::RWXO));
 }
 
-/// Gives a Unix socket the mode that the operator's umask asks for, as with etcd, so that other users can be allowed to
-/// connect.
+/// Gives a Unix socket the mode that the operator's umask asks for, as with etcd, so that other
+/// users can be allowed to connect.
 pub fn restore_socket_mode(path: &Path) -> io::Result<()> {
-    let Some(umask) = INHERITED.get() else { return Ok(()) };
+    let Some(umask) = INHERITED.get() else {
+        return Ok(());
+    };
     std::fs::set_permissions(path, Permissions::from_mode(0o777 & !umask.bits()))
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 /// Time between two updates.
 pub const UPDATE_EVERY: Duration = Duration::from_millis(200);
-/// Width of the bar itself, in columns. With this width, the whole progress line fits in 80 columns and is shorter than
-/// a log line. So a log line that is printed over it leaves nothing of it visible.
+/// Width of the bar itself, in columns. With this width, the whole progress line fits in 80 columns
+/// and is shorter than a log line. So a log line that is printed over it leaves nothing of it
+/// visible.
 const COLUMNS: u64 = 12;
 
 /// The progress of one step of a long operation.
@@ -18,8 +19,8 @@ pub struct ProgressLine {
     /// The total amount of work, which may be an estimate. 0 if unknown.
     pub total: u64,
     pub took: Duration,
-    /// The unit in which the rate is shown: its name, and how much of `done` makes one unit. For example,
-    /// `("MB", 1_000_000)`.
+    /// The unit in which the rate is shown: its name, and how much of `done` makes one unit. For
+    /// example, `("MB", 1_000_000)`.
     pub unit: (&'static str, u64),
 }
 
@@ -36,14 +37,22 @@ impl fmt::Display for ProgressLine {
         let empty = "░".repeat((COLUMNS - filled) as usize);
         let filled = "█".repeat(filled as usize);
         let rate = self.done as f64 / size as f64 / took;
-        write!(f, " {filled}{empty} {}%, {rate:.0} {unit}/s", done * 100 / self.total)?;
+        write!(
+            f,
+            " {filled}{empty} {}%, {rate:.0} {unit}/s",
+            done * 100 / self.total
+        )?;
         write_left(f, took, done, self.total - done)
     }
 }
 
 /// Writes the remaining time of a step, estimated from its rate so far.
 pub fn write_left(f: &mut fmt::Formatter<'_>, took: f64, done: u64, left: u64) -> fmt::Result {
-    if done == 0 { Ok(()) } else { write!(f, ", about {:.0} s left", took / done as f64 * left as f64) }
+    if done == 0 {
+        Ok(())
+    } else {
+        write!(f, ", about {:.0} s left", took / done as f64 * left as f64)
+    }
 }
 
 /// A progress bar on a terminal. Dropping it clears the line.
@@ -54,7 +63,8 @@ impl<W: Write> ProgressBar<W> {
         self.write(&progress.to_string());
     }
 
-    /// Writes the line and moves the cursor back to its start, so that the next output overwrites it.
+    /// Writes the line and moves the cursor back to its start, so that the next output overwrites
+    /// it.
     fn write(&mut self, line: &str) {
         // Ignore errors, because the work must continue even if the terminal is closed.
         let _ = self.0.write_all(format!("{line}\x1b[K\r").as_bytes());
@@ -77,13 +87,21 @@ mod tests {
         let mut bar = ProgressBar(&mut terminal);
         let took = Duration::from_secs(2);
         let unit = ("MB", 1_000_000);
-        let mut progress =
-            ProgressLine { step: "loading the checkpoint", done: 300_000_000, total: 900_000_000, took, unit };
+        let mut progress = ProgressLine {
+            step: "loading the checkpoint",
+            done: 300_000_000,
+            total: 900_000_000,
+            took,
+            unit,
+        };
         bar.draw(&progress);
         // The work done may exceed the estimated total.
         progress.done = 1_000_000_000;
         bar.draw(&progress);
-        bar.draw(&ProgressLine { step: "reading the store", ..ProgressLine::default() });
+        bar.draw(&ProgressLine {
+            step: "reading the store",
+            ..ProgressLine::default()
+        });
         drop(bar);
         let expected = [
             "loading the checkpoint ████░░░░░░░░ 33%, 150 MB/s, about 4 s left",
@@ -92,6 +110,9 @@ mod tests {
             "",
         ];
         let drawn = String::from_utf8(terminal).unwrap();
-        assert_eq!(drawn.split_terminator("\x1b[K\r").collect::<Vec<_>>(), expected);
+        assert_eq!(
+            drawn.split_terminator("\x1b[K\r").collect::<Vec<_>>(),
+            expected
+        );
     }
 }

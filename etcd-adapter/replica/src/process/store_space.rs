@@ -1,10 +1,11 @@
 //! Disk space of the store: when writes must stop, and how much space is kept in reserve.
 //!
-//! All adapters hold the same data, so a write that fills one adapter's disk fills the disks of all. When the free
-//! space falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before a full disk would
-//! stop the adapter. Deletes and compactions are still accepted then, and use the reserve. A preallocated file, the
-//! ballast, holds back further space. The ballast is deleted whenever the store is opened. So even after the disk has
-//! filled up, the adapter has room to replay the journal until it reaches the deletes that free space again.
+//! All adapters hold the same data, so a write that fills one adapter's disk fills the disks of
+//! all. When the free space falls below a reserve, the adapter raises the NOSPACE alarm through the
+//! journal, long before a full disk would stop the adapter. Deletes and compactions are still
+//! accepted then, and use the reserve. A preallocated file, the ballast, holds back further space.
+//! The ballast is deleted whenever the store is opened. So even after the disk has filled up, the
+//! adapter has room to replay the journal until it reaches the deletes that free space again.
 
 use std::fs;
 use std::io;
@@ -14,15 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proto::Trouble;
 
-/// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction needs more.
+/// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction
+/// needs more.
 const RESERVE_PERCENT: u64 = 15;
-/// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and compactions need no more
-/// space on a larger disk.
+/// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and
+/// compactions need no more space on a larger disk.
 const RESERVE_MAX: u64 = 4 << 30;
 /// The size of the ballast, in percent of the file system.
 const BALLAST_PERCENT: u64 = 5;
-/// Upper limit for the ballast, in bytes. The ballast must make room for the entries that a restart replays: those that
-/// the store had not flushed. The store is flushed whenever this much is unflushed.
+/// Upper limit for the ballast, in bytes. The ballast must make room for the entries that a restart
+/// replays: those that the store had not flushed. The store is flushed whenever this much is
+/// unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
 pub(crate) const BALLAST: &str = "ballast";
 /// The size in bytes up to which RocksDB merges the store's files.
@@ -36,8 +39,9 @@ pub struct Space {
 }
 
 impl Space {
-    /// The reserve once the store's files have their full size. Warnings use it instead of the present reserve, because
-    /// that jumps when files are merged, and writes would then stop without a warning.
+    /// The reserve once the store's files have their full size. Warnings use it instead of the
+    /// present reserve, because that jumps when files are merged, and writes would then stop
+    /// without a warning.
     pub fn full_reserve(self) -> u64 {
         reserve(self, FILE_BYTES)
     }
@@ -47,9 +51,11 @@ impl Space {
         (self.total / 100 * BALLAST_PERCENT).min(BALLAST_MAX)
     }
 
-    /// The bytes by which the store can still grow before writes stop, if the ballast is yet to be created.
+    /// The bytes by which the store can still grow before writes stop, if the ballast is yet to be
+    /// created.
     pub fn room(self) -> u64 {
-        self.free.saturating_sub(self.full_reserve() + self.ballast())
+        self.free
+            .saturating_sub(self.full_reserve() + self.ballast())
     }
 }
 
@@ -59,7 +65,10 @@ pub type Measure = fn(&Path) -> io::Result<Space>;
 /// Measures with `statvfs`.
 pub fn measure(path: &Path) -> io::Result<Space> {
     let stats = rustix::fs::statvfs(path)?;
-    Ok(Space { total: stats.f_blocks * stats.f_frsize, free: stats.f_bavail * stats.f_frsize })
+    Ok(Space {
+        total: stats.f_blocks * stats.f_frsize,
+        free: stats.f_bavail * stats.f_frsize,
+    })
 }
 
 /// The disk space of one data directory.
@@ -104,13 +113,19 @@ impl StoreSpace {
     /// The file system as it is now, and the bytes of it that will stay free at least.
     pub fn with_reserve(&self) -> io::Result<(Space, u64)> {
         let space = (self.measure)(&self.dir)?;
-        Ok((space, reserve(space, self.biggest_file()?).max(space.full_reserve())))
+        Ok((
+            space,
+            reserve(space, self.biggest_file()?).max(space.full_reserve()),
+        ))
     }
 
-    /// Warns if writes will stop before the store has grown to `needs_bytes`. Call it before the ballast is created.
+    /// Warns if writes will stop before the store has grown to `needs_bytes`. Call it before the
+    /// ballast is created.
     pub fn warn_if_too_small(&self, needs_bytes: u64) {
         // The periodic check of the free space logs errors.
-        let (Ok(space), Ok(files)) = ((self.measure)(&self.dir), file_sizes(&self.dir)) else { return };
+        let (Ok(space), Ok(files)) = ((self.measure)(&self.dir), file_sizes(&self.dir)) else {
+            return;
+        };
         let holds_bytes = files.iter().sum::<u64>() + space.room();
         if holds_bytes < needs_bytes {
             tracing::warn!(
@@ -126,19 +141,22 @@ impl StoreSpace {
     /// Measures the free space. Returns whether it is below the reserve now.
     pub fn refresh(&self) -> io::Result<bool> {
         let below_reserve = self.falls_short(1)?;
-        self.below_half_reserve.store(below_reserve && self.falls_short(2)?, Ordering::Relaxed);
+        self.below_half_reserve
+            .store(below_reserve && self.falls_short(2)?, Ordering::Relaxed);
         self.below_reserve.store(below_reserve, Ordering::Relaxed);
         Ok(below_reserve)
     }
 
-    /// Whether the free space is below the reserve divided by `part`. Unlike [`StoreSpace::refresh`], this does not
-    /// update [`StoreSpace::is_below_reserve`], the flag that stops writes.
+    /// Whether the free space is below the reserve divided by `part`. Unlike
+    /// [`StoreSpace::refresh`], this does not update [`StoreSpace::is_below_reserve`], the flag
+    /// that stops writes.
     pub fn falls_short(&self, part: u64) -> io::Result<bool> {
         let space = (self.measure)(&self.dir)?;
         Ok(space.free < reserve(space, self.biggest_file()?) / part)
     }
 
-    /// Creates the ballast, if it fits without using the reserve. Returns whether there is a ballast.
+    /// Creates the ballast, if it fits without using the reserve. Returns whether there is a
+    /// ballast.
     pub fn keep_ballast(&self) -> io::Result<bool> {
         let path = self.dir.join(BALLAST);
         if path.exists() {
@@ -150,7 +168,8 @@ impl StoreSpace {
             return Ok(false);
         }
         let file = fs::File::create(&path)?;
-        let reserved = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1));
+        let reserved =
+            rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1));
         if let Err(error) = reserved {
             // Remove the file, because without allocated blocks it reserves no space.
             fs::remove_file(&path)?;
@@ -174,16 +193,19 @@ pub fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
     };
     let mut sizes = Vec::new();
     for entry in entries {
-        // Ignore errors, because a RocksDB compaction may have deleted the file since it was listed.
+        // Ignore errors, because a RocksDB compaction may have deleted the file since it was
+        // listed.
         sizes.extend(entry?.metadata().map(|metadata| metadata.len()));
     }
     Ok(sizes)
 }
 
-/// The bytes that must stay free. The reserve is at least four times the store's largest file, because a RocksDB
-/// compaction writes its output files before it deletes its input files.
+/// The bytes that must stay free. The reserve is at least four times the store's largest file,
+/// because a RocksDB compaction writes its output files before it deletes its input files.
 fn reserve(space: Space, biggest_file: u64) -> u64 {
-    (space.total / 100 * RESERVE_PERCENT).min(RESERVE_MAX).max(4 * biggest_file)
+    (space.total / 100 * RESERVE_PERCENT)
+        .min(RESERVE_MAX)
+        .max(4 * biggest_file)
 }
 
 #[cfg(test)]
@@ -191,24 +213,36 @@ mod tests {
     use super::*;
 
     fn plenty(_: &Path) -> io::Result<Space> {
-        Ok(Space { total: 1_000_000, free: 900_000 })
+        Ok(Space {
+            total: 1_000_000,
+            free: 900_000,
+        })
     }
 
     /// The free space covers the reserve, but not the reserve plus the ballast.
     fn little(_: &Path) -> io::Result<Space> {
-        Ok(Space { total: 1_000_000, free: 160_000 })
+        Ok(Space {
+            total: 1_000_000,
+            free: 160_000,
+        })
     }
 
     #[test]
     fn the_reserve_covers_the_largest_files() {
-        let space = Space { total: 1_000_000, free: 0 };
+        let space = Space {
+            total: 1_000_000,
+            free: 0,
+        };
         assert_eq!(reserve(space, 0), 150_000);
         assert_eq!(reserve(space, 100_000), 400_000);
     }
 
     #[test]
     fn the_reserve_of_a_large_disk_is_bounded() {
-        let space = Space { total: 1 << 40, free: 0 };
+        let space = Space {
+            total: 1 << 40,
+            free: 0,
+        };
         assert_eq!(reserve(space, 0), RESERVE_MAX);
         assert_eq!(reserve(space, 2 << 30), 8 << 30);
     }
@@ -217,9 +251,19 @@ mod tests {
     fn the_ballast_is_released_at_the_next_start() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(BALLAST);
-        assert!(!StoreSpace::begin(dir.path(), little).unwrap().keep_ballast().unwrap());
+        assert!(
+            !StoreSpace::begin(dir.path(), little)
+                .unwrap()
+                .keep_ballast()
+                .unwrap()
+        );
         assert!(!path.exists());
-        assert!(StoreSpace::begin(dir.path(), plenty).unwrap().keep_ballast().unwrap());
+        assert!(
+            StoreSpace::begin(dir.path(), plenty)
+                .unwrap()
+                .keep_ballast()
+                .unwrap()
+        );
         assert_eq!(fs::metadata(&path).unwrap().len(), 50_000);
         StoreSpace::begin(dir.path(), little).unwrap();
         assert!(!path.exists(), "the ballast was not deleted");
@@ -237,17 +281,33 @@ mod tests {
 
     #[test]
     fn the_shipped_file_systems_fit_the_default_quota() {
-        let config = crate::config::Config::load(["etcd-adapter", "--ephemeral"], Default::default()).unwrap();
-        for (file, before) in [("store.mount", "size="), ("chart/values.yaml", "storeSize: ")] {
-            let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)).unwrap();
+        let config =
+            crate::config::Config::load(["etcd-adapter", "--ephemeral"], Default::default())
+                .unwrap();
+        for (file, before) in [
+            ("store.mount", "size="),
+            ("chart/values.yaml", "storeSize: "),
+        ] {
+            let text = fs::read_to_string(
+                Path::new(env!("CARGO_MANIFEST_DIR"))
+                    .join("../deploy")
+                    .join(file),
+            )
+            .unwrap();
             assert!(text.contains(before), "{file}");
             for size in text.split(before).skip(1) {
                 let total = size.split_once('G').unwrap().0.parse::<u64>().unwrap() << 30;
-                assert!(Space { total, free: total }.room() >= config.limits.quota_bytes.unwrap(), "{file}");
+                assert!(
+                    Space { total, free: total }.room() >= config.limits.quota_bytes.unwrap(),
+                    "{file}"
+                );
             }
         }
         for tier in crate::partitions::TIERS {
-            let space = Space { total: tier.store_bytes, free: tier.store_bytes };
+            let space = Space {
+                total: tier.store_bytes,
+                free: tier.store_bytes,
+            };
             assert!(space.room() >= tier.compressed_bytes(), "{}", tier.name);
         }
     }

@@ -14,7 +14,10 @@ pub struct Tasks {
 
 impl Tasks {
     pub fn new(stop: CancellationToken) -> Tasks {
-        Tasks { set: JoinSet::new(), stop }
+        Tasks {
+            set: JoinSet::new(),
+            stop,
+        }
     }
 
     /// Runs a task that ends by itself at shutdown.
@@ -37,7 +40,11 @@ impl Tasks {
             match self.set.join_next().await {
                 Some(Ok(Ok(()))) => {}
                 Some(Ok(Err(error))) => return error,
-                Some(Err(error)) => return End::Failed(anyhow::Error::new(error).context("a task ended unexpectedly")),
+                Some(Err(error)) => {
+                    return End::Failed(
+                        anyhow::Error::new(error).context("a task ended unexpectedly"),
+                    );
+                }
                 None => std::future::pending::<()>().await,
             }
         }

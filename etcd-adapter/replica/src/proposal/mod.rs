@@ -1,16 +1,19 @@
-//! Proposals: packs client commands into journal entries (batching), and returns the replies that apply computes.
+//! Proposals: packs client commands into journal entries (batching), and returns the replies that
+//! apply computes.
 //!
-//! [`Proposer`] is the handle: it takes commands and waits for their replies. One task ([`Proposals`]) packs waiting
-//! commands into entries and sends them; the applier reports their outcomes. A command gets its reply only when this
-//! adapter applies it, and not when the journal acknowledges the append. A command takes effect at most once, whatever
-//! happens to connections, leaders and processes.
+//! [`Proposer`] is the handle: it takes commands and waits for their replies. One task
+//! ([`Proposals`]) packs waiting commands into entries and sends them; the applier reports their
+//! outcomes. A command gets its reply only when this adapter applies it, and not when the journal
+//! acknowledges the append. A command takes effect at most once, whatever happens to connections,
+//! leaders and processes.
 //!
-//! Backpressure: commands that wait for their replies share a budget of 64 MiB. Up to 256 MiB of further commands queue
-//! for that budget. A command that finds the queue full, or whose request timeout ends in the queue, is refused with
-//! [`ProposeError::TooMany`]. Before that, a user without the role `root` must stay within a limit of its own.
+//! Backpressure: commands that wait for their replies share a budget of 64 MiB. Up to 256 MiB of
+//! further commands queue for that budget. A command that finds the queue full, or whose request
+//! timeout ends in the queue, is refused with [`ProposeError::TooMany`]. Before that, a user
+//! without the role `root` must stay within a limit of its own.
 //!
-//! If the store has partitions, a client's command uses its partition's share of the write path instead of that budget
-//! (`shares.rs`), and is refused in the same way.
+//! If the store has partitions, a client's command uses its partition's share of the write path
+//! instead of that budget (`shares.rs`), and is refused in the same way.
 
 mod outbox;
 mod queues;
@@ -41,21 +44,23 @@ use crate::partitions::{Write, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
-/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). A caller that gives up returns
-/// its share of the budget, but a command that was sent stays in memory until it is applied. So the sent commands have
-/// a separate limit of the same size.
+/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). A caller
+/// that gives up returns its share of the budget, but a command that was sent stays in memory until
+/// it is applied. So the sent commands have a separate limit of the same size.
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Bytes of commands that may queue for that budget. Limited, because each command is held in memory meanwhile.
+/// Bytes of commands that may queue for that budget. Limited, because each command is held in
+/// memory meanwhile.
 const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
-/// The queues of the ordinary partitions may hold the memory for requests divided by this number, and so may those of
-/// the essential ones. A queued command keeps its request's memory. One flood then takes a sixteenth of that memory,
-/// which is well below the share of its connection (a fifth), so the connection still accepts other requests. That
-/// matters because an API server sends the Leases of all namespaces over one connection.
+/// The queues of the ordinary partitions may hold the memory for requests divided by this number,
+/// and so may those of the essential ones. A queued command keeps its request's memory. One flood
+/// then takes a sixteenth of that memory, which is well below the share of its connection (a
+/// fifth), so the connection still accepts other requests. That matters because an API server sends
+/// the Leases of all namespaces over one connection.
 const REQUEST_MEMORY_PER_QUEUES: usize = 8;
 /// Time after which a command from [`Proposer::submit`] is dropped if it is not sent yet.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long [`Proposer::is_out_of_space`] stays true after a refusal for lack of space. It turns false earlier if the
-/// journal accepts an ordinary (not urgent) command.
+/// How long [`Proposer::is_out_of_space`] stays true after a refusal for lack of space. It turns
+/// false earlier if the journal accepts an ordinary (not urgent) command.
 const OUT_OF_SPACE_MAX: Duration = Duration::from_secs(60);
 /// Bytes that the estimate of a command's size adds to the command's contents.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
@@ -67,9 +72,11 @@ const TEXT_OVERHEAD_BYTES: usize = 8;
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposeError {
-    /// No reply arrived within the request timeout. The command may still take effect during one more request timeout.
+    /// No reply arrived within the request timeout. The command may still take effect during one
+    /// more request timeout.
     Timeout,
-    /// The journal or a quota refuses the command for lack of space. The command is not in the journal.
+    /// The journal or a quota refuses the command for lack of space. The command is not in the
+    /// journal.
     OutOfSpace,
     /// Too many bytes of commands wait already.
     TooMany,
@@ -98,7 +105,8 @@ struct Shared {
     /// Limits the commands that queue for `budget`. One permit stands for one byte.
     queue: Semaphore,
     users: Users,
-    /// Commands enter and are admitted only under the lock of `inbox`, so none slips past a stop or a failover.
+    /// Commands enter and are admitted only under the lock of `inbox`, so none slips past a stop or
+    /// a failover.
     partitions: Queues<PendingCommand>,
     /// Length of the longest command that fits into an entry.
     command_bytes_max: AtomicUsize,
@@ -106,22 +114,32 @@ struct Shared {
 }
 
 impl Shared {
-    /// Whether an entry can hold a command whose size was estimated as `bytes`. The estimate is never too low, so the
-    /// exact size is computed only if the estimate exceeds the limit.
+    /// Whether an entry can hold a command whose size was estimated as `bytes`. The estimate is
+    /// never too low, so the exact size is computed only if the estimate exceeds the limit.
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
         let bytes_max = self.command_bytes_max.load(Ordering::Relaxed);
         bytes <= bytes_max || encoded_len(command) + caller.map_or(0, of_caller) <= bytes_max
     }
 
     /// Waits for a part of the budget of the commands without a partition.
-    async fn take_budget(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ProposeError> {
+    async fn take_budget(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<SemaphorePermit<'_>, ProposeError> {
         let permits = u32::try_from(bytes.min(WAITING_BYTES_MAX)).expect("capped");
         if let Ok(permit) = self.budget.try_acquire_many(permits) {
             return Ok(permit);
         }
-        let _place = self.queue.try_acquire_many(permits).map_err(|_| ProposeError::TooMany)?;
+        let _place = self
+            .queue
+            .try_acquire_many(permits)
+            .map_err(|_| ProposeError::TooMany)?;
         let permit = timeout_at(deadline, self.budget.acquire_many(permits)).await;
-        permit.ok().and_then(Result::ok).ok_or(ProposeError::TooMany)
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(ProposeError::TooMany)
     }
 }
 
@@ -132,13 +150,14 @@ struct Inbox {
     readers: Vec<oneshot::Sender<()>>,
     /// The next entry is to contain a status report, and is sent even if no command waits.
     report_due: bool,
-    /// What the task must do next because of entries that were applied, such as sending a new `Hello`.
+    /// What the task must do next because of entries that were applied, such as sending a new
+    /// `Hello`.
     action: Option<Action>,
-    /// Until this time, the adapter itself refuses ordinary commands, because the journal has just reported a lack of
-    /// space.
+    /// Until this time, the adapter itself refuses ordinary commands, because the journal has just
+    /// reported a lack of space.
     out_of_space_until: Option<Instant>,
-    /// When the journal last refused a command for lack of space. Reset to `None` once this adapter applies an ordinary
-    /// command that it sent after the refusal.
+    /// When the journal last refused a command for lack of space. Reset to `None` once this adapter
+    /// applies an ordinary command that it sent after the refusal.
     out_of_space: Option<Instant>,
     last_applied: Option<Instant>,
     stopped: bool,
@@ -150,19 +169,22 @@ struct Inbox {
 
 impl Inbox {
     fn lacks_space_for(&self, command: &Command) -> bool {
-        self.out_of_space_until.is_some_and(|until| until > Instant::now()) && !is_urgent(command)
+        self.out_of_space_until
+            .is_some_and(|until| until > Instant::now())
+            && !is_urgent(command)
     }
 }
 
 impl Proposer {
-    /// Proposes a command, and waits until this adapter has applied it, for at most the request timeout. `caller` is
-    /// the client that sent it, or `None` for a command of the adapter's own.
+    /// Proposes a command, and waits until this adapter has applied it, for at most the request
+    /// timeout. `caller` is the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
         self.propose_for(command, caller, false, None).await
     }
 
-    /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has few enough commands
-    /// under way, so that users take turns. With a `share`, it then waits for its partition's turn.
+    /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has
+    /// few enough commands under way, so that users take turns. With a `share`, it then waits for
+    /// its partition's turn.
     pub async fn propose_for(
         &self,
         command: Command,
@@ -170,13 +192,16 @@ impl Proposer {
         is_limited: bool,
         share: Option<Share>,
     ) -> ProposeResult {
-        self.ask(command, caller, is_limited, share, Waiter::WaitsUntil).await
+        self.ask(command, caller, is_limited, share, Waiter::WaitsUntil)
+            .await
     }
 
-    /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even during a failover,
-    /// when another adapter serves the clients and this one refuses their commands.
+    /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even
+    /// during a failover, when another adapter serves the clients and this one refuses their
+    /// commands.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
-        self.ask(command, None, false, None, Waiter::StaysUntil).await
+        self.ask(command, None, false, None, Waiter::StaysUntil)
+            .await
     }
 
     async fn ask(
@@ -193,15 +218,26 @@ impl Proposer {
             return Err(ProposeError::TooLarge);
         }
         let user_permit = match &caller {
-            Some(caller) if is_limited => {
-                Some(self.shared.users.admit(&caller.user, share.as_ref(), &command, bytes, deadline).await?)
-            }
+            Some(caller) if is_limited => Some(
+                self.shared
+                    .users
+                    .admit(&caller.user, share.as_ref(), &command, bytes, deadline)
+                    .await?,
+            ),
             _ => None,
         };
-        let _permit = if share.is_none() { Some(self.shared.take_budget(bytes, deadline).await?) } else { None };
-        // The length of a kept value is not known yet, so such a command takes its partition's whole share.
-        let share_bytes =
-            if bytes >= BATCH_BYTES_MAX && keeps_a_value(&command) { bytes.max(PARTITION_BYTES_MAX) } else { bytes };
+        let _permit = if share.is_none() {
+            Some(self.shared.take_budget(bytes, deadline).await?)
+        } else {
+            None
+        };
+        // The length of a kept value is not known yet, so such a command takes its partition's
+        // whole share.
+        let share_bytes = if bytes >= BATCH_BYTES_MAX && keeps_a_value(&command) {
+            bytes.max(PARTITION_BYTES_MAX)
+        } else {
+            bytes
+        };
         let (answer, outcome) = oneshot::channel();
         let waiter = waiter(deadline, answer);
         let mut place = None;
@@ -216,12 +252,22 @@ impl Proposer {
             if inbox.lacks_space_for(&command) {
                 return Err(ProposeError::OutOfSpace);
             }
-            let pending = PendingCommand { command, caller, bytes, waiter, user_permit, share_permit: None };
+            let pending = PendingCommand {
+                command,
+                caller,
+                bytes,
+                waiter,
+                user_permit,
+                share_permit: None,
+            };
             match share {
                 None => inbox.waiting.push_back(pending),
                 Some(share) => match self.shared.partitions.offer(share, share_bytes, pending) {
                     Offered::Admitted(pending, permit) => {
-                        inbox.waiting.push_back(PendingCommand { share_permit: Some(permit), ..pending });
+                        inbox.waiting.push_back(PendingCommand {
+                            share_permit: Some(permit),
+                            ..pending
+                        });
                     }
                     Offered::Queued(queued) => place = Some(queued),
                     Offered::Refused => return Err(ProposeError::TooMany),
@@ -233,29 +279,40 @@ impl Proposer {
         }
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
-            // The command was dropped without a reply. Before the deadline, that happens only when this adapter stops.
+            // The command was dropped without a reply. Before the deadline, that happens only when
+            // this adapter stops.
             Ok(Err(_)) if Instant::now() < deadline => Err(ProposeError::Stopped),
-            Err(_) if place.as_ref().is_some_and(|place| place.withdraw()) => Err(ProposeError::TooMany),
+            Err(_) if place.as_ref().is_some_and(|place| place.withdraw()) => {
+                Err(ProposeError::TooMany)
+            }
             Ok(Err(_)) | Err(_) => Err(ProposeError::Timeout),
         }
     }
 
-    /// Proposes a command of this adapter's own, and does not wait. If the command cannot be sent soon, it is dropped.
-    /// The caller then decides later, with newer information, whether to propose it again. If commands were kept
-    /// instead, a lease expiry from before an outage would take effect right after the outage, before the lease's owner
-    /// could renew it.
+    /// Proposes a command of this adapter's own, and does not wait. If the command cannot be sent
+    /// soon, it is dropped. The caller then decides later, with newer information, whether to
+    /// propose it again. If commands were kept instead, a lease expiry from before an outage would
+    /// take effect right after the outage, before the lease's owner could renew it.
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
-        let pending = PendingCommand { command, caller: None, bytes, waiter, user_permit: None, share_permit: None };
+        let pending = PendingCommand {
+            command,
+            caller: None,
+            bytes,
+            waiter,
+            user_permit: None,
+            share_permit: None,
+        };
         self.shared.inbox.lock().waiting.push_back(pending);
         self.shared.wake.notify_one();
     }
 
-    /// Lets a read be confirmed by the entry that is about to be sent, if there is one. The receiver resolves once that
-    /// entry is applied and visible to reads. This confirms the read, because the entry is first sent after this call,
-    /// and so follows every write that was acknowledged before the call. The receiver fails if the entry must be sent
-    /// again, or is given up.
+    /// Lets a read be confirmed by the entry that is about to be sent, if there is one. The
+    /// receiver resolves once that entry is applied and visible to reads. This confirms the read,
+    /// because the entry is first sent after this call, and so follows every write that was
+    /// acknowledged before the call. The receiver fails if the entry must be sent again, or is
+    /// given up.
     pub fn confirm_read(&self) -> Option<oneshot::Receiver<()>> {
         let mut inbox = self.shared.inbox.lock();
         if inbox.waiting.is_empty() {
@@ -266,8 +323,8 @@ impl Proposer {
         Some(arrived)
     }
 
-    /// Sends a status report now. The receiver resolves once the report is applied and visible to reads, and fails if
-    /// its append stream breaks first.
+    /// Sends a status report now. The receiver resolves once the report is applied and visible to
+    /// reads, and fails if its append stream breaks first.
     pub fn report(&self) -> oneshot::Receiver<()> {
         let (reader, arrived) = oneshot::channel();
         let mut inbox = self.shared.inbox.lock();
@@ -278,16 +335,23 @@ impl Proposer {
         arrived
     }
 
-    /// Ends this process's producer, so that the other adapters need not wait for a timeout to learn that it has
-    /// stopped. No command can be sent after that.
+    /// Ends this process's producer, so that the other adapters need not wait for a timeout to
+    /// learn that it has stopped. No command can be sent after that.
     pub async fn leave(&self) {
-        let Some(producer) = self.producer() else { return };
+        let Some(producer) = self.producer() else {
+            return;
+        };
         self.shared.inbox.lock().leaving = true;
-        let _ = self.propose_here(Command::Gone { producer, last_entry: Position::NONE }).await;
+        let _ = self
+            .propose_here(Command::Gone {
+                producer,
+                last_entry: Position::NONE,
+            })
+            .await;
     }
 
-    /// Takes the applier's reports about this adapter's entries, in the order of the journal, once reads can see the
-    /// entries' effects. Answers the callers that wait for them.
+    /// Takes the applier's reports about this adapter's entries, in the order of the journal, once
+    /// reads can see the entries' effects. Answers the callers that wait for them.
     pub fn on_applied(&self, reports: Vec<AppliedEntry>) {
         let mut answered = Vec::new();
         let mut action = Action::None;
@@ -309,8 +373,9 @@ impl Proposer {
             }
             if let Some(refused) = inbox.out_of_space {
                 let needs_space = |pending: &PendingCommand| !is_urgent(&pending.command);
-                let proves_space =
-                    |(sent, _): &(SentEntry, _)| sent.first_sent > refused && sent.commands.iter().any(needs_space);
+                let proves_space = |(sent, _): &(SentEntry, _)| {
+                    sent.first_sent > refused && sent.commands.iter().any(needs_space)
+                };
                 if answered.iter().any(proves_space) {
                     tracing::info!("the journal has space again, and takes writes");
                     inbox.out_of_space = None;
@@ -324,7 +389,9 @@ impl Proposer {
             // Before the replies, so that a client's next put does not count this one twice.
             drop(sent.growth);
             for (pending, reply) in sent.commands.into_iter().zip(replies) {
-                if let Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer) = pending.waiter {
+                if let Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer) =
+                    pending.waiter
+                {
                     let _ = answer.send(Ok(reply));
                 }
             }
@@ -335,20 +402,25 @@ impl Proposer {
         self.shared.wake.notify_one();
     }
 
-    /// The time at which this adapter first sent the latest of its own entries that it has applied. The journal
-    /// accepted entries at least until then. The time of applying would not prove this, because the journal may deliver
-    /// the entry long after it stopped accepting new entries.
+    /// The time at which this adapter first sent the latest of its own entries that it has applied.
+    /// The journal accepted entries at least until then. The time of applying would not prove this,
+    /// because the journal may deliver the entry long after it stopped accepting new entries.
     pub fn last_applied(&self) -> Option<Instant> {
         self.shared.inbox.lock().last_applied
     }
 
-    /// Whether the journal refuses ordinary commands for lack of space, judging by this adapter's recent appends.
+    /// Whether the journal refuses ordinary commands for lack of space, judging by this adapter's
+    /// recent appends.
     pub fn is_out_of_space(&self) -> bool {
-        self.shared.inbox.lock().out_of_space.is_some_and(|refused| refused.elapsed() < OUT_OF_SPACE_MAX)
+        self.shared
+            .inbox
+            .lock()
+            .out_of_space
+            .is_some_and(|refused| refused.elapsed() < OUT_OF_SPACE_MAX)
     }
 
-    /// Called when the journal has a new leader. Stops refusing ordinary commands for lack of space, because perhaps
-    /// only the old leader's disk was short of space.
+    /// Called when the journal has a new leader. Stops refusing ordinary commands for lack of
+    /// space, because perhaps only the old leader's disk was short of space.
     pub fn on_new_leader(&self) {
         self.shared.inbox.lock().out_of_space_until = None;
     }
@@ -363,15 +435,19 @@ impl Proposer {
         self.shared.outbox.lock().producer()
     }
 
-    /// Returns the number of entries that were sent but are not applied yet, and the number of commands that wait to be
-    /// sent.
+    /// Returns the number of entries that were sent but are not applied yet, and the number of
+    /// commands that wait to be sent.
     pub fn depth(&self) -> (usize, usize) {
         let queued = self.shared.partitions.queued_commands();
-        (self.shared.outbox.lock().unresolved.len(), self.shared.inbox.lock().waiting.len() + queued)
+        (
+            self.shared.outbox.lock().unresolved.len(),
+            self.shared.inbox.lock().waiting.len() + queued,
+        )
     }
 
-    /// Refuses new commands and drops the waiting ones. Called once apply has stopped, because this adapter could never
-    /// answer them. Status reports are still sent, and commands that were sent may still take effect.
+    /// Refuses new commands and drops the waiting ones. Called once apply has stopped, because this
+    /// adapter could never answer them. Status reports are still sent, and commands that were sent
+    /// may still take effect.
     pub fn refuse(&self) {
         let mut inbox = self.shared.inbox.lock();
         inbox.stopped = true;
@@ -380,18 +456,23 @@ impl Proposer {
         inbox.readers.clear();
     }
 
-    /// Sets whether clients are served by another adapter. If so, unsent commands of clients fail with
-    /// [`ProposeError::FailedOver`]. Callers of commands that were sent keep waiting.
+    /// Sets whether clients are served by another adapter. If so, unsent commands of clients fail
+    /// with [`ProposeError::FailedOver`]. Callers of commands that were sent keep waiting.
     pub fn set_failed_over(&self, failed_over: bool) {
         let mut inbox = self.shared.inbox.lock();
         inbox.failed_over = failed_over;
         if !failed_over {
             return;
         }
-        for pending in std::mem::take(&mut inbox.waiting).into_iter().chain(self.shared.partitions.withdraw_all()) {
+        for pending in std::mem::take(&mut inbox.waiting)
+            .into_iter()
+            .chain(self.shared.partitions.withdraw_all())
+        {
             match pending.waiter {
                 Waiter::WaitsUntil(_, answer) => drop(answer.send(Err(ProposeError::FailedOver))),
-                waiter => inbox.waiting.push_back(PendingCommand { waiter, ..pending }),
+                waiter => inbox
+                    .waiting
+                    .push_back(PendingCommand { waiter, ..pending }),
             }
         }
     }
@@ -412,9 +493,9 @@ fn is_final(action: Action) -> bool {
     matches!(action, Action::Replaced | Action::Contradiction { .. })
 }
 
-/// Whether a command is admitted when space is short. This is true of all commands that use no quota: they either free
-/// space, or are essential to the cluster. A Txn that only deletes counts as such a command, because a Kubernetes API
-/// server deletes with such Txns.
+/// Whether a command is admitted when space is short. This is true of all commands that use no
+/// quota: they either free space, or are essential to the cluster. A Txn that only deletes counts
+/// as such a command, because a Kubernetes API server deletes with such Txns.
 fn is_urgent(command: &Command) -> bool {
     quota_cost(command) == 0
 }
@@ -422,7 +503,9 @@ fn is_urgent(command: &Command) -> bool {
 /// Whether the command has a put with `ignore_value`.
 fn keeps_a_value(command: &Command) -> bool {
     let mut any = false;
-    writes(command, &mut |write| any |= matches!(write, Write::Put(put) if put.ignore_value));
+    writes(command, &mut |write| {
+        any |= matches!(write, Write::Put(put) if put.ignore_value)
+    });
     any
 }
 
@@ -432,10 +515,10 @@ fn of_caller(caller: &Caller) -> usize {
     NUMBERS_BYTES + caller.user.len()
 }
 
-/// Estimates the bytes that a command takes in an entry: never too few, and not many more. The exception is a put with
-/// `ignore_value`, which counts as a whole batch, and so gets an entry for itself. Such a put writes the key's existing
-/// value again, and that value's length is not known here, because a command ahead of the put may
-/// replace the value.
+/// Estimates the bytes that a command takes in an entry: never too few, and not many more. The
+/// exception is a put with `ignore_value`, which counts as a whole batch, and so gets an entry for
+/// itself. Such a put writes the key's existing value again, and that value's length is not known
+/// here, because a command ahead of the put may replace the value.
 fn size_of(command: &Command) -> usize {
     use etcd_state::command::{Compare, CompareTarget, Op, Put, Txn};
     fn of_put(put: &Put) -> usize {
@@ -455,7 +538,10 @@ fn size_of(command: &Command) -> usize {
         OP_OVERHEAD_BYTES + compare.key.len() + compare.range_end.len() + value
     }
     fn of_texts(texts: &[String]) -> usize {
-        texts.iter().map(|text| TEXT_OVERHEAD_BYTES + text.len()).sum()
+        texts
+            .iter()
+            .map(|text| TEXT_OVERHEAD_BYTES + text.len())
+            .sum()
     }
     fn of_op(op: &Op) -> usize {
         OP_OVERHEAD_BYTES
@@ -472,8 +558,12 @@ fn size_of(command: &Command) -> usize {
             Command::Put(put) => of_put(put),
             Command::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
             Command::Txn(txn) => of_txn(txn),
-            Command::MemberAdd { peer_urls, .. } | Command::MemberUpdate { peer_urls, .. } => of_texts(peer_urls),
-            Command::Hello(hello) => hello.name.len() + of_texts(&hello.peer_urls) + of_texts(&hello.client_urls),
+            Command::MemberAdd { peer_urls, .. } | Command::MemberUpdate { peer_urls, .. } => {
+                of_texts(peer_urls)
+            }
+            Command::Hello(hello) => {
+                hello.name.len() + of_texts(&hello.peer_urls) + of_texts(&hello.client_urls)
+            }
             Command::Downgrade { target } => target.as_ref().map_or(0, String::len),
             Command::Note { body, .. } => body.len(),
             Command::Auth(_) => encoded_len(command),
@@ -504,22 +594,41 @@ mod tests {
     }
 
     fn txn(compare: Vec<Compare>, ops: Vec<Op>) -> Txn {
-        Txn { compare, success: ops.clone(), failure: ops }
+        Txn {
+            compare,
+            success: ops.clone(),
+            failure: ops,
+        }
     }
 
-    /// Each of these errors promises that the command was not sent, so the command must have left the queue.
+    /// Each of these errors promises that the command was not sent, so the command must have left
+    /// the queue.
     #[tokio::test(start_paused = true)]
     async fn a_queued_command_ends_with_a_timeout_a_failover_or_a_stop() {
-        for error in [ProposeError::TooMany, ProposeError::FailedOver, ProposeError::Stopped] {
-            let (proposer, _proposals) = Proposals::for_tests(Arc::new(journal_client::MemoryJournal::new("shares")));
+        for error in [
+            ProposeError::TooMany,
+            ProposeError::FailedOver,
+            ProposeError::Stopped,
+        ] {
+            let (proposer, _proposals) =
+                Proposals::for_tests(Arc::new(journal_client::MemoryJournal::new("shares")));
             let put = || {
-                let put = Command::Put(Put { value: vec![7; 1 << 20].into(), ..Default::default() });
-                let share = Share { name: "events".into(), is_essential: false };
+                let put = Command::Put(Put {
+                    value: vec![7; 1 << 20].into(),
+                    ..Default::default()
+                });
+                let share = Share {
+                    name: "events".into(),
+                    is_essential: false,
+                };
                 Box::pin(proposer.propose_for(put, None, false, Some(share)))
             };
             let mut admitted = put();
             let mut queued = put();
-            assert!(futures::poll!(&mut admitted).is_pending() && futures::poll!(&mut queued).is_pending());
+            assert!(
+                futures::poll!(&mut admitted).is_pending()
+                    && futures::poll!(&mut queued).is_pending()
+            );
             assert_eq!(proposer.shared.partitions.queued_commands(), 1);
             match error {
                 ProposeError::FailedOver => proposer.set_failed_over(true),
@@ -531,12 +640,21 @@ mod tests {
         }
     }
 
-    /// If a command's size were underestimated, the command could be packed into an entry that is too long for the
-    /// journal.
+    /// If a command's size were underestimated, the command could be packed into an entry that is
+    /// too long for the journal.
     #[test]
     fn no_command_is_longer_in_an_entry_than_it_was_counted() {
-        let put = Put { key: big(), value: big(), lease: i64::MIN, ..Default::default() };
-        let delete = DeleteRange { key: big(), range_end: big(), prev_kv: true };
+        let put = Put {
+            key: big(),
+            value: big(),
+            lease: i64::MIN,
+            ..Default::default()
+        };
+        let delete = DeleteRange {
+            key: big(),
+            range_end: big(),
+            prev_kv: true,
+        };
         // Each number has its longest encoding.
         let range = Range {
             limit: i64::MIN,
@@ -548,10 +666,25 @@ mod tests {
             ..Default::default()
         };
         let result = CompareResult::Equal;
-        let compare = |target| Compare { key: big(), range_end: big(), result, target };
+        let compare = |target| Compare {
+            key: big(),
+            range_end: big(),
+            result,
+            target,
+        };
         let value = || compare(CompareTarget::Value(big()));
-        let ops = || vec![Op::Put(put.clone()), Op::DeleteRange(delete.clone()), Op::Range(range.clone()), Op::Empty];
-        let nested = Op::Txn(txn(vec![value(), compare(CompareTarget::Lease(i64::MIN))], ops()));
+        let ops = || {
+            vec![
+                Op::Put(put.clone()),
+                Op::DeleteRange(delete.clone()),
+                Op::Range(range.clone()),
+                Op::Empty,
+            ]
+        };
+        let nested = Op::Txn(txn(
+            vec![value(), compare(CompareTarget::Lease(i64::MIN))],
+            ops(),
+        ));
         let texts: Vec<String> = vec!["http://a:2380".repeat(100); 100];
         let hello = Hello {
             name: "a".repeat(10_000),
@@ -568,18 +701,39 @@ mod tests {
             Command::Txn(txn(vec![value()], ops())),
             Command::Txn(txn(vec![value(); 10], vec![nested; 10])),
             Command::Txn(txn(Vec::new(), vec![Op::Range(range.clone()); 100])),
-            Command::MemberAdd { peer_urls: texts.clone(), learner: true, learners_max: u32::MAX },
-            Command::MemberUpdate { id: u64::MAX, peer_urls: texts.clone() },
-            Command::MemberUpdate { id: u64::MAX, peer_urls: vec![String::new(); 10_000] },
+            Command::MemberAdd {
+                peer_urls: texts.clone(),
+                learner: true,
+                learners_max: u32::MAX,
+            },
+            Command::MemberUpdate {
+                id: u64::MAX,
+                peer_urls: texts.clone(),
+            },
+            Command::MemberUpdate {
+                id: u64::MAX,
+                peer_urls: vec![String::new(); 10_000],
+            },
             Command::Hello(hello),
-            Command::Downgrade { target: Some("3.6".repeat(1000)) },
-            Command::Note { tag: 64, body: vec![0; 1000].into() },
-            Command::Expire { lease: i64::MIN, renewed_at: Position(u64::MAX) },
+            Command::Downgrade {
+                target: Some("3.6".repeat(1000)),
+            },
+            Command::Note {
+                tag: 64,
+                body: vec![0; 1000].into(),
+            },
+            Command::Expire {
+                lease: i64::MIN,
+                renewed_at: Position(u64::MAX),
+            },
         ];
         for (i, command) in commands.iter().enumerate() {
             let counted = size_of(command);
             let takes = encoded_len(command);
-            assert!(takes <= counted, "command {i} takes {takes} bytes, and is counted as {counted}");
+            assert!(
+                takes <= counted,
+                "command {i} takes {takes} bytes, and is counted as {counted}"
+            );
         }
     }
 }

@@ -1,14 +1,15 @@
-//! Entries that this adapter has sent and not seen applied: the producer's side of at-most-once delivery (idempotent
-//! producer).
+//! Entries that this adapter has sent and not seen applied: the producer's side of at-most-once
+//! delivery (idempotent producer).
 //!
-//! The [`Outbox`] only keeps state: it runs no task and does no I/O. The sending task adds entries to it, and the
-//! applier reports their outcomes. Each of the two holds its lock only for a moment.
+//! The [`Outbox`] only keeps state: it runs no task and does no I/O. The sending task adds entries
+//! to it, and the applier reports their outcomes. Each of the two holds its lock only for a moment.
 //!
 //! - A sequence number belongs to one entry, for ever. An entry is sent again with the same bytes.
-//! - A caller is answered only when its entry comes back through the journal's tail and is applied. The outcome of an
-//!   append decides when to send again, nothing else.
-//! - A new `Hello` ends the old producer, and apply skips the entries of an ended producer. So once that `Hello` is
-//!   applied, the unresolved entries (sent, but not seen applied) have not taken effect and never will.
+//! - A caller is answered only when its entry comes back through the journal's tail and is applied.
+//!   The outcome of an append decides when to send again, nothing else.
+//! - A new `Hello` ends the old producer, and apply skips the entries of an ended producer. So once
+//!   that `Hello` is applied, the unresolved entries (sent, but not seen applied) have not taken
+//!   effect and never will.
 
 use std::collections::VecDeque;
 
@@ -41,16 +42,16 @@ pub struct PendingCommand {
 
 pub enum Waiter {
     WaitsUntil(Instant, oneshot::Sender<ProposeResult>),
-    /// Like `WaitsUntil`, but the command is sent even while another adapter serves the clients (a failover). Its
-    /// caller is a part of this adapter, and so cannot move to the other one.
+    /// Like `WaitsUntil`, but the command is sent even while another adapter serves the clients (a
+    /// failover). Its caller is a part of this adapter, and so cannot move to the other one.
     StaysUntil(Instant, oneshot::Sender<ProposeResult>),
     DropAfter(Instant),
 }
 
 impl PendingCommand {
-    /// Whether the command should still be sent. A caller that times out closes its channel, but the deadline is
-    /// checked too. After a pause of the whole process, the sending task may run before the caller has noticed its
-    /// timeout.
+    /// Whether the command should still be sent. A caller that times out closes its channel, but
+    /// the deadline is checked too. After a pause of the whole process, the sending task may run
+    /// before the caller has noticed its timeout.
     pub fn wanted(&self) -> bool {
         match &self.waiter {
             Waiter::WaitsUntil(until, answer) | Waiter::StaysUntil(until, answer) => {
@@ -66,8 +67,8 @@ pub struct SentEntry {
     pub seq: u64,
     pub entry: journal_client::Entry,
     pub commands: Vec<PendingCommand>,
-    /// Reads that arrived before this entry was first sent, and are confirmed by it. If the entry is sent again, these
-    /// reads stop waiting for it, and ask the journal for its tail instead.
+    /// Reads that arrived before this entry was first sent, and are confirmed by it. If the entry
+    /// is sent again, these reads stop waiting for it, and ask the journal for its tail instead.
     pub readers: Vec<oneshot::Sender<()>>,
     pub first_sent: Instant,
     /// Counts the commands against their partitions' quotas.
@@ -75,10 +76,16 @@ pub struct SentEntry {
 }
 
 impl SentEntry {
-    /// The entry's size: the sum of the sizes that were estimated when its commands were proposed, plus an overhead.
-    /// Without the overhead, an entry with only a status report would count as zero bytes.
+    /// The entry's size: the sum of the sizes that were estimated when its commands were proposed,
+    /// plus an overhead. Without the overhead, an entry with only a status report would count as
+    /// zero bytes.
     fn bytes(&self) -> usize {
-        ENTRY_OVERHEAD_BYTES + self.commands.iter().map(|pending| pending.bytes).sum::<usize>()
+        ENTRY_OVERHEAD_BYTES
+            + self
+                .commands
+                .iter()
+                .map(|pending| pending.bytes)
+                .sum::<usize>()
     }
 }
 
@@ -86,9 +93,17 @@ impl SentEntry {
 #[derive(Debug)]
 pub enum AppliedEntry {
     /// An entry of this adapter took effect.
-    Applied { producer: Position, seq: u64, replies: Vec<Reply> },
+    Applied {
+        producer: Position,
+        seq: u64,
+        replies: Vec<Reply>,
+    },
     /// An entry of this adapter was skipped, although its producer is live.
-    Skipped { producer: Position, seq: u64, position: Position },
+    Skipped {
+        producer: Position,
+        seq: u64,
+        position: Position,
+    },
     /// A `Hello` in this adapter's name began a producer.
     Started { nonce: u64, position: Position },
     /// Apply refused a `Hello` in this adapter's name. `current` is the producer that has the name.
@@ -107,7 +122,8 @@ pub enum Action {
     NeedsHello,
     /// Another process has this adapter's name.
     Replaced,
-    /// Apply skipped an entry, although the journal acknowledged that entry and all that were sent before it.
+    /// Apply skipped an entry, although the journal acknowledged that entry and all that were sent
+    /// before it.
     Contradiction {
         seq: u64,
         position: Position,
@@ -129,20 +145,20 @@ pub struct Outbox {
     pub unresolved: VecDeque<SentEntry>,
     /// Bytes of the unresolved entries.
     bytes: usize,
-    /// The sequence number and position of each entry of this adapter that apply skipped. No entry may be both here and
-    /// in `acknowledged`: that would be an [`Action::Contradiction`]. Both lists are kept, because either the skip or
-    /// the acknowledgement may be reported first.
+    /// The sequence number and position of each entry of this adapter that apply skipped. No entry
+    /// may be both here and in `acknowledged`: that would be an [`Action::Contradiction`]. Both
+    /// lists are kept, because either the skip or the acknowledgement may be reported first.
     skipped: VecDeque<(u64, Position)>,
-    /// This adapter's entries that were acknowledged when they were first sent. All earlier entries of the same stream
-    /// were acknowledged, too.
+    /// This adapter's entries that were acknowledged when they were first sent. All earlier entries
+    /// of the same stream were acknowledged, too.
     acknowledged: VecDeque<(u64, Position)>,
-    /// True from the moment when this process's `Hello` is applied until `take_unresolved` removes the entries of the
-    /// earlier producer.
+    /// True from the moment when this process's `Hello` is applied until `take_unresolved` removes
+    /// the entries of the earlier producer.
     unsettled: bool,
 }
 
-/// Maximum length of each of the lists `skipped` and `acknowledged`. Older entries are no longer checked for a
-/// contradiction.
+/// Maximum length of each of the lists `skipped` and `acknowledged`. Older entries are no longer
+/// checked for a contradiction.
 const SKIPPED_MAX: usize = 1024;
 
 impl Outbox {
@@ -166,8 +182,8 @@ impl Outbox {
         self.producer
     }
 
-    /// The producer for which entries may be numbered now. `None` until `take_unresolved` has removed the entries of
-    /// the earlier producer.
+    /// The producer for which entries may be numbered now. `None` until `take_unresolved` has
+    /// removed the entries of the earlier producer.
     pub fn ready_producer(&self) -> Option<Position> {
         self.producer.filter(|_| !self.unsettled)
     }
@@ -217,17 +233,31 @@ impl Outbox {
     }
 
     /// Processes a report of the applier. Replies to applied entries are appended to `answered`.
-    pub fn on_applied(&mut self, report: AppliedEntry, answered: &mut Vec<(SentEntry, Vec<Reply>)>) -> Action {
+    pub fn on_applied(
+        &mut self,
+        report: AppliedEntry,
+        answered: &mut Vec<(SentEntry, Vec<Reply>)>,
+    ) -> Action {
         match report {
-            AppliedEntry::Applied { producer, seq, replies } => {
-                if self.producer == Some(producer) && self.unresolved.front().is_some_and(|sent| sent.seq == seq) {
+            AppliedEntry::Applied {
+                producer,
+                seq,
+                replies,
+            } => {
+                if self.producer == Some(producer)
+                    && self.unresolved.front().is_some_and(|sent| sent.seq == seq)
+                {
                     let sent = self.unresolved.pop_front().expect("it is at the front");
                     self.bytes -= sent.bytes();
                     answered.push((sent, replies));
                 }
                 Action::None
             }
-            AppliedEntry::Skipped { producer, seq, position } => {
+            AppliedEntry::Skipped {
+                producer,
+                seq,
+                position,
+            } => {
                 if self.producer != Some(producer) {
                     return Action::None;
                 }
@@ -252,8 +282,9 @@ impl Outbox {
                     return Action::Started;
                 }
                 match self.producer.take() {
-                    // The nonce has this data directory's identity, so this is a delayed `Hello` of the process that
-                    // ran before the restart. That process is dead, so take the name from it.
+                    // The nonce has this data directory's identity, so this is a delayed `Hello` of
+                    // the process that ran before the restart. That process is dead, so take the
+                    // name from it.
                     None if self.identity.drew(nonce) => Action::NeedsHello,
                     _ => Action::Replaced,
                 }
@@ -281,12 +312,16 @@ impl Outbox {
         }
     }
 
-    /// Records that this entry was acknowledged when it was first sent, as were all earlier entries of its stream. So
-    /// no sequence number is missing before this entry, and apply must execute it as long as its producer lives.
-    /// Returns a contradiction if apply has skipped it.
+    /// Records that this entry was acknowledged when it was first sent, as were all earlier entries
+    /// of its stream. So no sequence number is missing before this entry, and apply must execute it
+    /// as long as its producer lives. Returns a contradiction if apply has skipped it.
     pub fn acknowledge(&mut self, seq: u64, position: Position) -> Action {
         remember(&mut self.acknowledged, (seq, position));
-        if self.skipped.contains(&(seq, position)) { Action::Contradiction { seq, position } } else { Action::None }
+        if self.skipped.contains(&(seq, position)) {
+            Action::Contradiction { seq, position }
+        } else {
+            Action::None
+        }
     }
 }
 
@@ -320,14 +355,24 @@ mod tests {
         let mut outbox = not_started();
         outbox.begin_hello(7);
         assert_eq!(
-            outbox.on_applied(AppliedEntry::Started { nonce: 7, position: Position(3) }, &mut Vec::new()),
+            outbox.on_applied(
+                AppliedEntry::Started {
+                    nonce: 7,
+                    position: Position(3)
+                },
+                &mut Vec::new()
+            ),
             Action::Started
         );
         outbox
     }
 
     fn applied(producer: u64, seq: u64) -> AppliedEntry {
-        AppliedEntry::Applied { producer: Position(producer), seq, replies: Vec::new() }
+        AppliedEntry::Applied {
+            producer: Position(producer),
+            seq,
+            replies: Vec::new(),
+        }
     }
 
     #[tokio::test]
@@ -352,8 +397,8 @@ mod tests {
         assert!(answered.is_empty());
     }
 
-    /// When a `Hello` replaces a producer, apply reports the start of the new producer first, and then the end of the
-    /// old one. The second report must not end the new producer.
+    /// When a `Hello` replaces a producer, apply reports the start of the new producer first, and
+    /// then the end of the old one. The second report must not end the new producer.
     #[tokio::test]
     async fn a_late_end_of_the_previous_producer_is_ignored() {
         let mut outbox = started();
@@ -363,25 +408,56 @@ mod tests {
             outbox.push(sent(seq));
         }
         outbox.begin_hello(8);
-        let started = AppliedEntry::Started { nonce: 8, position: Position(9) };
+        let started = AppliedEntry::Started {
+            nonce: 8,
+            position: Position(9),
+        };
         let mut answered = Vec::new();
-        let reports = [applied(3, 1), applied(3, 2), started, AppliedEntry::Gone { producer: Position(3) }];
-        let actions: Vec<Action> = reports.into_iter().map(|report| outbox.on_applied(report, &mut answered)).collect();
-        assert_eq!(actions, [Action::None, Action::None, Action::Started, Action::None]);
+        let reports = [
+            applied(3, 1),
+            applied(3, 2),
+            started,
+            AppliedEntry::Gone {
+                producer: Position(3),
+            },
+        ];
+        let actions: Vec<Action> = reports
+            .into_iter()
+            .map(|report| outbox.on_applied(report, &mut answered))
+            .collect();
+        assert_eq!(
+            actions,
+            [Action::None, Action::None, Action::Started, Action::None]
+        );
         assert_eq!(answered.len(), 2);
         assert!(outbox.take_unresolved().is_empty());
-        assert_eq!((outbox.ready_producer(), outbox.current()), (Some(Position(9)), Position(9)));
+        assert_eq!(
+            (outbox.ready_producer(), outbox.current()),
+            (Some(Position(9)), Position(9))
+        );
     }
 
     #[tokio::test]
     async fn a_newer_hello_of_the_same_name_ends_this_process() {
         let theirs = Identity(5).nonce(99);
         let action_of = |mut outbox: Outbox, nonce| {
-            outbox.on_applied(AppliedEntry::Started { nonce, position: Position(9) }, &mut Vec::new())
+            outbox.on_applied(
+                AppliedEntry::Started {
+                    nonce,
+                    position: Position(9),
+                },
+                &mut Vec::new(),
+            )
         };
-        assert_eq!([action_of(started(), 99), action_of(started(), theirs)], [Action::Replaced; 2]);
         assert_eq!(
-            [action_of(not_started(), 99), action_of(not_started(), theirs)],
+            [action_of(started(), 99), action_of(started(), theirs)],
+            [Action::Replaced; 2]
+        );
+        assert_eq!(
+            [
+                action_of(not_started(), 99),
+                action_of(not_started(), theirs)
+            ],
             [Action::NeedsHello, Action::Replaced]
         );
     }
@@ -390,13 +466,22 @@ mod tests {
     async fn a_refused_hello_is_sent_again_with_the_current_producer() {
         let mut outbox = not_started();
         outbox.begin_hello(7);
-        let refused = || AppliedEntry::Refused { nonce: 7, current: Position(5) };
-        assert_eq!(outbox.on_applied(refused(), &mut Vec::new()), Action::NeedsHello);
+        let refused = || AppliedEntry::Refused {
+            nonce: 7,
+            current: Position(5),
+        };
+        assert_eq!(
+            outbox.on_applied(refused(), &mut Vec::new()),
+            Action::NeedsHello
+        );
         assert_eq!(outbox.current(), Position(5));
-        // If a `Hello` is in the journal twice, apply accepts the first copy and refuses the second. That refusal needs
-        // no action.
+        // If a `Hello` is in the journal twice, apply accepts the first copy and refuses the
+        // second. That refusal needs no action.
         let mut outbox = started();
-        let duplicate = AppliedEntry::Refused { nonce: 7, current: Position(3) };
+        let duplicate = AppliedEntry::Refused {
+            nonce: 7,
+            current: Position(3),
+        };
         assert_eq!(outbox.on_applied(duplicate, &mut Vec::new()), Action::None);
     }
 
@@ -410,18 +495,30 @@ mod tests {
 
     #[tokio::test]
     async fn an_acknowledged_entry_cannot_be_skipped() {
-        let skipped = || AppliedEntry::Skipped { producer: Position(3), seq: 1, position: Position(5) };
-        let contradiction = Action::Contradiction { seq: 1, position: Position(5) };
+        let skipped = || AppliedEntry::Skipped {
+            producer: Position(3),
+            seq: 1,
+            position: Position(5),
+        };
+        let contradiction = Action::Contradiction {
+            seq: 1,
+            position: Position(5),
+        };
         let mut outbox = started();
         assert_eq!(outbox.on_applied(skipped(), &mut Vec::new()), Action::None);
         assert_eq!(outbox.acknowledge(1, Position(5)), contradiction);
         let mut outbox = started();
         assert_eq!(outbox.acknowledge(1, Position(5)), Action::None);
         assert_eq!(outbox.on_applied(skipped(), &mut Vec::new()), contradiction);
-        // A duplicate of the entry at another position must be skipped, so that skip is no contradiction.
+        // A duplicate of the entry at another position must be skipped, so that skip is no
+        // contradiction.
         let mut outbox = started();
         outbox.acknowledge(1, Position(5));
-        let copy = AppliedEntry::Skipped { producer: Position(3), seq: 1, position: Position(6) };
+        let copy = AppliedEntry::Skipped {
+            producer: Position(3),
+            seq: 1,
+            position: Position(6),
+        };
         assert_eq!(outbox.on_applied(copy, &mut Vec::new()), Action::None);
     }
 
@@ -430,13 +527,27 @@ mod tests {
         let mut outbox = started();
         assert_eq!(outbox.number(), 1);
         assert_eq!(
-            outbox.on_applied(AppliedEntry::Gone { producer: Position(3) }, &mut Vec::new()),
+            outbox.on_applied(
+                AppliedEntry::Gone {
+                    producer: Position(3)
+                },
+                &mut Vec::new()
+            ),
             Action::NeedsHello
         );
-        assert_eq!((outbox.producer(), outbox.current()), (None, Position::NONE));
+        assert_eq!(
+            (outbox.producer(), outbox.current()),
+            (None, Position::NONE)
+        );
         outbox.begin_hello(8);
         assert_eq!(
-            outbox.on_applied(AppliedEntry::Started { nonce: 8, position: Position(12) }, &mut Vec::new()),
+            outbox.on_applied(
+                AppliedEntry::Started {
+                    nonce: 8,
+                    position: Position(12)
+                },
+                &mut Vec::new()
+            ),
             Action::Started
         );
         assert_eq!(outbox.number(), 1);

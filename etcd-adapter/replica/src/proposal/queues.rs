@@ -1,8 +1,10 @@
-//! The partitions' queues, as callers and the sending task share them. [`Shares`] decides; this module adds the lock,
-//! and guards that give back a place or a permit however a call or a command ends.
+//! The partitions' queues, as callers and the sending task share them. [`Shares`] decides; this
+//! module adds the lock, and guards that give back a place or a permit however a call or a command
+//! ends.
 //!
-//! A queue holds the command itself, and the sending task admits it. If the caller had to collect a permit instead, a
-//! connection that is not polled, because its client does not read, would keep its partition's whole share.
+//! A queue holds the command itself, and the sending task admits it. If the caller had to collect a
+//! permit instead, a connection that is not polled, because its client does not read, would keep
+//! its partition's whole share.
 
 use std::sync::Arc;
 
@@ -20,15 +22,16 @@ struct Locked<T> {
     wake: Arc<Notify>,
 }
 
-/// Counts a command as in flight for its partition. It must stay with the command until that is applied or dropped. If
-/// the caller held it, a client could free it early by canceling its call.
+/// Counts a command as in flight for its partition. It must stay with the command until that is
+/// applied or dropped. If the caller held it, a client could free it early by canceling its call.
 pub struct SharePermit<T> {
     queues: Arc<Locked<T>>,
     share: Share,
     bytes: usize,
 }
 
-/// A command's place in its partition's queue. Dropping it withdraws the command, unless that was admitted.
+/// A command's place in its partition's queue. Dropping it withdraws the command, unless that was
+/// admitted.
 pub struct Place<T> {
     queues: Arc<Locked<T>>,
     share: Share,
@@ -57,15 +60,27 @@ impl<T> Locked<T> {
 
 impl<T> Queues<T> {
     pub fn new(queued_bytes_max: usize, wake: Arc<Notify>) -> Self {
-        Queues(Arc::new(Locked { shares: Mutex::new(Shares::new(queued_bytes_max)), wake }))
+        Queues(Arc::new(Locked {
+            shares: Mutex::new(Shares::new(queued_bytes_max)),
+            wake,
+        }))
     }
 
     pub fn offer(&self, share: Share, bytes: usize, command: T) -> Offered<T> {
         match self.0.change(|shares| shares.offer(&share, bytes, command)) {
-            Offer::Admitted(command) => {
-                Offered::Admitted(command, SharePermit { queues: self.0.clone(), share, bytes })
-            }
-            Offer::Queued(ticket) => Offered::Queued(Place { queues: self.0.clone(), share, ticket }),
+            Offer::Admitted(command) => Offered::Admitted(
+                command,
+                SharePermit {
+                    queues: self.0.clone(),
+                    share,
+                    bytes,
+                },
+            ),
+            Offer::Queued(ticket) => Offered::Queued(Place {
+                queues: self.0.clone(),
+                share,
+                ticket,
+            }),
             Offer::Refused(_) => Offered::Refused,
         }
     }
@@ -73,8 +88,15 @@ impl<T> Queues<T> {
     /// Takes the commands whose turn has come.
     pub fn admit(&self) -> Vec<(T, SharePermit<T>)> {
         let admitted = self.0.shares.lock().admit();
-        let permit = |share, bytes| SharePermit { queues: self.0.clone(), share, bytes };
-        admitted.into_iter().map(|(share, bytes, command)| (command, permit(share, bytes))).collect()
+        let permit = |share, bytes| SharePermit {
+            queues: self.0.clone(),
+            share,
+            bytes,
+        };
+        admitted
+            .into_iter()
+            .map(|(share, bytes, command)| (command, permit(share, bytes)))
+            .collect()
     }
 
     pub fn withdraw_all(&self) -> Vec<T> {
@@ -88,14 +110,17 @@ impl<T> Queues<T> {
 
 impl<T> Drop for SharePermit<T> {
     fn drop(&mut self) {
-        self.queues.change(|shares| shares.release(&self.share, self.bytes));
+        self.queues
+            .change(|shares| shares.release(&self.share, self.bytes));
     }
 }
 
 impl<T> Place<T> {
     /// Returns whether the command still waited. If so, it will never be sent.
     pub fn withdraw(&self) -> bool {
-        self.queues.change(|shares| shares.withdraw(&self.share, self.ticket)).is_some()
+        self.queues
+            .change(|shares| shares.withdraw(&self.share, self.ticket))
+            .is_some()
     }
 }
 

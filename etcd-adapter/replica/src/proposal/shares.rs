@@ -1,28 +1,29 @@
 //! Fair queuing between partitions: each partition's share of the write path.
 //!
-//! Commands are sent and applied in order, so a command waits for all bytes that are in flight (admitted, and not yet
-//! applied or dropped). [`Shares`] keeps those few. A partition's further commands wait in its own queue, where they
-//! delay no other partition, and are refused if that queue is full (backpressure).
+//! Commands are sent and applied in order, so a command waits for all bytes that are in flight
+//! (admitted, and not yet applied or dropped). [`Shares`] keeps those few. A partition's further
+//! commands wait in its own queue, where they delay no other partition, and are refused if that
+//! queue is full (backpressure).
 //!
-//! The essential partitions form one class, and all others a second. Each class has its own limits for bytes in flight
-//! and in queues, so no flood of ordinary commands can use the reserve of the essential ones. Within a class,
-//! partitions take turns (round robin).
+//! The essential partitions form one class, and all others a second. Each class has its own limits
+//! for bytes in flight and in queues, so no flood of ordinary commands can use the reserve of the
+//! essential ones. Within a class, partitions take turns (round robin).
 //!
-//! This module does no I/O, reads no clock, and does not know the table. A partition is a name, and has state only
-//! while it has commands. So a change of the table needs no step here: each command returns its bytes to the name under
-//! which it was admitted.
+//! This module does no I/O, reads no clock, and does not know the table. A partition is a name, and
+//! has state only while it has commands. So a change of the table needs no step here: each command
+//! returns its bytes to the name under which it was admitted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Bytes that one partition may have in flight: four full entries, which keep the journal and apply busy. A larger
-/// command is admitted when its partition has nothing else in flight.
+/// Bytes that one partition may have in flight: four full entries, which keep the journal and apply
+/// busy. A larger command is admitted when its partition has nothing else in flight.
 pub const PARTITION_BYTES_MAX: usize = 1 << 20;
-/// The same limit for an ordinary partition while essential commands are in flight. It is one full entry, because the
-/// latency of the essential commands grows with the bytes ahead of them.
+/// The same limit for an ordinary partition while essential commands are in flight. It is one full
+/// entry, because the latency of the essential commands grows with the bytes ahead of them.
 const YIELDING_BYTES_MAX: usize = 256 << 10;
-/// No turn begins while a class has this many times the limit of a partition in flight. So a class exceeds that amount
-/// by at most one turn.
+/// No turn begins while a class has this many times the limit of a partition in flight. So a class
+/// exceeds that amount by at most one turn.
 const PARTITIONS_AT_ONCE: usize = 4;
 /// Bytes that a queued command counts beside its own, for the memory of its call.
 const CALL_BYTES: usize = 2 << 10;
@@ -55,8 +56,8 @@ pub struct Shares<T> {
 
 struct Class<T> {
     partitions: BTreeMap<Arc<str>, Partition<T>>,
-    /// The partitions that wait for a turn. A partition with queued commands is here, unless it is at its own limit. It
-    /// then has bytes in flight, and their release brings it back.
+    /// The partitions that wait for a turn. A partition with queued commands is here, unless it is
+    /// at its own limit. It then has bytes in flight, and their release brings it back.
     turns: VecDeque<Arc<str>>,
     in_flight: usize,
     queued: usize,
@@ -72,7 +73,12 @@ struct Partition<T> {
 
 impl<T> Partition<T> {
     fn new() -> Self {
-        Partition { in_flight: 0, queued: 0, queue: BTreeMap::new(), awaits_turn: false }
+        Partition {
+            in_flight: 0,
+            queued: 0,
+            queue: BTreeMap::new(),
+            awaits_turn: false,
+        }
     }
 
     fn has_room(&self, bytes: usize, limit: usize) -> bool {
@@ -86,15 +92,25 @@ impl<T> Partition<T> {
 
 impl<T> Class<T> {
     fn new() -> Self {
-        Class { partitions: BTreeMap::new(), turns: VecDeque::new(), in_flight: 0, queued: 0 }
+        Class {
+            partitions: BTreeMap::new(),
+            turns: VecDeque::new(),
+            in_flight: 0,
+            queued: 0,
+        }
     }
 
     fn has_room(&self, limit: usize) -> bool {
         self.in_flight < PARTITIONS_AT_ONCE * limit
     }
 
-    /// Changes a partition. Then lines it up for a turn if it has queued commands, or forgets it if it is idle.
-    fn change<R>(&mut self, name: &Arc<str>, change: impl FnOnce(&mut Partition<T>) -> R) -> Option<R> {
+    /// Changes a partition. Then lines it up for a turn if it has queued commands, or forgets it if
+    /// it is idle.
+    fn change<R>(
+        &mut self,
+        name: &Arc<str>,
+        change: impl FnOnce(&mut Partition<T>) -> R,
+    ) -> Option<R> {
         let partition = self.partitions.get_mut(name)?;
         let result = change(partition);
         if partition.is_idle() {
@@ -109,31 +125,45 @@ impl<T> Class<T> {
 
 impl<T> Shares<T> {
     pub fn new(queued_bytes_max: usize) -> Self {
-        Shares { queued_bytes_max, classes: [Class::new(), Class::new()], tickets: 0 }
+        Shares {
+            queued_bytes_max,
+            classes: [Class::new(), Class::new()],
+            tickets: 0,
+        }
     }
 
     /// Bytes that one partition of this class may have in flight now.
     fn limit(&self, is_essential: bool) -> usize {
         let [_, essential] = &self.classes;
-        if !is_essential && essential.in_flight > 0 { YIELDING_BYTES_MAX } else { PARTITION_BYTES_MAX }
+        if !is_essential && essential.in_flight > 0 {
+            YIELDING_BYTES_MAX
+        } else {
+            PARTITION_BYTES_MAX
+        }
     }
 
     /// Admits, queues or refuses a command of `bytes`, which must not be 0.
     ///
-    /// A partition may queue as many bytes as its class has left (a dynamic threshold). So one flood takes half of the
-    /// space, and any number of floods leave a newcomer as much as each of them has. An empty queue takes any command.
+    /// A partition may queue as many bytes as its class has left (a dynamic threshold). So one
+    /// flood takes half of the space, and any number of floods leave a newcomer as much as each of
+    /// them has. An empty queue takes any command.
     pub fn offer(&mut self, share: &Share, bytes: usize, command: T) -> Offer<T> {
         let limit = self.limit(share.is_essential);
         let class = &mut self.classes[usize::from(share.is_essential)];
         let has_turn = class.turns.is_empty() && class.has_room(limit);
-        let partition = class.partitions.entry(share.name.clone()).or_insert_with(Partition::new);
+        let partition = class
+            .partitions
+            .entry(share.name.clone())
+            .or_insert_with(Partition::new);
         if has_turn && partition.queue.is_empty() && partition.has_room(bytes, limit) {
             partition.in_flight += bytes;
             class.in_flight += bytes;
             return Offer::Admitted(command);
         }
         let held = bytes + CALL_BYTES;
-        if !partition.queue.is_empty() && partition.queued + held > self.queued_bytes_max.saturating_sub(class.queued) {
+        if !partition.queue.is_empty()
+            && partition.queued + held > self.queued_bytes_max.saturating_sub(class.queued)
+        {
             return Offer::Refused(command);
         }
         if partition.queue.is_empty() && !partition.awaits_turn {
@@ -155,8 +185,9 @@ impl<T> Shares<T> {
         })
     }
 
-    /// Gives partitions their turns, the essential ones first. Returns the commands that are now in flight, with their
-    /// bytes. In its turn, a partition fills its whole limit, so that small commands get as many bytes as large ones.
+    /// Gives partitions their turns, the essential ones first. Returns the commands that are now in
+    /// flight, with their bytes. In its turn, a partition fills its whole limit, so that small
+    /// commands get as many bytes as large ones.
     pub fn admit(&mut self) -> Vec<(Share, usize, T)> {
         let mut admitted = Vec::new();
         for is_essential in [true, false] {
@@ -165,16 +196,29 @@ impl<T> Shares<T> {
             while class.has_room(limit)
                 && let Some(name) = class.turns.pop_front()
             {
-                let partition = class.partitions.get_mut(&name).expect("a partition that awaits a turn is not idle");
+                let partition = class
+                    .partitions
+                    .get_mut(&name)
+                    .expect("a partition that awaits a turn is not idle");
                 partition.awaits_turn = false;
-                while partition.queue.first_key_value().is_some_and(|(_, (bytes, _))| partition.has_room(*bytes, limit))
+                while partition
+                    .queue
+                    .first_key_value()
+                    .is_some_and(|(_, (bytes, _))| partition.has_room(*bytes, limit))
                     && let Some((_, (bytes, command))) = partition.queue.pop_first()
                 {
                     partition.queued -= bytes + CALL_BYTES;
                     class.queued -= bytes + CALL_BYTES;
                     partition.in_flight += bytes;
                     class.in_flight += bytes;
-                    admitted.push((Share { name: name.clone(), is_essential }, bytes, command));
+                    admitted.push((
+                        Share {
+                            name: name.clone(),
+                            is_essential,
+                        },
+                        bytes,
+                        command,
+                    ));
                 }
                 if partition.is_idle() {
                     class.partitions.remove(&name);
@@ -188,7 +232,9 @@ impl<T> Shares<T> {
     pub fn release(&mut self, share: &Share, bytes: usize) {
         let class = &mut self.classes[usize::from(share.is_essential)];
         class.in_flight -= bytes;
-        class.change(&share.name, |partition| partition.in_flight -= bytes).expect("it has bytes in flight");
+        class
+            .change(&share.name, |partition| partition.in_flight -= bytes)
+            .expect("it has bytes in flight");
     }
 
     /// Takes a command out of its queue. Returns `None` if it is no longer there.
@@ -211,7 +257,11 @@ impl<T> Shares<T> {
             class.turns.clear();
             class.queued = 0;
             class.partitions.retain(|_, partition| {
-                commands.extend(std::mem::take(&mut partition.queue).into_values().map(|(_, command)| command));
+                commands.extend(
+                    std::mem::take(&mut partition.queue)
+                        .into_values()
+                        .map(|(_, command)| command),
+                );
                 (partition.queued, partition.awaits_turn) = (0, false);
                 !partition.is_idle()
             });
@@ -221,7 +271,11 @@ impl<T> Shares<T> {
 
     /// The number of queued commands.
     pub fn queued_commands(&self) -> usize {
-        self.classes.iter().flat_map(|class| class.partitions.values()).map(|partition| partition.queue.len()).sum()
+        self.classes
+            .iter()
+            .flat_map(|class| class.partitions.values())
+            .map(|partition| partition.queue.len())
+            .sum()
     }
 }
 
@@ -236,11 +290,17 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn ordinary(name: impl ToString) -> Share {
-        Share { name: name.to_string().into(), is_essential: false }
+        Share {
+            name: name.to_string().into(),
+            is_essential: false,
+        }
     }
 
     fn essential(name: impl ToString) -> Share {
-        Share { is_essential: true, ..ordinary(name) }
+        Share {
+            is_essential: true,
+            ..ordinary(name)
+        }
     }
 
     /// Offers commands until one is refused. Returns how many were admitted, and how many queued.
@@ -259,9 +319,15 @@ mod tests {
     #[test]
     fn a_flood_gets_one_mebibyte_and_half_of_the_queue() {
         let mut shares = Shares::new(36 * MIB);
-        assert_eq!(flood(&mut shares, &ordinary("events"), 16 * KIB), (64, 1024));
+        assert_eq!(
+            flood(&mut shares, &ordinary("events"), 16 * KIB),
+            (64, 1024)
+        );
         assert!(shares.admit().is_empty() && !shares.is_due());
-        assert_eq!(shares.offer(&ordinary("pods"), KIB, ()), Offer::Admitted(()));
+        assert_eq!(
+            shares.offer(&ordinary("pods"), KIB, ()),
+            Offer::Admitted(())
+        );
         shares.release(&ordinary("events"), 16 * KIB);
         assert!(shares.is_due());
         assert_eq!(shares.admit(), [(ordinary("events"), 16 * KIB, ())]);
@@ -270,7 +336,10 @@ mod tests {
     #[test]
     fn a_flood_yields_while_essential_commands_are_in_flight() {
         let mut shares = Shares::new(MIB);
-        assert_eq!(shares.offer(&essential("leases"), KIB, ()), Offer::Admitted(()));
+        assert_eq!(
+            shares.offer(&essential("leases"), KIB, ()),
+            Offer::Admitted(())
+        );
         assert_eq!(flood(&mut shares, &ordinary("events"), 16 * KIB).0, 16);
         assert_eq!(flood(&mut shares, &essential("nodes"), 16 * KIB).0, 64);
     }
@@ -278,26 +347,35 @@ mod tests {
     #[test]
     fn a_thousand_floods_leave_the_essential_reserve() {
         let mut shares = Shares::new(32 * MIB);
-        let admitted: usize = (0..1000).map(|name| flood(&mut shares, &ordinary(name), 64 * KIB).0).sum();
+        let admitted: usize = (0..1000)
+            .map(|name| flood(&mut shares, &ordinary(name), 64 * KIB).0)
+            .sum();
         assert!((admitted + shares.admit().len()) * 64 * KIB <= (PARTITIONS_AT_ONCE + 1) * MIB);
-        assert_eq!(flood(&mut shares, &essential("leases"), 2 * KIB), (512, 4096));
+        assert_eq!(
+            flood(&mut shares, &essential("leases"), 2 * KIB),
+            (512, 4096)
+        );
     }
 
     #[test]
     fn each_of_a_thousand_partitions_gets_a_largest_request_in_turn() {
         let mut shares = Shares::new(MIB);
         let mut in_flight = VecDeque::new();
-        let mut offer = |shares: &mut Shares<()>, share: Share| match shares.offer(&share, 2 * MIB, ()) {
-            Offer::Admitted(()) => in_flight.push_back(share),
-            offer => assert!(matches!(offer, Offer::Queued(_))),
-        };
+        let mut offer =
+            |shares: &mut Shares<()>, share: Share| match shares.offer(&share, 2 * MIB, ()) {
+                Offer::Admitted(()) => in_flight.push_back(share),
+                offer => assert!(matches!(offer, Offer::Queued(_))),
+            };
         (0..1000).for_each(|name| offer(&mut shares, ordinary(name)));
         // Every partition offers its next command at once, and yet no partition overtakes another.
         for applied in 0..3000 {
             let share = in_flight.pop_front().unwrap();
             assert_eq!(share, ordinary(applied % 1000));
             shares.release(&share, 2 * MIB);
-            assert!(matches!(shares.offer(&share, 2 * MIB, ()), Offer::Queued(_)));
+            assert!(matches!(
+                shares.offer(&share, 2 * MIB, ()),
+                Offer::Queued(_)
+            ));
             in_flight.extend(shares.admit().into_iter().map(|(share, ..)| share));
             assert_eq!(in_flight.len(), 2);
         }
@@ -306,8 +384,9 @@ mod tests {
     #[test]
     fn a_turn_gives_small_commands_as_many_bytes_as_large_ones() {
         let mut shares = Shares::new(64 * MIB);
-        (0..PARTITIONS_AT_ONCE)
-            .for_each(|name| assert_eq!(shares.offer(&ordinary(name), MIB, ()), Offer::Admitted(())));
+        (0..PARTITIONS_AT_ONCE).for_each(|name| {
+            assert_eq!(shares.offer(&ordinary(name), MIB, ()), Offer::Admitted(()))
+        });
         assert_eq!(flood(&mut shares, &ordinary("small"), KIB).0, 0);
         shares.release(&ordinary(0), MIB);
         assert_eq!(shares.admit().len(), 1024);
@@ -325,7 +404,8 @@ mod tests {
         assert_eq!(shares.admit(), [(pods, KIB, "small")]);
     }
 
-    /// The same names occur in both classes, as they do when a new table changes a partition while its commands wait.
+    /// The same names occur in both classes, as they do when a new table changes a partition while
+    /// its commands wait.
     #[test]
     fn no_order_of_steps_loses_bytes_or_strands_a_command() {
         for seed in 0..200 {
@@ -338,7 +418,10 @@ mod tests {
                 let is_ending = step >= 500;
                 match rng.random_range(if is_ending { 50..90 } else { 0..100 }) {
                     0..50 => {
-                        let share = Share { is_essential: rng.random_bool(0.3), ..ordinary(rng.random_range(0..8)) };
+                        let share = Share {
+                            is_essential: rng.random_bool(0.3),
+                            ..ordinary(rng.random_range(0..8))
+                        };
                         let bytes = 1usize << rng.random_range(7..22);
                         match shares.offer(&share, bytes, ()) {
                             Offer::Admitted(()) => in_flight.push((share, bytes, ())),
@@ -350,11 +433,13 @@ mod tests {
                         }
                     }
                     50..75 if !in_flight.is_empty() => {
-                        let (share, bytes, ()) = in_flight.swap_remove(rng.random_range(0..in_flight.len()));
+                        let (share, bytes, ()) =
+                            in_flight.swap_remove(rng.random_range(0..in_flight.len()));
                         shares.release(&share, bytes);
                     }
                     90..99 if !tickets.is_empty() => {
-                        let (share, ticket) = tickets.swap_remove(rng.random_range(0..tickets.len()));
+                        let (share, ticket) =
+                            tickets.swap_remove(rng.random_range(0..tickets.len()));
                         queued -= usize::from(shares.withdraw(&share, ticket).is_some());
                     }
                     99 => queued -= shares.withdraw_all().len(),
@@ -371,7 +456,11 @@ mod tests {
                 assert_eq!(shares.queued_commands(), queued, "seed {seed}");
             }
             for class in &shares.classes {
-                assert_eq!((class.partitions.len(), class.in_flight, class.queued), (0, 0, 0), "seed {seed}");
+                assert_eq!(
+                    (class.partitions.len(), class.in_flight, class.queued),
+                    (0, 0, 0),
+                    "seed {seed}"
+                );
             }
         }
     }

@@ -1,6 +1,6 @@
-//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status reports. When an append
-//! stream breaks, the task resends the unresolved entries (sent, but not seen applied), or gives them up if they are
-//! too old.
+//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status
+//! reports. When an append stream breaks, the task resends the unresolved entries (sent, but not
+//! seen applied), or gives them up if they are too old.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -19,7 +19,8 @@ use super::outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
 use super::queues::Queues;
 use super::users::Users;
 use super::{
-    Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, REQUEST_MEMORY_PER_QUEUES, Shared, WAITING_BYTES_MAX, is_urgent,
+    Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, REQUEST_MEMORY_PER_QUEUES, Shared,
+    WAITING_BYTES_MAX, is_urgent,
 };
 use crate::end::End;
 use crate::metrics::Metrics;
@@ -27,25 +28,27 @@ use crate::name::Identity;
 use crate::partitions::{Growth, Quotas};
 use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 
-/// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on entries. A single
-/// command may be larger.
+/// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on
+/// entries. A single command may be larger.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
-/// The feature level written into each entry of commands. It is enough for every command that this program knows.
+/// The feature level written into each entry of commands. It is enough for every command that this
+/// program knows.
 const COMMANDS_LEVEL: u32 = 1;
-/// Entries under way at once: one that the nodes are syncing, and one in transit to them. More would make batches
-/// smaller, and each batch costs work on every node.
+/// Entries under way at once: one that the nodes are syncing, and one in transit to them. More
+/// would make batches smaller, and each batch costs work on every node.
 const IN_FLIGHT_MAX: usize = 2;
-/// Limits the entries whose append is unanswered. They include applied ones, which no longer count as under way.
+/// Limits the entries whose append is unanswered. They include applied ones, which no longer count
+/// as under way.
 const UNANSWERED_MAX: usize = 16;
 /// Interval between two status reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// Time for which ordinary commands are refused after the journal reported a lack of space, unless the journal's leader
-/// changes first ([`Proposer::on_new_leader`]).
+/// Time for which ordinary commands are refused after the journal reported a lack of space, unless
+/// the journal's leader changes first ([`Proposer::on_new_leader`]).
 const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
-/// Shortest interval between two log lines about a lack of space. The lines are limited because the lack may last for
-/// days.
+/// Shortest interval between two log lines about a lack of space. The lines are limited because the
+/// lack may last for days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The description of an adapter in its `Hello`.
@@ -58,8 +61,9 @@ pub struct SelfDescription {
     pub client_urls: Vec<String>,
 }
 
-/// An append under way: its sequence number (0 for a `Hello`), whether this is the entry's first attempt (always false
-/// for a `Hello`), when it was sent, and the ticket, which resolves to its outcome.
+/// An append under way: its sequence number (0 for a `Hello`), whether this is the entry's first
+/// attempt (always false for a `Hello`), when it was sent, and the ticket, which resolves to its
+/// outcome.
 type InFlight = (u64, bool, Instant, Ticket);
 type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
 type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
@@ -99,8 +103,9 @@ fn contradiction(seq: u64, position: Position) -> End {
 }
 
 impl Proposals {
-    /// `current` is the producer that the store has for this name. `status_report` makes a status report, and `nonce`
-    /// draws a random number. `request_memory_bytes` is the memory for all requests of clients.
+    /// `current` is the producer that the store has for this name. `status_report` makes a status
+    /// report, and `nonce` draws a random number. `request_memory_bytes` is the memory for all
+    /// requests of clients.
     pub fn new(
         journal: Arc<dyn Journal>,
         description: SelfDescription,
@@ -111,9 +116,13 @@ impl Proposals {
         nonce: impl FnMut() -> u64 + Send + Sync + 'static,
     ) -> (Proposer, Proposals) {
         let wake = Arc::new(tokio::sync::Notify::new());
-        let queued_bytes_max = QUEUED_BYTES_MAX.min(request_memory_bytes / REQUEST_MEMORY_PER_QUEUES);
+        let queued_bytes_max =
+            QUEUED_BYTES_MAX.min(request_memory_bytes / REQUEST_MEMORY_PER_QUEUES);
         let shared = Arc::new(Shared {
-            inbox: parking_lot::Mutex::new(Inbox { report_due: true, ..Inbox::default() }),
+            inbox: parking_lot::Mutex::new(Inbox {
+                report_due: true,
+                ..Inbox::default()
+            }),
             outbox: parking_lot::Mutex::new(Outbox::new(current, description.identity)),
             partitions: Queues::new(queued_bytes_max, wake.clone()),
             wake,
@@ -143,8 +152,13 @@ impl Proposals {
     #[cfg(test)]
     pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, Proposals) {
         let identity = Identity::default();
-        let description =
-            SelfDescription { name: "a".into(), identity, node: None, peer_urls: Vec::new(), client_urls: Vec::new() };
+        let description = SelfDescription {
+            name: "a".into(),
+            identity,
+            node: None,
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+        };
         let status_report = || StatusReport {
             applied: Position(1),
             hash: 0,
@@ -160,22 +174,38 @@ impl Proposals {
             nonces += 1;
             nonces
         };
-        Proposals::new(journal, description, Position::NONE, Duration::from_secs(7), 1 << 30, status_report, nonce)
+        Proposals::new(
+            journal,
+            description,
+            Position::NONE,
+            Duration::from_secs(7),
+            1 << 30,
+            status_report,
+            nonce,
+        )
     }
 
-    /// Limits batches and commands to what an entry of the journal can hold, because an entry that the journal never
-    /// takes would be sent again for ever.
+    /// Limits batches and commands to what an entry of the journal can hold, because an entry that
+    /// the journal never takes would be sent again for ever.
     pub fn fit_into(&mut self, entry_bytes_max: u64) {
-        let bytes_max = usize::try_from(entry_bytes_max).unwrap_or(usize::MAX).saturating_sub(ENVELOPE_BYTES_MAX);
+        let bytes_max = usize::try_from(entry_bytes_max)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(ENVELOPE_BYTES_MAX);
         self.batch_bytes_max = self.batch_bytes_max.min(bytes_max);
-        self.shared.command_bytes_max.store(bytes_max, Ordering::Relaxed);
+        self.shared
+            .command_bytes_max
+            .store(bytes_max, Ordering::Relaxed);
     }
 
-    /// Lowers the size limits, so that later entries are shorter than the entry `seq`, whether that entry holds one
-    /// command or many.
+    /// Lowers the size limits, so that later entries are shorter than the entry `seq`, whether that
+    /// entry holds one command or many.
     fn fit_below(&mut self, seq: u64) {
         let outbox = self.shared.outbox.lock();
-        let length = outbox.unresolved.iter().find(|sent| sent.seq == seq).map(|sent| sent.entry.payload.len());
+        let length = outbox
+            .unresolved
+            .iter()
+            .find(|sent| sent.seq == seq)
+            .map(|sent| sent.entry.payload.len());
         drop(outbox);
         if let Some(length) = length {
             self.batch_bytes_max = self.batch_bytes_max.min(length / 2);
@@ -198,7 +228,10 @@ impl Proposals {
     /// Sends entries until `stop` is cancelled, or until this process must not send any more.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), End> {
         let ended = stop.clone().run_until_cancelled(self.run_stream()).await;
-        Proposer { shared: self.shared }.stop();
+        Proposer {
+            shared: self.shared,
+        }
+        .stop();
         match ended {
             Some(ended) => Err(ended),
             None => Ok(()),
@@ -225,17 +258,19 @@ impl Proposals {
                     {
                         let mut inbox = self.shared.inbox.lock();
                         let now = Instant::now();
-                        (inbox.out_of_space, inbox.out_of_space_until) = (Some(now), Some(now + OUT_OF_SPACE_FOR));
+                        (inbox.out_of_space, inbox.out_of_space_until) =
+                            (Some(now), Some(now + OUT_OF_SPACE_FOR));
                     }
-                    // The refused entry is not in the journal, but its sequence number is spent. Apply skips all
-                    // entries after such a gap in a producer's numbers. So begin a new producer, to let urgent commands
-                    // such as deletes take effect.
+                    // The refused entry is not in the journal, but its sequence number is spent.
+                    // Apply skips all entries after such a gap in a producer's numbers. So begin a
+                    // new producer, to let urgent commands such as deletes take effect.
                     self.prepare_hello();
                 }
                 Break::Stream => {}
             }
             self.drop_readers();
-            // Resend at once if the stream acknowledged an entry, because the journal worked until this failure.
+            // Resend at once if the stream acknowledged an entry, because the journal worked until
+            // this failure.
             if self.acknowledged {
                 backoff.reset();
             } else {
@@ -251,15 +286,28 @@ impl Proposals {
         }
         let mut tickets: VecDeque<InFlight> = VecDeque::new();
         match &self.hello {
-            Some(hello) => self.send(&*appender, &mut tickets, vec![(0, false, hello.clone())]).await,
+            Some(hello) => {
+                self.send(&*appender, &mut tickets, vec![(0, false, hello.clone())])
+                    .await
+            }
             None => {
                 let again: Vec<_> = {
                     let mut outbox = self.shared.outbox.lock();
-                    outbox.unresolved.iter_mut().for_each(|sent| sent.readers.clear());
-                    outbox.unresolved.iter().map(|sent| (sent.seq, false, sent.entry.clone())).collect()
+                    outbox
+                        .unresolved
+                        .iter_mut()
+                        .for_each(|sent| sent.readers.clear());
+                    outbox
+                        .unresolved
+                        .iter()
+                        .map(|sent| (sent.seq, false, sent.entry.clone()))
+                        .collect()
                 };
                 if !again.is_empty() {
-                    tracing::info!(entries = again.len(), "resending the unresolved entries of a broken stream");
+                    tracing::info!(
+                        entries = again.len(),
+                        "resending the unresolved entries of a broken stream"
+                    );
                     self.send(&*appender, &mut tickets, again).await;
                 }
             }
@@ -276,7 +324,8 @@ impl Proposals {
                 && self.hello.is_none()
                 && let Some((seq, entry)) = self.next_entry()
             {
-                self.send(&*appender, &mut tickets, vec![(seq, true, entry)]).await;
+                self.send(&*appender, &mut tickets, vec![(seq, true, entry)])
+                    .await;
                 continue;
             }
             tokio::select! {
@@ -324,18 +373,33 @@ impl Proposals {
         }
     }
 
-    /// Whether another entry may be sent. An entry that came from a near follower is applied one round trip before the
-    /// leader's answer arrives, and frees its place then.
+    /// Whether another entry may be sent. An entry that came from a near follower is applied one
+    /// round trip before the leader's answer arrives, and frees its place then.
     fn has_room(&self, tickets: &VecDeque<InFlight>) -> bool {
         let is_one_applied = || self.shared.outbox.lock().unresolved.len() < IN_FLIGHT_MAX;
         tickets.len() < IN_FLIGHT_MAX || (tickets.len() < UNANSWERED_MAX && is_one_applied())
     }
 
-    async fn send(&self, appender: &dyn Appender, tickets: &mut VecDeque<InFlight>, entries: Vec<(u64, bool, Entry)>) {
-        let marks: Vec<_> = entries.iter().map(|(seq, first, _)| (*seq, *first)).collect();
+    async fn send(
+        &self,
+        appender: &dyn Appender,
+        tickets: &mut VecDeque<InFlight>,
+        entries: Vec<(u64, bool, Entry)>,
+    ) {
+        let marks: Vec<_> = entries
+            .iter()
+            .map(|(seq, first, _)| (*seq, *first))
+            .collect();
         let began = Instant::now();
-        let sent = appender.append(entries.into_iter().map(|(_, _, entry)| entry).collect()).await;
-        tickets.extend(marks.into_iter().zip(sent).map(|((seq, first), ticket)| (seq, first, began, ticket)));
+        let sent = appender
+            .append(entries.into_iter().map(|(_, _, entry)| entry).collect())
+            .await;
+        tickets.extend(
+            marks
+                .into_iter()
+                .zip(sent)
+                .map(|((seq, first), ticket)| (seq, first, began, ticket)),
+        );
     }
 
     /// Acts on the applier's reports.
@@ -344,7 +408,9 @@ impl Proposals {
         match action {
             Action::None => None,
             Action::Replaced => Some(Break::Fatal(End::NameTaken)),
-            Action::Contradiction { seq, position } => Some(Break::Fatal(contradiction(seq, position))),
+            Action::Contradiction { seq, position } => {
+                Some(Break::Fatal(contradiction(seq, position)))
+            }
             Action::NeedsHello => Some(Break::NeedsHello),
             Action::Started => {
                 self.hello = None;
@@ -355,9 +421,9 @@ impl Proposals {
         }
     }
 
-    /// Whether a new stream must begin with a `Hello`. It must if this adapter has no producer. It also must if an
-    /// unresolved entry is older than the request timeout: that entry's callers have given up, so it must not be
-    /// resent, and only a new producer can continue without it.
+    /// Whether a new stream must begin with a `Hello`. It must if this adapter has no producer. It
+    /// also must if an unresolved entry is older than the request timeout: that entry's callers
+    /// have given up, so it must not be resent, and only a new producer can continue without it.
     fn needs_hello(&self) -> bool {
         if self.hello.is_some() {
             return false;
@@ -370,10 +436,15 @@ impl Proposals {
             return false;
         }
         let outbox = self.shared.outbox.lock();
-        // Ignore the age of the entries once apply has stopped for good, because this adapter would never see a new
-        // `Hello` applied.
-        let oldest = outbox.unresolved.front().filter(|_| !stopped).map(|sent| sent.first_sent);
-        outbox.producer().is_none() || oldest.is_some_and(|oldest| oldest.elapsed() > self.shared.timeout)
+        // Ignore the age of the entries once apply has stopped for good, because this adapter would
+        // never see a new `Hello` applied.
+        let oldest = outbox
+            .unresolved
+            .front()
+            .filter(|_| !stopped)
+            .map(|sent| sent.first_sent);
+        outbox.producer().is_none()
+            || oldest.is_some_and(|oldest| oldest.elapsed() > self.shared.timeout)
     }
 
     /// Makes a new `Hello`, unless an earlier one still awaits its outcome.
@@ -397,22 +468,32 @@ impl Proposals {
         outbox.begin_hello(nonce);
     }
 
-    /// Queues the commands of the unresolved entries again. Called once this process's new `Hello` is applied, when it
-    /// is certain that those entries will never take effect. The commands keep their order, and come before commands
-    /// that were never sent. Commands that are too large, or for which the journal has no space, are refused.
+    /// Queues the commands of the unresolved entries again. Called once this process's new `Hello`
+    /// is applied, when it is certain that those entries will never take effect. The commands keep
+    /// their order, and come before commands that were never sent. Commands that are too large, or
+    /// for which the journal has no space, are refused.
     fn propose_again(&self) {
         let unapplied = self.shared.outbox.lock().take_unresolved();
         let mut inbox = self.shared.inbox.lock();
-        let out_of_space = inbox.out_of_space_until.is_some_and(|until| until > Instant::now());
+        let out_of_space = inbox
+            .out_of_space_until
+            .is_some_and(|until| until > Instant::now());
         let waiting = std::mem::take(&mut inbox.waiting);
-        for pending in unapplied.into_iter().flat_map(|sent| sent.commands).chain(waiting) {
+        for pending in unapplied
+            .into_iter()
+            .flat_map(|sent| sent.commands)
+            .chain(waiting)
+        {
             // The caller of a dropped command gets `Timeout` or `Stopped`.
             if !pending.wanted() || inbox.stopped {
                 continue;
             }
             let refusal = if inbox.failed_over && matches!(pending.waiter, Waiter::WaitsUntil(..)) {
                 Some(ProposeError::FailedOver)
-            } else if self.shared.fits(&pending.command, pending.caller.as_ref(), pending.bytes) {
+            } else if self
+                .shared
+                .fits(&pending.command, pending.caller.as_ref(), pending.bytes)
+            {
                 (out_of_space && !is_urgent(&pending.command)).then_some(ProposeError::OutOfSpace)
             } else {
                 Some(ProposeError::TooLarge)
@@ -421,7 +502,9 @@ impl Proposals {
                 (Some(why), Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer)) => {
                     let _ = answer.send(Err(why));
                 }
-                (_, waiter) => inbox.waiting.push_back(PendingCommand { waiter, ..pending }),
+                (_, waiter) => inbox
+                    .waiting
+                    .push_back(PendingCommand { waiter, ..pending }),
             }
         }
     }
@@ -429,25 +512,36 @@ impl Proposals {
     /// Moves the commands whose partitions have their turn to those that wait to be sent.
     fn admit_queued(&self, inbox: &mut Inbox) {
         for (pending, permit) in self.shared.partitions.admit() {
-            // The journal would refuse the command, and with it the urgent commands in the same entry.
+            // The journal would refuse the command, and with it the urgent commands in the same
+            // entry.
             if inbox.lacks_space_for(&pending.command) {
                 if let Waiter::WaitsUntil(_, answer) = pending.waiter {
                     let _ = answer.send(Err(ProposeError::OutOfSpace));
                 }
             } else {
-                inbox.waiting.push_back(PendingCommand { share_permit: Some(permit), ..pending });
+                inbox.waiting.push_back(PendingCommand {
+                    share_permit: Some(permit),
+                    ..pending
+                });
             }
         }
     }
 
-    /// Refuses the commands that exceed a quota, and returns the growth of the others. This may wait for the state's
-    /// lock while the outbox is locked, so no holder of the state's lock may call the [`Proposer`].
+    /// Refuses the commands that exceed a quota, and returns the growth of the others. This may
+    /// wait for the state's lock while the outbox is locked, so no holder of the state's lock may
+    /// call the [`Proposer`].
     fn enforce_quotas(&self, batch: &mut Vec<PendingCommand>) -> Growth {
         let mut growth = Growth::default();
-        let Some(quotas) = &self.quotas else { return growth };
+        let Some(quotas) = &self.quotas else {
+            return growth;
+        };
         let in_force = quotas.partitions.in_force();
-        let is_refused = |PendingCommand { command, caller, .. }: &mut PendingCommand| {
-            caller.as_ref().is_some_and(|caller| !quotas.may_send(in_force.as_deref(), command, caller, &mut growth))
+        let is_refused = |PendingCommand {
+                              command, caller, ..
+                          }: &mut PendingCommand| {
+            caller.as_ref().is_some_and(|caller| {
+                !quotas.may_send(in_force.as_deref(), command, caller, &mut growth)
+            })
         };
         for refused in batch.extract_if(.., is_refused) {
             if let Waiter::WaitsUntil(_, answer) = refused.waiter {
@@ -464,8 +558,8 @@ impl Proposals {
         let (mut batch, readers, reports) = {
             let mut inbox = self.shared.inbox.lock();
             self.admit_queued(&mut inbox);
-            // Sent commands stay in the outbox until they are applied, even if their callers give up. While the outbox
-            // is full, only status reports are sent.
+            // Sent commands stay in the outbox until they are applied, even if their callers give
+            // up. While the outbox is full, only status reports are sent.
             let batch = if outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
                 Vec::new()
             } else {
@@ -474,9 +568,14 @@ impl Proposals {
             if batch.is_empty() && !inbox.report_due {
                 return None;
             }
-            (batch, std::mem::take(&mut inbox.readers), std::mem::take(&mut inbox.report_due))
+            (
+                batch,
+                std::mem::take(&mut inbox.readers),
+                std::mem::take(&mut inbox.report_due),
+            )
         };
-        // If all commands are refused, the entry is sent without any, because it confirms the reads.
+        // If all commands are refused, the entry is sent without any, because it confirms the
+        // reads.
         let growth = self.enforce_quotas(&mut batch);
         let seq = outbox.number();
         let status_report = reports.then(|| (self.status_report)());
@@ -484,9 +583,24 @@ impl Proposals {
         // The commands are moved into the body and back out of it, so that nothing is copied.
         let commands = Vec::with_capacity(batch.len());
         let callers = Vec::with_capacity(batch.len());
-        let mut body = EntryBody { producer, seq, level: COMMANDS_LEVEL, status_report, commands, callers };
+        let mut body = EntryBody {
+            producer,
+            seq,
+            level: COMMANDS_LEVEL,
+            status_report,
+            commands,
+            callers,
+        };
         let mut waiters = Vec::with_capacity(batch.len());
-        for PendingCommand { command, caller, bytes, waiter, user_permit, share_permit } in batch {
+        for PendingCommand {
+            command,
+            caller,
+            bytes,
+            waiter,
+            user_permit,
+            share_permit,
+        } in batch
+        {
             body.commands.push(command);
             body.callers.push(caller);
             waiters.push((bytes, waiter, user_permit, share_permit));
@@ -494,34 +608,53 @@ impl Proposals {
         let payload = command::encode(&body);
         let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
         let batch = batch
-            .map(|((command, caller), (bytes, waiter, user_permit, share_permit))| PendingCommand {
-                command,
-                caller,
-                bytes,
-                waiter,
-                user_permit,
-                share_permit,
-            })
+            .map(
+                |((command, caller), (bytes, waiter, user_permit, share_permit))| PendingCommand {
+                    command,
+                    caller,
+                    bytes,
+                    waiter,
+                    user_permit,
+                    share_permit,
+                },
+            )
             .collect();
-        let entry = if urgent { Entry::urgent(payload) } else { Entry::new(payload) };
+        let entry = if urgent {
+            Entry::urgent(payload)
+        } else {
+            Entry::new(payload)
+        };
         let first_sent = Instant::now();
-        outbox.push(SentEntry { seq, entry: entry.clone(), commands: batch, readers, first_sent, growth });
+        outbox.push(SentEntry {
+            seq,
+            entry: entry.clone(),
+            commands: batch,
+            readers,
+            first_sent,
+            growth,
+        });
         Some((seq, entry))
     }
 
-    /// Drops waiting commands and reads whose callers are gone, so that they do not gather while the journal is
-    /// unreachable.
+    /// Drops waiting commands and reads whose callers are gone, so that they do not gather while
+    /// the journal is unreachable.
     fn forget_unwanted(&self) {
         let mut inbox = self.shared.inbox.lock();
         inbox.waiting.retain(PendingCommand::wanted);
         inbox.readers.retain(|reader| !reader.is_closed());
     }
 
-    /// Drops the reads that wait for an entry to confirm them, because the stream has ended, and only an entry's first
-    /// attempt confirms reads. Each read then asks the journal for its tail instead.
+    /// Drops the reads that wait for an entry to confirm them, because the stream has ended, and
+    /// only an entry's first attempt confirms reads. Each read then asks the journal for its tail
+    /// instead.
     fn drop_readers(&self) {
         self.shared.inbox.lock().readers.clear();
-        self.shared.outbox.lock().unresolved.iter_mut().for_each(|sent| sent.readers.clear());
+        self.shared
+            .outbox
+            .lock()
+            .unresolved
+            .iter_mut()
+            .for_each(|sent| sent.readers.clear());
     }
 }
 
@@ -544,13 +677,17 @@ fn take_batch(waiting: &mut VecDeque<PendingCommand>, bytes_max: usize) -> Vec<P
 }
 
 /// The next outcome of an append on the stream. Never returns if none is under way.
-async fn next_ticket(tickets: &mut VecDeque<InFlight>) -> (u64, bool, Instant, Result<Position, AppendError>) {
+async fn next_ticket(
+    tickets: &mut VecDeque<InFlight>,
+) -> (u64, bool, Instant, Result<Position, AppendError>) {
     let outcome = poll_fn(|context| match tickets.front_mut() {
         Some((_, _, _, ticket)) => Pin::new(ticket).poll(context),
         None => std::task::Poll::Pending,
     })
     .await;
-    let (seq, first, sent, _) = tickets.pop_front().expect("the front ticket has just resolved");
+    let (seq, first, sent, _) = tickets
+        .pop_front()
+        .expect("the front ticket has just resolved");
     (seq, first, sent, outcome)
 }
 
@@ -573,18 +710,25 @@ mod tests {
     fn started() -> (Proposer, Proposals) {
         let (proposer, mut proposals) = alone();
         proposals.shared.outbox.lock().begin_hello(1);
-        proposer.on_applied(vec![AppliedEntry::Started { nonce: 1, position: Position(1) }]);
+        proposer.on_applied(vec![AppliedEntry::Started {
+            nonce: 1,
+            position: Position(1),
+        }]);
         assert!(proposals.take_action().is_none());
         (proposer, proposals)
     }
 
-    /// If the expiry were kept, it would be sent right after an outage, and would end the lease before a waiting
-    /// renewal arrives.
+    /// If the expiry were kept, it would be sent right after an outage, and would end the lease
+    /// before a waiting renewal arrives.
     #[tokio::test(start_paused = true)]
     async fn an_expiry_that_could_not_be_sent_is_dropped() {
         let (proposer, proposals) = alone();
-        let expire = Command::Expire { lease: 1, renewed_at: Position(3) };
-        let batch = || take_batch(&mut proposals.shared.inbox.lock().waiting, BATCH_BYTES_MAX).len();
+        let expire = Command::Expire {
+            lease: 1,
+            renewed_at: Position(3),
+        };
+        let batch =
+            || take_batch(&mut proposals.shared.inbox.lock().waiting, BATCH_BYTES_MAX).len();
         proposer.submit(expire.clone());
         assert_eq!(batch(), 1);
         proposer.submit(expire);
@@ -592,8 +736,8 @@ mod tests {
         assert_eq!(batch(), 0);
     }
 
-    /// The sending task must check the deadline itself, because after a pause of the whole process it may run before
-    /// the caller notices its timeout.
+    /// The sending task must check the deadline itself, because after a pause of the whole process
+    /// it may run before the caller notices its timeout.
     #[tokio::test(start_paused = true)]
     async fn an_expired_command_is_not_sent() {
         let (proposer, proposals) = alone();
@@ -604,20 +748,38 @@ mod tests {
         assert_eq!(proposal.await, Err(ProposeError::Timeout));
     }
 
-    /// After an outage longer than the request timeout (7 s here), the task sends a `Hello` instead of the old entry.
-    /// Otherwise a write would take effect long after its caller was told that it timed out.
+    /// After an outage longer than the request timeout (7 s here), the task sends a `Hello` instead
+    /// of the old entry. Otherwise a write would take effect long after its caller was told that it
+    /// timed out.
     #[tokio::test(start_paused = true)]
     async fn after_a_long_outage_old_commands_are_not_sent() {
-        for (outage, needs_hello) in [(Duration::from_secs(6), false), (Duration::from_secs(8), true)] {
+        for (outage, needs_hello) in [
+            (Duration::from_secs(6), false),
+            (Duration::from_secs(8), true),
+        ] {
             let (proposer, mut proposals) = started();
             proposer.submit(Command::Put(Put::default()));
-            assert!(proposals.next_entry().is_some(), "it is under way, and never arrives");
+            assert!(
+                proposals.next_entry().is_some(),
+                "it is under way, and never arrives"
+            );
             tokio::time::advance(outage).await;
             let journal = proposals.journal.clone();
             tokio::spawn(proposals.run(CancellationToken::new()));
-            let run = journal.tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
+            let run = journal
+                .tail(Position(1))
+                .await
+                .unwrap()
+                .next()
+                .await
+                .unwrap()
+                .unwrap();
             let first = command::decode(run.entries[0].payload.clone()).unwrap();
-            assert_eq!(matches!(first.commands[..], [Command::Hello(_)]), needs_hello, "after {outage:?}: {first:?}");
+            assert_eq!(
+                matches!(first.commands[..], [Command::Hello(_)]),
+                needs_hello,
+                "after {outage:?}: {first:?}"
+            );
         }
     }
 
@@ -629,16 +791,33 @@ mod tests {
         proposals.fit_into(entry_bytes_max);
         let big = || bytes::Bytes::from(vec![7; 10 << 10]);
         for _ in 0..100 {
-            proposer.submit(Command::Put(Put { value: big(), ..Default::default() }));
+            proposer.submit(Command::Put(Put {
+                value: big(),
+                ..Default::default()
+            }));
             let key = bytes::Bytes::new();
             let target = CompareTarget::Value(big());
-            let compare = Compare { range_end: key.clone(), key, result: CompareResult::Equal, target };
-            proposer.submit(Command::Txn(Txn { compare: vec![compare], ..Default::default() }));
-            proposer.submit(Command::MemberUpdate { id: 1, peer_urls: vec!["http://a:1".repeat(1 << 10)] });
+            let compare = Compare {
+                range_end: key.clone(),
+                key,
+                result: CompareResult::Equal,
+                target,
+            };
+            proposer.submit(Command::Txn(Txn {
+                compare: vec![compare],
+                ..Default::default()
+            }));
+            proposer.submit(Command::MemberUpdate {
+                id: 1,
+                peer_urls: vec!["http://a:1".repeat(1 << 10)],
+            });
         }
         let mut left = 300;
         while left > 0 {
-            let batch = take_batch(&mut proposals.shared.inbox.lock().waiting, proposals.batch_bytes_max);
+            let batch = take_batch(
+                &mut proposals.shared.inbox.lock().waiting,
+                proposals.batch_bytes_max,
+            );
             left -= batch.len();
             let commands = batch.into_iter().map(|pending| pending.command).collect();
             let status_report = Some((proposals.status_report)());
@@ -654,17 +833,31 @@ mod tests {
         }
     }
 
-    /// A put with `ignore_value` is short, but makes every adapter write the existing value again, which may exceed a
-    /// megabyte. If only its own length counted, thousands of such puts would fit into one entry.
+    /// A put with `ignore_value` is short, but makes every adapter write the existing value again,
+    /// which may exceed a megabyte. If only its own length counted, thousands of such puts would
+    /// fit into one entry.
     #[tokio::test]
     async fn a_put_that_keeps_its_value_has_an_entry_for_itself() {
         let (proposer, proposals) = alone();
-        let put = |ignore_value| Put { key: "k".into(), ignore_value, ..Default::default() };
+        let put = |ignore_value| Put {
+            key: "k".into(),
+            ignore_value,
+            ..Default::default()
+        };
         for ignore_value in [false, true, true, false, false] {
             proposer.submit(Command::Put(put(ignore_value)));
-            proposer.submit(Command::Txn(Txn { success: vec![Op::Put(put(ignore_value))], ..Default::default() }));
+            proposer.submit(Command::Txn(Txn {
+                success: vec![Op::Put(put(ignore_value))],
+                ..Default::default()
+            }));
         }
-        let batch = || take_batch(&mut proposals.shared.inbox.lock().waiting, proposals.batch_bytes_max).len();
+        let batch = || {
+            take_batch(
+                &mut proposals.shared.inbox.lock().waiting,
+                proposals.batch_bytes_max,
+            )
+            .len()
+        };
         assert_eq!([(); 7].map(|()| batch()), [2, 1, 1, 1, 1, 4, 0]);
     }
 
@@ -673,8 +866,14 @@ mod tests {
     async fn a_command_larger_than_an_entry_is_refused_at_once() {
         let (proposer, mut proposals) = alone();
         proposals.fit_into(128 << 10);
-        let put = Put { value: vec![7; 128 << 10].into(), ..Default::default() };
-        assert_eq!(proposer.propose(Command::Put(put), None).await, Err(ProposeError::TooLarge));
+        let put = Put {
+            value: vec![7; 128 << 10].into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            proposer.propose(Command::Put(put), None).await,
+            Err(ProposeError::TooLarge)
+        );
         assert_eq!(proposer.depth(), (0, 0));
     }
 
@@ -685,20 +884,31 @@ mod tests {
         // With their overhead, four of these commands nearly fill the budget.
         let value = bytes::Bytes::from(vec![7; WAITING_BYTES_MAX / 4 - (4 << 10)]);
         let put = || {
-            let put = Put { value: value.clone(), ..Default::default() };
+            let put = Put {
+                value: value.clone(),
+                ..Default::default()
+            };
             Box::pin(proposer.propose(Command::Put(put), None))
         };
-        let mut waiting: Vec<_> = (0..4 + 4 * QUEUED_BYTES_MAX / WAITING_BYTES_MAX).map(|_| put()).collect();
+        let mut waiting: Vec<_> = (0..4 + 4 * QUEUED_BYTES_MAX / WAITING_BYTES_MAX)
+            .map(|_| put())
+            .collect();
         for one in &mut waiting {
             assert!(futures::poll!(one).is_pending());
         }
-        assert_eq!(futures::poll!(put()), Poll::Ready(Err(ProposeError::TooMany)));
+        assert_eq!(
+            futures::poll!(put()),
+            Poll::Ready(Err(ProposeError::TooMany))
+        );
         waiting.pop();
-        assert!(futures::poll!(put()).is_pending(), "a caller that gives up frees its place in the queue");
+        assert!(
+            futures::poll!(put()).is_pending(),
+            "a caller that gives up frees its place in the queue"
+        );
     }
 
-    /// A read that stops waiting for an entry sends its own request. The channels that such reads leave behind would
-    /// pile up while a write waits for an unreachable journal.
+    /// A read that stops waiting for an entry sends its own request. The channels that such reads
+    /// leave behind would pile up while a write waits for an unreachable journal.
     #[tokio::test]
     async fn abandoned_reads_are_dropped_before_an_entry_is_sent() {
         let (proposer, proposals) = alone();
@@ -711,17 +921,22 @@ mod tests {
         assert_eq!(proposals.shared.inbox.lock().readers.len(), 1);
     }
 
-    /// Sent commands stay in memory until they are applied, even after their callers give up. So the task stops sending
-    /// commands once the sent ones reach `WAITING_BYTES_MAX`.
+    /// Sent commands stay in memory until they are applied, even after their callers give up. So
+    /// the task stops sending commands once the sent ones reach `WAITING_BYTES_MAX`.
     #[tokio::test(start_paused = true)]
     async fn while_apply_stalls_only_status_reports_are_sent() {
         let (proposer, mut proposals) = started();
         let value = bytes::Bytes::from(vec![7; WAITING_BYTES_MAX / 4]);
         for _ in 0..5 {
-            proposer.submit(Command::Put(Put { value: value.clone(), ..Default::default() }));
+            proposer.submit(Command::Put(Put {
+                value: value.clone(),
+                ..Default::default()
+            }));
         }
         let next = |proposals: &mut Proposals| {
-            let entry = proposals.next_entry().map(|(_, entry)| command::decode(entry.payload).unwrap());
+            let entry = proposals
+                .next_entry()
+                .map(|(_, entry)| command::decode(entry.payload).unwrap());
             entry.map(|body| body.commands.len())
         };
         for _ in 0..4 {
@@ -730,7 +945,11 @@ mod tests {
         assert_eq!(next(&mut proposals), None);
         drop(proposer.report());
         assert_eq!(next(&mut proposals), Some(0));
-        proposer.on_applied(vec![AppliedEntry::Applied { producer: Position(1), seq: 1, replies: Vec::new() }]);
+        proposer.on_applied(vec![AppliedEntry::Applied {
+            producer: Position(1),
+            seq: 1,
+            replies: Vec::new(),
+        }]);
         assert_eq!(next(&mut proposals), Some(1));
     }
 
@@ -738,7 +957,10 @@ mod tests {
     async fn commands_are_refused_once_apply_has_stopped() {
         let (proposer, mut proposals) = started();
         proposer.refuse();
-        assert_eq!(proposer.propose(Command::Put(Put::default()), None).await, Err(ProposeError::Stopped));
+        assert_eq!(
+            proposer.propose(Command::Put(Put::default()), None).await,
+            Err(ProposeError::Stopped)
+        );
         proposer.submit(Command::Put(Put::default()));
         let (_, entry) = proposals.next_entry().unwrap();
         assert!(command::decode(entry.payload).unwrap().commands.is_empty());

@@ -1,11 +1,12 @@
 //! Fair queuing of writes: limits the work that one user has between proposal and apply.
 //!
-//! Commands are sent and applied in order, so a command waits for all that were proposed before it. Each user without
-//! the role `root` may have only [`USER_BYTES_MAX`] of commands in that queue. The user's further commands wait here,
-//! where they delay no other user.
+//! Commands are sent and applied in order, so a command waits for all that were proposed before it.
+//! Each user without the role `root` may have only [`USER_BYTES_MAX`] of commands in that queue.
+//! The user's further commands wait here, where they delay no other user.
 //!
-//! With partitions, a user has that limit in each partition. Otherwise the events of an API server, which keep their
-//! permits while they wait for their partition, would hold up its node leases here.
+//! With partitions, a user has that limit in each partition. Otherwise the events of an API server,
+//! which keep their permits while they wait for their partition, would hold up its node leases
+//! here.
 
 use std::borrow::Cow;
 
@@ -17,15 +18,17 @@ use super::shares::Share;
 use super::{ProposeError, QUEUED_BYTES_MAX};
 use crate::process::per_client::PerClient;
 
-/// Bytes of one user's commands that may be proposed and not yet applied. Enough for two requests of the largest
-/// default size, or thousands of small ones, so that the limit does not slow down a user that is alone.
+/// Bytes of one user's commands that may be proposed and not yet applied. Enough for two requests
+/// of the largest default size, or thousands of small ones, so that the limit does not slow down a
+/// user that is alone.
 const USER_BYTES_MAX: usize = 4 << 20;
-/// A command whose work depends on the stored data counts as at least this many bytes. The work is not estimated from
-/// the index, because the commands ahead of it may add keys or enlarge values. Apply limits the work of each such
-/// command instead.
+/// A command whose work depends on the stored data counts as at least this many bytes. The work is
+/// not estimated from the index, because the commands ahead of it may add keys or enlarge values.
+/// Apply limits the work of each such command instead.
 const VARIABLE_COST_BYTES: usize = USER_BYTES_MAX / 4;
-/// A grant counts as this many bytes, because a user's share of the leases is checked without the grants in flight. So
-/// the user exceeds that share by at most about a thousand leases for each adapter.
+/// A grant counts as this many bytes, because a user's share of the leases is checked without the
+/// grants in flight. So the user exceeds that share by at most about a thousand leases for each
+/// adapter.
 const GRANT_BYTES: usize = USER_BYTES_MAX / 1024;
 
 pub struct Users {
@@ -47,8 +50,9 @@ impl Users {
         }
     }
 
-    /// Waits until the user may propose a command of `bytes`. The permit must stay with the command until it is applied
-    /// or dropped. If the caller held it, a client could free it early by canceling its call.
+    /// Waits until the user may propose a command of `bytes`. The permit must stay with the command
+    /// until it is applied or dropped. If the caller held it, a client could free it early by
+    /// canceling its call.
     pub async fn admit(
         &self,
         user: &str,
@@ -68,7 +72,8 @@ impl Users {
             _ if has_variable_cost => bytes.max(VARIABLE_COST_BYTES as u32),
             _ => bytes,
         };
-        // Commands of variable cost have one limit for all partitions, because a share counts only their bytes.
+        // Commands of variable cost have one limit for all partitions, because a share counts only
+        // their bytes.
         let client = match share {
             Some(share) if !has_variable_cost => Cow::Owned(format!("{}\0{user}", share.name)),
             _ => Cow::Borrowed(user),
@@ -77,9 +82,19 @@ impl Users {
         if let Ok(permit) = proposed.clone().try_acquire_many_owned(weight) {
             return Ok(permit);
         }
-        let queued = if share.is_some() { &self.queued_in_partition } else { &self.queued };
-        let _place = queued.of(&client).try_acquire_many_owned(bytes).map_err(|_| ProposeError::TooMany)?;
+        let queued = if share.is_some() {
+            &self.queued_in_partition
+        } else {
+            &self.queued
+        };
+        let _place = queued
+            .of(&client)
+            .try_acquire_many_owned(bytes)
+            .map_err(|_| ProposeError::TooMany)?;
         let permit = timeout_at(deadline, proposed.acquire_many_owned(weight)).await;
-        permit.ok().and_then(Result::ok).ok_or(ProposeError::TooMany)
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(ProposeError::TooMany)
     }
 }

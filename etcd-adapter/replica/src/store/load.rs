@@ -1,8 +1,9 @@
 //! Reads all rows of a store at a start, on several threads.
 //!
-//! Most of a start's work is to decompress and hash values. Reader threads do that, each for its own pieces (ranges of
-//! revisions). The calling thread takes their results piece by piece, so it sees the versions in the order of their
-//! places, exactly as if it had read them itself. The caller still checks the rebuilt state against its hash.
+//! Most of a start's work is to decompress and hash values. Reader threads do that, each for its
+//! own pieces (ranges of revisions). The calling thread takes their results piece by piece, so it
+//! sees the versions in the order of their places, exactly as if it had read them itself. The
+//! caller still checks the rebuilt state against its hash.
 
 use std::ops::Range;
 use std::sync::mpsc;
@@ -14,8 +15,9 @@ use etcd_state::mvcc::{At, Key, Revision, Version};
 /// Limits on the rows that are read at once.
 const BATCH_ROWS: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
-/// Batches by which a reader may be ahead of the caller. That is about one piece, so that a reader can work while the
-/// caller takes the piece of another. A batch holds no values, so all of them usually take less than 40 MB.
+/// Batches by which a reader may be ahead of the caller. That is about one piece, so that a reader
+/// can work while the caller takes the piece of another. A batch holds no values, so all of them
+/// usually take less than 40 MB.
 const BATCHES_AHEAD: usize = 256;
 
 /// Consecutive versions of one piece. An empty batch ends the piece.
@@ -35,19 +37,35 @@ pub(super) fn each_version(
     threads: usize,
     mut take: impl FnMut(&Key, Version) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let mut take_all = |batch: Vec<(Key, Version)>| batch.iter().try_for_each(|(key, version)| take(key, *version));
+    let mut take_all = |batch: Vec<(Key, Version)>| {
+        batch
+            .iter()
+            .try_for_each(|(key, version)| take(key, *version))
+    };
     if threads <= 1 {
-        return pieces.iter().flat_map(|piece| batches(engine, piece)).try_for_each(|batch| take_all(batch?));
+        return pieces
+            .iter()
+            .flat_map(|piece| batches(engine, piece))
+            .try_for_each(|batch| take_all(batch?));
     }
-    let failed = |error: &dyn std::fmt::Display| StoreError::Engine(format!("a reader thread failed: {error}"));
+    let failed = |error: &dyn std::fmt::Display| {
+        StoreError::Engine(format!("a reader thread failed: {error}"))
+    };
     thread::scope(|scope| {
-        // After an error, these receivers are dropped before the scope waits for the threads, which ends the threads.
+        // After an error, these receivers are dropped before the scope waits for the threads, which
+        // ends the threads.
         let mut readers = Vec::new();
         for first in 0..threads {
             let (sender, reader) = mpsc::sync_channel(BATCHES_AHEAD);
             let own = pieces.iter().skip(first).step_by(threads);
-            let read = move || own.flat_map(|piece| batches(engine, piece)).all(|batch| sender.send(batch).is_ok());
-            thread::Builder::new().name("load".into()).spawn_scoped(scope, read).map_err(|error| failed(&error))?;
+            let read = move || {
+                own.flat_map(|piece| batches(engine, piece))
+                    .all(|batch| sender.send(batch).is_ok())
+            };
+            thread::Builder::new()
+                .name("load".into())
+                .spawn_scoped(scope, read)
+                .map_err(|error| failed(&error))?;
             readers.push(reader);
         }
         for reader in readers.iter().cycle().take(pieces.len()) {
@@ -70,8 +88,13 @@ fn batches(engine: &dyn Engine, piece: &Range<Revision>) -> impl Iterator<Item =
     std::iter::from_fn(move || {
         let rows = engine.scan(from.take()?, end, BATCH_ROWS, BATCH_BYTES);
         Some(rows.map(|rows| {
-            from = rows.last().map(|last| At { main: last.at.main, sub: last.at.sub + 1 });
-            rows.iter().map(|row| (row.key.clone(), Version::of(row))).collect()
+            from = rows.last().map(|last| At {
+                main: last.at.main,
+                sub: last.at.sub + 1,
+            });
+            rows.iter()
+                .map(|row| (row.key.clone(), Version::of(row)))
+                .collect()
         }))
     })
 }
@@ -90,7 +113,14 @@ mod tests {
         let row = |at: At| {
             let key = at.to_string().as_bytes().into();
             let value = at.to_string().into();
-            Row { at, key, value, create: at.main, version: 1, lease: 0 }
+            Row {
+                at,
+                key,
+                value,
+                create: at.main,
+                version: 1,
+                lease: 0,
+            }
         };
         let engine = Memory::new();
         let rows = places.map(row).collect::<Vec<_>>();
@@ -101,7 +131,10 @@ mod tests {
     #[test]
     fn any_number_of_threads_reads_the_same_versions_in_order() {
         let (engine, rows) = filled();
-        let expected = rows.iter().filter(|row| row.at.main <= 9).map(|row| (row.key.clone(), Version::of(row)));
+        let expected = rows
+            .iter()
+            .filter(|row| row.at.main <= 9)
+            .map(|row| (row.key.clone(), Version::of(row)));
         let expected: Vec<_> = expected.collect();
         for pieces in [pieces(&engine, 9), vec![0..2, 2..3, 3..5, 5..7, 7..10]] {
             for threads in [1, 2, 3, 8] {
@@ -118,8 +151,15 @@ mod tests {
 
     #[test]
     fn an_error_ends_readers_that_are_far_ahead() {
-        let pieces: Vec<_> = (0..10 * BATCHES_AHEAD as Revision).map(|from| from..from + 1).collect();
-        let read = each_version(&filled().0, &pieces, 2, |_, version| Err(StoreError::Missing(version.at)));
-        assert!(matches!(read, Err(StoreError::Missing(At { main: 1, sub: 0 }))), "{read:?}");
+        let pieces: Vec<_> = (0..10 * BATCHES_AHEAD as Revision)
+            .map(|from| from..from + 1)
+            .collect();
+        let read = each_version(&filled().0, &pieces, 2, |_, version| {
+            Err(StoreError::Missing(version.at))
+        });
+        assert!(
+            matches!(read, Err(StoreError::Missing(At { main: 1, sub: 0 }))),
+            "{read:?}"
+        );
     }
 }

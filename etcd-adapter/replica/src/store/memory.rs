@@ -1,5 +1,5 @@
-//! The in-memory engine: two ordered maps. It is made for simulation, so it starts no thread, and it can undo the
-//! writes that a crash would lose.
+//! The in-memory engine: two ordered maps. It is made for simulation, so it starts no thread, and
+//! it can undo the writes that a crash would lose.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use super::engine::{Engine, EngineSnapshot, Record, StoreError};
 use super::sweep::Sweeps;
 use etcd_state::mvcc::{At, Revision, Row, RowRef};
 
-/// A sweep drops obsolete rows one piece at a time. A piece has at most this many rows, because all reads and writes
-/// wait while it is swept. A single revision with more rows is still one piece.
+/// A sweep drops obsolete rows one piece at a time. A piece has at most this many rows, because all
+/// reads and writes wait while it is swept. A single revision with more rows is still one piece.
 const PIECE_ROWS: usize = 1 << 16;
 
 /// A store's content in memory.
@@ -59,8 +59,15 @@ impl Memory {
         let content = self.content.read();
         let log = content.log.clone();
         let meta = content.meta.clone();
-        let content = Content { log, meta, undo: content.undo.clone(), unflushed_bytes: content.unflushed_bytes };
-        Memory { content: RwLock::new(content) }
+        let content = Content {
+            log,
+            meta,
+            undo: content.undo.clone(),
+            unflushed_bytes: content.unflushed_bytes,
+        };
+        Memory {
+            content: RwLock::new(content),
+        }
     }
 
     /// Simulates a fault: removes a row, even if the index still refers to it.
@@ -93,7 +100,9 @@ impl Engine for Memory {
         }
         for (key, value) in records {
             let before = match value {
-                Some(value) => content.meta.insert(key.clone(), Bytes::copy_from_slice(value)),
+                Some(value) => content
+                    .meta
+                    .insert(key.clone(), Bytes::copy_from_slice(value)),
                 None => content.meta.remove(key),
             };
             content.undo.push(Undo::Record(key.clone(), before));
@@ -101,16 +110,42 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        places: &[At],
+        visitor: &mut dyn FnMut(usize, RowRef<'_>),
+    ) -> Result<(), StoreError> {
         let content = self.content.read();
         for (i, at) in places.iter().enumerate() {
-            let Row { key, value, create, version, lease, .. } = content.log.get(at).ok_or(StoreError::Missing(*at))?;
-            visitor(i, RowRef { key, value, create: *create, version: *version, lease: *lease });
+            let Row {
+                key,
+                value,
+                create,
+                version,
+                lease,
+                ..
+            } = content.log.get(at).ok_or(StoreError::Missing(*at))?;
+            visitor(
+                i,
+                RowRef {
+                    key,
+                    value,
+                    create: *create,
+                    version: *version,
+                    lease: *lease,
+                },
+            );
         }
         Ok(())
     }
 
-    fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
+    fn scan(
+        &self,
+        from: At,
+        to: At,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Row>, StoreError> {
         let content = self.content.read();
         let mut rows = Vec::new();
         let mut bytes = 0;
@@ -127,18 +162,27 @@ impl Engine for Memory {
     }
 
     fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
-        Ok(self.content.read().meta.iter().map(|(key, value)| (key.clone(), value.clone())).collect())
+        Ok(self
+            .content
+            .read()
+            .meta
+            .iter()
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect())
     }
 
     fn hold(self: Arc<Self>) -> Result<Box<dyn EngineSnapshot>, StoreError> {
         let rows = self.content.read().log.clone().into_values();
-        Ok(Box::new(MemorySnapshot { records: self.records()?, rows }))
+        Ok(Box::new(MemorySnapshot {
+            records: self.records()?,
+            rows,
+        }))
     }
 
     fn flushed_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let content = self.content.read();
-        // The oldest `Undo` of a key holds the value from before its first unflushed write, which is the flushed value.
-        // If the key has no `Undo`, its present value is flushed.
+        // The oldest `Undo` of a key holds the value from before its first unflushed write, which
+        // is the flushed value. If the key has no `Undo`, its present value is flushed.
         let undone = content.undo.iter().find_map(|undo| match undo {
             Undo::Record(other, before) if other == key => Some(before.clone()),
             _ => None,
@@ -161,15 +205,20 @@ impl Engine for Memory {
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {
         let content = self.content.read();
-        let next = content.log.range(At::start_of(from)..At::start_of(end)).nth(PIECE_ROWS);
+        let next = content
+            .log
+            .range(At::start_of(from)..At::start_of(end))
+            .nth(PIECE_ROWS);
         next.map_or(end, |(at, _)| at.main.max(from + 1))
     }
 
     fn compact(&self, from: At, to: At, sweeps: &Sweeps) -> Result<bool, StoreError> {
         let mut content = self.content.write();
         let rows = content.log.range(from..to);
-        let dropped: Vec<At> =
-            rows.filter(|(at, row)| sweeps.drops(**at, row.is_tombstone())).map(|(at, _)| *at).collect();
+        let dropped: Vec<At> = rows
+            .filter(|(at, row)| sweeps.drops(**at, row.is_tombstone()))
+            .map(|(at, _)| *at)
+            .collect();
         for at in dropped {
             content.log.remove(&at);
         }

@@ -1,21 +1,25 @@
-//! The adapter's store (MVCC storage) has two tables. `log` holds the versions of all keys by their place (revision and
-//! sub-revision). `meta` holds the records of the state: leases, members and everything else that has no revisions.
+//! The adapter's store (MVCC storage) has two tables. `log` holds the versions of all keys by their
+//! place (revision and sub-revision). `meta` holds the records of the state: leases, members and
+//! everything else that has no revisions.
 //!
-//! A batch holds the rows and records that some entries changed. It takes effect when its records are written. They are
-//! written atomically, and never before the rows. The journal serves as the write-ahead log: when the process dies, the
-//! writes that were not flushed are lost, and the entries are replayed from the journal. The lost writes are always the
-//! most recent ones, and `log` and `meta` are cut at the same point. If a batch's rows survive without its records, the
-//! rows lie above the revision in `meta`, so loading ignores them, and the replay writes them again.
+//! A batch holds the rows and records that some entries changed. It takes effect when its records
+//! are written. They are written atomically, and never before the rows. The journal serves as the
+//! write-ahead log: when the process dies, the writes that were not flushed are lost, and the
+//! entries are replayed from the journal. The lost writes are always the most recent ones, and
+//! `log` and `meta` are cut at the same point. If a batch's rows survive without its records, the
+//! rows lie above the revision in `meta`, so loading ignores them, and the replay writes them
+//! again.
 //!
-//! The index, which is in memory, lists the places of each key's versions. Values are read by place, so the store must
-//! hold every version that the index knows. At a restart, the index is rebuilt from `log`.
+//! The index, which is in memory, lists the places of each key's versions. Values are read by
+//! place, so the store must hold every version that the index knows. At a restart, the index is
+//! rebuilt from `log`.
 //!
-//! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept until a full sweep
-//! (a compaction of `log` from its start) has dropped the older versions of its key, because a rebuilt index would
-//! otherwise contain the deleted key again ([`Store::sweep`]).
+//! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept
+//! until a full sweep (a compaction of `log` from its start) has dropped the older versions of its
+//! key, because a rebuilt index would otherwise contain the deleted key again ([`Store::sweep`]).
 //!
-//! This module is the only place that calls RocksDB. A store error ends the process, and never becomes the result of a
-//! command.
+//! This module is the only place that calls RocksDB. A store error ends the process, and never
+//! becomes the result of a command.
 
 mod engine;
 mod exit;
@@ -45,7 +49,8 @@ use etcd_state::mvcc::{At, MetaKey, Restore, Revision, Row, RowRef, State, Value
 use regions::Regions;
 use sweep::Sweeps;
 
-/// Which journal a store was filled from, and up to which entry. Both are checked when the store is reopened.
+/// Which journal a store was filled from, and up to which entry. Both are checked when the store is
+/// reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// The hash that identifies the journal: [`crate::boot::journal_key`].
@@ -54,8 +59,9 @@ pub struct Origin {
     pub entry: Position,
     /// The checksum of that entry's payload.
     pub checksum: u32,
-    /// Set if the store was filled by a disputed replay: one whose state differs from the state that most adapters
-    /// reported for the same entries. Holds the positions between which the difference began.
+    /// Set if the store was filled by a disputed replay: one whose state differs from the state
+    /// that most adapters reported for the same entries. Holds the positions between which the
+    /// difference began.
     pub dispute: Option<Dispute>,
 }
 
@@ -70,7 +76,8 @@ pub struct Flushed {
 /// Maximum number of rows in one write. Limited because readers may have to wait for a write.
 const PART_ROWS: usize = 10_000;
 
-/// Key of the record in `meta` that holds the [`Origin`]. All other records belong to the replicated [`State`].
+/// Key of the record in `meta` that holds the [`Origin`]. All other records belong to the
+/// replicated [`State`].
 const ORIGIN: &[u8] = b"j";
 
 /// The store of one adapter, on either engine. Clones share it.
@@ -105,15 +112,22 @@ pub struct Part<'a> {
 }
 
 impl Batch {
-    /// A batch that has no rows and only writes these records. Their content is taken from the state in
-    /// [`Batch::seal`].
+    /// A batch that has no rows and only writes these records. Their content is taken from the
+    /// state in [`Batch::seal`].
     pub fn of_records(records: BTreeSet<MetaKey>) -> Batch {
-        Batch { dirty: records, ..Batch::default() }
+        Batch {
+            dirty: records,
+            ..Batch::default()
+        }
     }
 
-    /// Adds the changes of one entry, and the records that it changed. Entries must be added in their order.
+    /// Adds the changes of one entry, and the records that it changed. Entries must be added in
+    /// their order.
     pub fn add(&mut self, changes: Vec<Row>, dirty: &BTreeSet<MetaKey>) {
-        self.bytes += changes.iter().map(|row| row.key.len() + row.value.len()).sum::<usize>();
+        self.bytes += changes
+            .iter()
+            .map(|row| row.key.len() + row.value.len())
+            .sum::<usize>();
         if self.rows.is_empty() {
             self.rows = changes;
         } else {
@@ -134,9 +148,14 @@ impl Batch {
     /// Encodes the batch. `state` must be the state right after the batch's last entry.
     pub fn seal(self, state: &State, origin: Origin) -> EncodedBatch {
         let keys = self.dirty.into_iter().chain([MetaKey::Scalars]);
-        let mut records: Vec<_> = keys.map(|key| (key.to_bytes(), state.record(key))).collect();
+        let mut records: Vec<_> = keys
+            .map(|key| (key.to_bytes(), state.record(key)))
+            .collect();
         records.push((ORIGIN.to_vec(), Some(origin_record(origin))));
-        EncodedBatch { rows: self.rows, records }
+        EncodedBatch {
+            rows: self.rows,
+            records,
+        }
     }
 }
 
@@ -145,8 +164,13 @@ impl EncodedBatch {
     pub fn parts(&self) -> impl Iterator<Item = Part<'_>> {
         let first = self.rows.len().saturating_sub(1) / PART_ROWS * PART_ROWS;
         let (first, last) = self.rows.split_at(first);
-        let first = first.chunks(PART_ROWS).map(|rows| Part { rows, records: &[] });
-        first.chain([Part { rows: last, records: &self.records }])
+        let first = first
+            .chunks(PART_ROWS)
+            .map(|rows| Part { rows, records: &[] });
+        first.chain([Part {
+            rows: last,
+            records: &self.records,
+        }])
     }
 
     pub fn into_rows(self) -> Vec<Row> {
@@ -157,22 +181,31 @@ impl EncodedBatch {
 impl Store {
     /// A store in memory: for simulation, tests and ephemeral adapters.
     pub fn memory(engine: Arc<Memory>) -> Store {
-        Store { sweeps: Arc::new(Sweeps::default()), engine }
+        Store {
+            sweeps: Arc::new(Sweeps::default()),
+            engine,
+        }
     }
 
     /// A store in a directory, which should be on tmpfs.
     pub fn rocks(dir: &std::path::Path, options: &RocksOptions) -> Result<Store, StoreError> {
         let sweeps = Arc::new(Sweeps::default());
-        Ok(Store { engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?), sweeps })
+        Ok(Store {
+            engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?),
+            sweeps,
+        })
     }
 
     /// A store in a directory that no adapter uses. Nothing there is changed.
     pub fn rocks_read_only(dir: &std::path::Path) -> Result<Store, StoreError> {
-        Ok(Store { engine: Arc::new(Rocks::open_read_only(dir)?), sweeps: Arc::new(Sweeps::default()) })
+        Ok(Store {
+            engine: Arc::new(Rocks::open_read_only(dir)?),
+            sweeps: Arc::new(Sweeps::default()),
+        })
     }
 
-    /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None` if the store is
-    /// empty.
+    /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None`
+    /// if the store is empty.
     pub fn load(&self) -> Result<Option<(Origin, State)>, StoreError> {
         let records = self.engine.records()?;
         if records.is_empty() {
@@ -183,20 +216,29 @@ impl Store {
         for (key, value) in records {
             restore.record(key, value)?;
         }
-        // Skip the rows above the revision that the records name. They belong to a batch whose records were lost, so
-        // that batch never took effect.
+        // Skip the rows above the revision that the records name. They belong to a batch whose
+        // records were lost, so that batch never took effect.
         let pieces = load::pieces(&*self.engine, restore.revision());
         let mut regions = Regions::default();
-        load::each_version(&*self.engine, &pieces, self.read_threads(), |key, version| {
-            regions.count_row(version.at.main, row_bytes(key.len(), version.size as usize), version.is_tombstone());
-            Ok(restore.version(key, version)?)
-        })?;
+        load::each_version(
+            &*self.engine,
+            &pieces,
+            self.read_threads(),
+            |key, version| {
+                regions.count_row(
+                    version.at.main,
+                    row_bytes(key.len(), version.size as usize),
+                    version.is_tombstone(),
+                );
+                Ok(restore.version(key, version)?)
+            },
+        )?;
         self.sweeps.loaded(regions);
         Ok(Some((origin, restore.finish()?)))
     }
 
-    /// Lets the engine drop what `index` no longer knows. Before this call the engine drops nothing, because only the
-    /// fully rebuilt index can tell which rows are still needed.
+    /// Lets the engine drop what `index` no longer knows. Before this call the engine drops
+    /// nothing, because only the fully rebuilt index can tell which rows are still needed.
     pub fn attach(&self, index: Arc<dyn KnownRows>) {
         self.sweeps.attach(index);
         self.engine.attached();
@@ -207,18 +249,22 @@ impl Store {
         sealed.parts().try_for_each(|part| self.write_part(part))
     }
 
-    /// Writes a part of a batch atomically. Do not hold the state's lock meanwhile, because a write may have to wait
-    /// for a compaction.
+    /// Writes a part of a batch atomically. Do not hold the state's lock meanwhile, because a write
+    /// may have to wait for a compaction.
     pub fn write_part(&self, part: Part<'_>) -> Result<(), StoreError> {
         self.sweeps.written(part.rows);
         self.engine.write(part.rows, part.records)
     }
 
-    /// Writes rows in bulk. They must be sorted by place, and come after all stored rows. Only for a store that is not
-    /// in use yet.
+    /// Writes rows in bulk. They must be sorted by place, and come after all stored rows. Only for
+    /// a store that is not in use yet.
     pub fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         self.sweeps.written(&rows);
-        if rows.is_empty() { Ok(()) } else { self.engine.append(rows) }
+        if rows.is_empty() {
+            Ok(())
+        } else {
+            self.engine.append(rows)
+        }
     }
 
     /// The rows at these places, in this order. All of them must be there.
@@ -228,26 +274,37 @@ impl Store {
         Ok(rows.into_iter().flatten().collect())
     }
 
-    /// Calls `visitor(i, row)` with the row at `places[i]`, for each `i`, in any order and without copying. All of the
-    /// rows must be there.
-    pub fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    /// Calls `visitor(i, row)` with the row at `places[i]`, for each `i`, in any order and without
+    /// copying. All of the rows must be there.
+    pub fn visit(
+        &self,
+        places: &[At],
+        visitor: &mut dyn FnMut(usize, RowRef<'_>),
+    ) -> Result<(), StoreError> {
         self.engine.visit(places, visitor)
     }
 
-    /// The first rows of `[from, to)`, in order. Stops at `rows_max` rows or about `bytes_max` bytes, but returns at
-    /// least one row if there is any. At or above the compact revision no row is missing; below it, the result lacks
-    /// the rows that were dropped already.
-    pub fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
+    /// The first rows of `[from, to)`, in order. Stops at `rows_max` rows or about `bytes_max`
+    /// bytes, but returns at least one row if there is any. At or above the compact revision no row
+    /// is missing; below it, the result lacks the rows that were dropped already.
+    pub fn scan(
+        &self,
+        from: At,
+        to: At,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Row>, StoreError> {
         self.engine.scan(from, to, rows_max, bytes_max)
     }
 
-    /// How many threads may share one long read. It is 1 for a store in memory, so the simulation stays deterministic.
+    /// How many threads may share one long read. It is 1 for a store in memory, so the simulation
+    /// stays deterministic.
     pub fn read_threads(&self) -> usize {
         self.engine.read_threads()
     }
 
-    /// A snapshot of the present content, which later writes and compactions do not change. It lasts until the
-    /// returned value is dropped. Nothing may be written during this call.
+    /// A snapshot of the present content, which later writes and compactions do not change. It
+    /// lasts until the returned value is dropped. Nothing may be written during this call.
     pub fn hold(&self) -> Result<Box<dyn EngineSnapshot>, StoreError> {
         self.engine.clone().hold()
     }
@@ -257,18 +314,26 @@ impl Store {
         self.engine.flush()
     }
 
-    /// The position and compact revision that the store would have if the process died now. `None` if the store would
-    /// be empty.
+    /// The position and compact revision that the store would have if the process died now. `None`
+    /// if the store would be empty.
     pub fn flushed(&self) -> Result<Option<Flushed>, StoreError> {
-        let Some(record) = self.engine.flushed_record(&MetaKey::Scalars.to_bytes())? else { return Ok(None) };
+        let Some(record) = self.engine.flushed_record(&MetaKey::Scalars.to_bytes())? else {
+            return Ok(None);
+        };
         let (applied, compact_revision) = etcd_state::mvcc::read_scalars(record)?;
-        Ok(Some(Flushed { applied, compact_revision }))
+        Ok(Some(Flushed {
+            applied,
+            compact_revision,
+        }))
     }
 
     /// The [`Origin`] that would be found if the process died now.
     pub fn origin(&self) -> Result<Option<Origin>, StoreError> {
         let record = self.engine.flushed_record(ORIGIN)?;
-        record.map(read_origin).transpose().map_err(StoreError::Record)
+        record
+            .map(read_origin)
+            .transpose()
+            .map_err(StoreError::Record)
     }
 
     /// Approximate number of bytes that are written and not flushed yet.
@@ -281,19 +346,24 @@ impl Store {
         self.engine.compact(from, to, &self.sweeps).map(drop)
     }
 
-    /// Allows the engine to drop the rows up to `floor` that the index has forgotten (no longer knows) by now. The
-    /// engine drops them whenever it compacts. The permission lasts until the next sweep begins or ends.
+    /// Allows the engine to drop the rows up to `floor` that the index has forgotten (no longer
+    /// knows) by now. The engine drops them whenever it compacts. The permission lasts until the
+    /// next sweep begins or ends.
     pub fn forgot(&self, floor: Revision) {
         self.sweeps.forgot(std::iter::once(0..floor + 1).collect());
     }
 
-    /// Does one step of a sweep, which compacts parts of `log` up to `floor`, piece by piece, to drop the forgotten
-    /// rows. Begins a sweep if none is running. Returns whether there is more to do. When a sweep begins, the index
-    /// must already have forgotten all obsolete versions up to `floor`. Another floor or depth that is passed during a
-    /// sweep takes effect only in the next sweep. If a piece cannot be compacted, the sweep stops there, and a later
-    /// call tries that piece again.
+    /// Does one step of a sweep, which compacts parts of `log` up to `floor`, piece by piece, to
+    /// drop the forgotten rows. Begins a sweep if none is running. Returns whether there is more to
+    /// do. When a sweep begins, the index must already have forgotten all obsolete versions up to
+    /// `floor`. Another floor or depth that is passed during a sweep takes effect only in the next
+    /// sweep. If a piece cannot be compacted, the sweep stops there, and a later call tries that
+    /// piece again.
     pub fn sweep(&self, floor: Revision, depth: Depth) -> Result<bool, StoreError> {
-        let Some(piece) = self.sweeps.next(floor, depth, |from, end| self.engine.piece_end(from, end)) else {
+        let Some(piece) = self
+            .sweeps
+            .next(floor, depth, |from, end| self.engine.piece_end(from, end))
+        else {
             return Ok(false);
         };
         if !self.engine.compact(piece.from, piece.to, &self.sweeps)? {
@@ -304,18 +374,20 @@ impl Store {
         Ok(self.sweeps.is_due(floor, depth))
     }
 
-    /// The floor of the last sweep that has ended. That sweep may have left some garbage: see [`Depth`].
+    /// The floor of the last sweep that has ended. That sweep may have left some garbage: see
+    /// [`Depth`].
     pub fn swept(&self) -> Revision {
         self.sweeps.swept()
     }
 
-    /// The floor of the last sweep that skipped nothing. Up to this revision, that sweep has dropped all values that
-    /// the index had forgotten before the sweep began.
+    /// The floor of the last sweep that skipped nothing. Up to this revision, that sweep has
+    /// dropped all values that the index had forgotten before the sweep began.
     pub fn fully_swept(&self) -> Revision {
         self.sweeps.fully_swept()
     }
 
-    /// Asks for a full sweep, as soon as the index has forgotten the versions up to this compact revision.
+    /// Asks for a full sweep, as soon as the index has forgotten the versions up to this compact
+    /// revision.
     pub fn request_full_sweep(&self, revision: Revision) {
         self.sweeps.request_full(revision);
     }
@@ -330,14 +402,15 @@ impl Store {
         self.sweeps.is_full_requested(floor)
     }
 
-    /// Number of rows that sweeps and the engine's own compactions have read, to copy or to drop them.
+    /// Number of rows that sweeps and the engine's own compactions have read, to copy or to drop
+    /// them.
     pub fn examined_rows(&self) -> u64 {
         self.sweeps.examined()
     }
 }
 
-/// The written rows together with those of a batch that is not written yet. Apply reads these values to compute the
-/// outcome of a command.
+/// The written rows together with those of a batch that is not written yet. Apply reads these
+/// values to compute the outcome of a command.
 pub struct Staged<'a> {
     pub store: &'a Store,
     pub batch: &'a Batch,
@@ -345,18 +418,29 @@ pub struct Staged<'a> {
 
 impl Staged<'_> {
     fn staged(&self, at: At) -> Option<&Bytes> {
-        let i = self.batch.rows.binary_search_by_key(&at, |row| row.at).ok()?;
+        let i = self
+            .batch
+            .rows
+            .binary_search_by_key(&at, |row| row.at)
+            .ok()?;
         Some(&self.batch.rows[i].value)
     }
 }
 
 impl Values for Staged<'_> {
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
-        let value = |at: &At| self.staged(*at).map_or_else(|| one(self.store, *at), |value| Ok(value.clone()));
+        let value = |at: &At| {
+            self.staged(*at)
+                .map_or_else(|| one(self.store, *at), |value| Ok(value.clone()))
+        };
         places.iter().map(value).collect()
     }
 
-    fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+    fn for_each_value(
+        &self,
+        places: &[At],
+        visitor: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), ValueLost> {
         let mut written = Vec::new();
         for at in places {
             match self.staged(*at) {
@@ -370,37 +454,59 @@ impl Values for Staged<'_> {
 
 fn one(store: &Store, at: At) -> Result<Bytes, ValueLost> {
     let mut values = store.values(&[at])?;
-    values.pop().ok_or_else(|| ValueLost { at, why: "the store answered with nothing".to_owned() })
+    values.pop().ok_or_else(|| ValueLost {
+        at,
+        why: "the store answered with nothing".to_owned(),
+    })
 }
 
 impl Values for Store {
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
         let mut values = vec![Bytes::new(); places.len()];
-        self.visit(places, &mut |i, row| values[i] = Bytes::copy_from_slice(row.value)).map_err(lost(places))?;
+        self.visit(places, &mut |i, row| {
+            values[i] = Bytes::copy_from_slice(row.value)
+        })
+        .map_err(lost(places))?;
         Ok(values)
     }
 
-    fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
-        self.visit(places, &mut |_, row| visitor(row.value)).map_err(lost(places))
+    fn for_each_value(
+        &self,
+        places: &[At],
+        visitor: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), ValueLost> {
+        self.visit(places, &mut |_, row| visitor(row.value))
+            .map_err(lost(places))
     }
 }
 
 fn lost(places: &[At]) -> impl FnOnce(StoreError) -> ValueLost {
     let at = places.first().copied().unwrap_or_default();
-    move |error| ValueLost { at, why: error.to_string() }
+    move |error| ValueLost {
+        at,
+        why: error.to_string(),
+    }
 }
 
 /// Separates the store's own record in `meta` from those of the state.
-pub fn read_records(records: Vec<(Vec<u8>, Bytes)>) -> Result<(Origin, Vec<(MetaKey, Bytes)>), StoreError> {
+pub fn read_records(
+    records: Vec<(Vec<u8>, Bytes)>,
+) -> Result<(Origin, Vec<(MetaKey, Bytes)>), StoreError> {
     let mut origin = None;
     let mut of_state = Vec::with_capacity(records.len());
     for (key, value) in records {
         match &key[..] {
             ORIGIN => origin = Some(read_origin(value).map_err(StoreError::Record)?),
-            _ => of_state.push((MetaKey::from_bytes(&key).map_err(StoreError::Record)?, value)),
+            _ => of_state.push((
+                MetaKey::from_bytes(&key).map_err(StoreError::Record)?,
+                value,
+            )),
         }
     }
-    Ok((origin.ok_or(StoreError::Record(Malformed::Short))?, of_state))
+    Ok((
+        origin.ok_or(StoreError::Record(Malformed::Short))?,
+        of_state,
+    ))
 }
 
 /// The [`Origin`] among the records of a store. `None` if it is missing or malformed.
@@ -414,7 +520,11 @@ fn origin_record(origin: Origin) -> Vec<u8> {
     put_uint(&mut out, origin.journal);
     put_uint(&mut out, origin.entry.0);
     put_uint(&mut out, origin.checksum.into());
-    let Dispute { agreed, differs, past } = origin.dispute.unwrap_or_default();
+    let Dispute {
+        agreed,
+        differs,
+        past,
+    } = origin.dispute.unwrap_or_default();
     put_uint(&mut out, agreed.0);
     put_uint(&mut out, differs.0);
     out.push(past.into());

@@ -1,14 +1,16 @@
 //! The production engine: RocksDB, on tmpfs.
 //!
-//! There are two column families: `log` for rows and `meta` for records. `log` is written in the order of its RocksDB
-//! keys (the places), and its rows never change, so the key ranges of its memtables and files hardly overlap. `meta` is
-//! small, and its records are overwritten often. There is no write-ahead log; `atomic_flush` makes both column families
-//! survive a crash together or not at all. Files are read through mmap, because on tmpfs they are in memory already,
-//! and mmap avoids a copy.
+//! There are two column families: `log` for rows and `meta` for records. `log` is written in the
+//! order of its RocksDB keys (the places), and its rows never change, so the key ranges of its
+//! memtables and files hardly overlap. `meta` is small, and its records are overwritten often.
+//! There is no write-ahead log; `atomic_flush` makes both column families survive a crash together
+//! or not at all. Files are read through mmap, because on tmpfs they are in memory already, and
+//! mmap avoids a copy.
 //!
-//! RocksDB's own snapshots are never used. Ordinary reads need none, because rows do not change. [`Engine::hold`]
-//! cannot use one, because the compaction filter drops rows even if a snapshot includes them. It uses iterators
-//! instead, because RocksDB keeps the files that an open iterator reads.
+//! RocksDB's own snapshots are never used. Ordinary reads need none, because rows do not change.
+//! [`Engine::hold`] cannot use one, because the compaction filter drops rows even if a snapshot
+//! includes them. It uses iterators instead, because RocksDB keeps the files that an open iterator
+//! reads.
 
 use std::fs::File;
 use std::path::Path;
@@ -18,9 +20,10 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use bytes::Bytes;
 use rocksdb::compaction_filter::Decision;
 use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions, IteratorMode, LogLevel, Options, Range,
-    ReadOptions, ReadTier, SstFileWriter, WriteBatch, WriteOptions,
+    BlockBasedOptions, BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor,
+    CompactOptions, DB, DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions,
+    IteratorMode, LogLevel, Options, Range, ReadOptions, ReadTier, SstFileWriter, WriteBatch,
+    WriteOptions,
 };
 use rustix::fs::{FlockOperation, fcntl_lock};
 
@@ -41,29 +44,35 @@ pub struct RocksOptions {
 
 impl Default for RocksOptions {
     fn default() -> Self {
-        RocksOptions { memtable_bytes: 64 << 20, background_jobs: 2 }
+        RocksOptions {
+            memtable_bytes: 64 << 20,
+            background_jobs: 2,
+        }
     }
 }
 
 const LOG: &str = "log";
 const META: &str = "meta";
-/// A sweep drops obsolete rows by compacting `log` in pieces of at most this many bytes, or of one revision. This
-/// limits the extra space of a sweep, because a compaction deletes its input files only at its end. It also lets other
-/// work get its turn between two pieces. The size is about that of a file, because a compaction rewrites whole files:
-/// smaller pieces would rewrite the same file several times.
+/// A sweep drops obsolete rows by compacting `log` in pieces of at most this many bytes, or of one
+/// revision. This limits the extra space of a sweep, because a compaction deletes its input files
+/// only at its end. It also lets other work get its turn between two pieces. The size is about that
+/// of a file, because a compaction rewrites whole files: smaller pieces would rewrite the same file
+/// several times.
 const PIECE_BYTES: u64 = 64 << 20;
-/// If the places that one read asks for are on average at most this many revisions apart, they are read with one
-/// iterator, because skipping a few rows costs less than a lookup for each place. A revision may have any number of
-/// rows, though. So once the iterator has skipped `2 * DENSE` rows, it seeks directly to the next wanted place.
+/// If the places that one read asks for are on average at most this many revisions apart, they are
+/// read with one iterator, because skipping a few rows costs less than a lookup for each place. A
+/// revision may have any number of rows, though. So once the iterator has skipped `2 * DENSE` rows,
+/// it seeks directly to the next wanted place.
 const DENSE: usize = 4;
-/// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB uses the same batch size
-/// internally.
+/// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB uses
+/// the same batch size internally.
 const LOOKUPS: usize = 32;
-/// Bytes of a block in the files of a bulk load, before compression. Every lookup decompresses one block. With LZ4, a
-/// block of this size takes about as long as the 4 KiB of the other files take with Zstd.
+/// Bytes of a block in the files of a bulk load, before compression. Every lookup decompresses one
+/// block. With LZ4, a block of this size takes about as long as the 4 KiB of the other files take
+/// with Zstd.
 const APPENDED_BLOCK_BYTES: usize = 16 << 10;
-/// Maximum number of threads that share one long read. More would gain little, because one thread must still take all
-/// their results, and encode them or insert them into the index.
+/// Maximum number of threads that share one long read. More would gain little, because one thread
+/// must still take all their results, and encode them or insert them into the index.
 const READ_THREADS_MAX: usize = 4;
 
 pub struct Rocks {
@@ -73,24 +82,39 @@ pub struct Rocks {
 }
 
 impl Rocks {
-    pub(super) fn open(dir: &Path, options: &RocksOptions, sweeps: Arc<Sweeps>) -> Result<Rocks, StoreError> {
+    pub(super) fn open(
+        dir: &Path,
+        options: &RocksOptions,
+        sweeps: Arc<Sweeps>,
+    ) -> Result<Rocks, StoreError> {
         let families = [
             ColumnFamilyDescriptor::new(LOG, log_options(options, sweeps)),
             ColumnFamilyDescriptor::new(META, meta_options()),
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
         match DB::open_cf_descriptors(&db_options(options), dir, families) {
-            Ok(db) => Ok(Rocks { db: Database::new(db), _lock: None }),
-            Err(error) if error.kind() == rocksdb::ErrorKind::IOError => Err(StoreError::Open(error.to_string())),
+            Ok(db) => Ok(Rocks {
+                db: Database::new(db),
+                _lock: None,
+            }),
+            Err(error) if error.kind() == rocksdb::ErrorKind::IOError => {
+                Err(StoreError::Open(error.to_string()))
+            }
             Err(error) => Err(engine(error)),
         }
     }
 
     pub(super) fn open_read_only(dir: &Path) -> Result<Rocks, StoreError> {
-        // RocksDB takes no lock for reading. So take a shared one on the file that it locks for writing.
+        // RocksDB takes no lock for reading. So take a shared one on the file that it locks for
+        // writing.
         let lock = File::open(dir.join("LOCK")).ok();
-        if lock.as_ref().is_some_and(|lock| fcntl_lock(lock, FlockOperation::NonBlockingLockShared).is_err()) {
-            return Err(StoreError::Open("an adapter runs on them: stop it, or read from its address".into()));
+        if lock
+            .as_ref()
+            .is_some_and(|lock| fcntl_lock(lock, FlockOperation::NonBlockingLockShared).is_err())
+        {
+            return Err(StoreError::Open(
+                "an adapter runs on them: stop it, or read from its address".into(),
+            ));
         }
         let families = [
             ColumnFamilyDescriptor::new(LOG, log_files()),
@@ -99,12 +123,18 @@ impl Rocks {
         ];
         let mut options = db_options(&RocksOptions::default());
         options.create_if_missing(false);
-        let db = DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
-        Ok(Rocks { db: Database::new(db), _lock: lock })
+        let db =
+            DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
+        Ok(Rocks {
+            db: Database::new(db),
+            _lock: lock,
+        })
     }
 
     fn family(&self, name: &str) -> &ColumnFamily {
-        self.db.cf_handle(name).expect("both families are opened with the database")
+        self.db
+            .cf_handle(name)
+            .expect("both families are opened with the database")
     }
 
     fn log(&self) -> &ColumnFamily {
@@ -124,15 +154,18 @@ impl Rocks {
         cursor
     }
 
-    /// Visits places with one iterator. If the places lie close together, skipping the rows between them is cheaper
-    /// than a lookup for each. `order` holds the indices of `places`, sorted by place.
+    /// Visits places with one iterator. If the places lie close together, skipping the rows between
+    /// them is cheaper than a lookup for each. `order` holds the indices of `places`, sorted by
+    /// place.
     fn walk(
         &self,
         places: &[At],
         order: &[usize],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
-        let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (order.first(), order.last()) else {
+            return Ok(());
+        };
         let mut cursor = self.cursor(places[*first], At::end_of(places[*last].main));
         for i in order {
             let place = places[*i];
@@ -145,7 +178,9 @@ impl Rocks {
                 }
                 skipped += 1;
             }
-            let value = current_row(&cursor)?.filter(|(at, _)| *at == place).map(|(_, value)| value);
+            let value = current_row(&cursor)?
+                .filter(|(at, _)| *at == place)
+                .map(|(_, value)| value);
             visitor(*i, read(place, value)?);
         }
         Ok(())
@@ -160,7 +195,9 @@ impl Rocks {
     ) -> Result<(), StoreError> {
         for order in order.chunks(LOOKUPS) {
             let keys: Vec<_> = order.iter().map(|i| put_place(places[*i])).collect();
-            let values = self.db.batched_multi_get_cf(self.log(), keys.iter().map(|key| &key[..]), true);
+            let values =
+                self.db
+                    .batched_multi_get_cf(self.log(), keys.iter().map(|key| &key[..]), true);
             for (i, value) in order.iter().zip(values) {
                 visitor(*i, read(places[*i], value.map_err(engine)?.as_deref())?);
             }
@@ -173,7 +210,10 @@ impl Rocks {
 fn current_row<'a>(cursor: &'a DBRawIterator<'_>) -> Result<Option<(At, &'a [u8])>, StoreError> {
     match cursor.item() {
         Some((place, value)) => {
-            let at = read_place(place).map_err(|why| StoreError::Row { at: nearest_place(place), why })?;
+            let at = read_place(place).map_err(|why| StoreError::Row {
+                at: nearest_place(place),
+                why,
+            })?;
             Ok(Some((at, value)))
         }
         None => cursor.status().map(|()| None).map_err(engine),
@@ -195,7 +235,8 @@ fn db_options(options: &RocksOptions) -> Options {
     db.set_keep_log_file_num(2);
     db.set_log_level(LogLevel::Warn);
     db.set_stats_dump_period_sec(0);
-    // Concurrent memtable writes would gain nothing, because only one task writes, and readers never wait for it.
+    // Concurrent memtable writes would gain nothing, because only one task writes, and readers
+    // never wait for it.
     db.set_allow_concurrent_memtable_write(false);
     db
 }
@@ -212,12 +253,18 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
     let mut log = log_files();
     log.set_write_buffer_size(options.memtable_bytes);
     log.set_max_write_buffer_number(4);
-    // No compaction before the index is rebuilt, because the compaction filter needs the index. [`Engine::attached`]
-    // turns compactions on.
+    // No compaction before the index is rebuilt, because the compaction filter needs the index.
+    // [`Engine::attached`] turns compactions on.
     log.set_disable_auto_compactions(true);
     log.set_compaction_filter("what-the-index-forgot", move |_level, place, value| {
-        let (Ok(at), Ok(row)) = (read_place(place), read_row(value)) else { return Decision::Keep };
-        if sweeps.drops(at, row.is_tombstone()) { Decision::Remove } else { Decision::Keep }
+        let (Ok(at), Ok(row)) = (read_place(place), read_row(value)) else {
+            return Decision::Keep;
+        };
+        if sweeps.drops(at, row.is_tombstone()) {
+            Decision::Remove
+        } else {
+            Decision::Keep
+        }
     });
     log
 }
@@ -226,8 +273,9 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
 fn log_files() -> Options {
     let mut log = Options::default();
     log.set_block_based_table_factory(&table());
-    // Level 0 is not compressed, because it holds the newest rows, which are read most and dropped soonest. All levels
-    // below it use the same compression, because RocksDB then moves a file down without rewriting it.
+    // Level 0 is not compressed, because it holds the newest rows, which are read most and dropped
+    // soonest. All levels below it use the same compression, because RocksDB then moves a file down
+    // without rewriting it.
     let mut levels = vec![DBCompressionType::Zstd; 7];
     levels[0] = DBCompressionType::None;
     log.set_compression_per_level(&levels);
@@ -237,16 +285,17 @@ fn log_files() -> Options {
     log
 }
 
-/// How the files of a bulk load are written. Compression is the largest part of a start from a checkpoint. LZ4 with
-/// large blocks is several times faster than Zstd with small ones, and makes files of about the same size.
+/// How the files of a bulk load are written. Compression is the largest part of a start from a
+/// checkpoint. LZ4 with large blocks is several times faster than Zstd with small ones, and makes
+/// files of about the same size.
 fn appended_files() -> Options {
     let mut files = Options::default();
     let mut table = table();
     table.set_block_size(APPENDED_BLOCK_BYTES);
     files.set_block_based_table_factory(&table);
     files.set_compression_type(DBCompressionType::Lz4);
-    // A negative level is LZ4's acceleration. With 4, a start is a fifth shorter and the files are 1 % larger. Higher
-    // values only make the files larger.
+    // A negative level is LZ4's acceleration. With 4, a start is a fifth shorter and the files are
+    // 1 % larger. Higher values only make the files larger.
     files.set_compression_options(-14, -4, 0, 0);
     files
 }
@@ -287,7 +336,8 @@ impl Engine for Rocks {
         self.db.write_opt(batch, &options).map_err(engine)
     }
 
-    /// Writes the rows into a new file and adds that file to the last level, so that it needs no further compaction.
+    /// Writes the rows into a new file and adds that file to the last level, so that it needs no
+    /// further compaction.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         let path = self.db.path().join("appended.sst");
         let options = appended_files();
@@ -301,18 +351,29 @@ impl Engine for Rocks {
         file.finish().map_err(engine)?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        self.db.ingest_external_file_cf_opts(self.log(), &options, vec![path]).map_err(engine)
+        self.db
+            .ingest_external_file_cf_opts(self.log(), &options, vec![path])
+            .map_err(engine)
     }
 
-    fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        places: &[At],
+        visitor: &mut dyn FnMut(usize, RowRef<'_>),
+    ) -> Result<(), StoreError> {
         if let [at] = places {
-            let value = self.db.get_pinned_cf(self.log(), put_place(*at)).map_err(engine)?;
+            let value = self
+                .db
+                .get_pinned_cf(self.log(), put_place(*at))
+                .map_err(engine)?;
             visitor(0, read(*at, value.as_deref())?);
             return Ok(());
         }
         let mut order: Vec<usize> = (0..places.len()).collect();
         order.sort_unstable_by_key(|i| places[*i]);
-        let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (order.first(), order.last()) else {
+            return Ok(());
+        };
         let first = places[*first];
         let last = places[*last];
         if (last.main - first.main) as usize <= places.len() * DENSE {
@@ -322,7 +383,13 @@ impl Engine for Rocks {
         }
     }
 
-    fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
+    fn scan(
+        &self,
+        from: At,
+        to: At,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Row>, StoreError> {
         if from >= to {
             return Ok(Vec::new());
         }
@@ -330,23 +397,34 @@ impl Engine for Rocks {
     }
 
     fn read_threads(&self) -> usize {
-        std::thread::available_parallelism().map_or(1, usize::from).min(READ_THREADS_MAX)
+        std::thread::available_parallelism()
+            .map_or(1, usize::from)
+            .min(READ_THREADS_MAX)
     }
 
     fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
         let items = self.db.iterator_cf(self.meta(), IteratorMode::Start);
-        items.map(|item| item.map(|(key, value)| (key.into_vec(), value.into())).map_err(engine)).collect()
+        items
+            .map(|item| {
+                item.map(|(key, value)| (key.into_vec(), value.into()))
+                    .map_err(engine)
+            })
+            .collect()
     }
 
-    /// The snapshot is a pair of iterators. They borrow the database, so one struct cannot own both them and the
-    /// database handle. Instead, a new thread keeps all three on its stack, and reads on request. The thread ends when
-    /// the returned value is dropped.
+    /// The snapshot is a pair of iterators. They borrow the database, so one struct cannot own both
+    /// them and the database handle. Instead, a new thread keeps all three on its stack, and reads
+    /// on request. The thread ends when the returned value is dropped.
     fn hold(self: Arc<Self>) -> Result<Box<dyn EngineSnapshot>, StoreError> {
-        let failed = |error: &dyn std::fmt::Display| StoreError::Engine(format!("cannot open a snapshot: {error}"));
+        let failed = |error: &dyn std::fmt::Display| {
+            StoreError::Engine(format!("cannot open a snapshot: {error}"))
+        };
         let (requests, inbox) = mpsc::sync_channel(0);
         let (opened, is_open) = mpsc::sync_channel(1);
         let thread = std::thread::Builder::new().name("snapshot".into());
-        thread.spawn(move || self.serve_held(&opened, &inbox)).map_err(|error| failed(&error))?;
+        thread
+            .spawn(move || self.serve_held(&opened, &inbox))
+            .map_err(|error| failed(&error))?;
         is_open.recv().map_err(|error| failed(&error))?;
         Ok(Box::new(Iterators { requests }))
     }
@@ -354,29 +432,41 @@ impl Engine for Rocks {
     fn flushed_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        Ok(self.db.get_cf_opt(self.meta(), key, &options).map_err(engine)?.map(Bytes::from))
+        Ok(self
+            .db
+            .get_cf_opt(self.meta(), key, &options)
+            .map_err(engine)?
+            .map(Bytes::from))
     }
 
     fn flush(&self) -> Result<(), StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_cfs_opt(&[&self.log(), &self.meta()], &options).map_err(engine)
+        self.db
+            .flush_cfs_opt(&[&self.log(), &self.meta()], &options)
+            .map_err(engine)
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        let bytes = self.db.property_int_value_cf(self.log(), rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES);
+        let bytes = self
+            .db
+            .property_int_value_cf(self.log(), rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES);
         bytes.ok().flatten().unwrap_or(0)
     }
 
     fn attached(&self) {
         // If this fails, the store still works, but it is compacted only by sweeps.
-        let _ = self.db.set_options_cf(self.log(), &[("disable_auto_compactions", "false")]);
+        let _ = self
+            .db
+            .set_options_cf(self.log(), &[("disable_auto_compactions", "false")]);
     }
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {
         let place = |revision| put_place(At::start_of(revision));
         let is_small = |to: Revision| {
-            let sizes = self.db.get_approximate_sizes_cf(self.log(), &[Range::new(&place(from), &place(to))]);
+            let sizes = self
+                .db
+                .get_approximate_sizes_cf(self.log(), &[Range::new(&place(from), &place(to))]);
             sizes.first().is_some_and(|bytes| *bytes <= PIECE_BYTES)
         };
         // Binary search for the last end that keeps the piece small.
@@ -384,20 +474,34 @@ impl Engine for Rocks {
         let mut high = end;
         while low < high {
             let middle = high - (high - low) / 2;
-            if is_small(middle) { low = middle } else { high = middle - 1 }
+            if is_small(middle) {
+                low = middle
+            } else {
+                high = middle - 1
+            }
         }
         low.min(end)
     }
 
     fn compact(&self, from: At, to: At, _sweeps: &Sweeps) -> Result<bool, StoreError> {
-        // `compact_range` does not report failures, so compare RocksDB's count of background errors before and after
-        // it. An unrelated error in that time also makes the compaction count as failed.
-        let failures = || self.db.property_int_value(rocksdb::properties::BACKGROUND_ERRORS).map_err(engine);
+        // `compact_range` does not report failures, so compare RocksDB's count of background errors
+        // before and after it. An unrelated error in that time also makes the compaction count as
+        // failed.
+        let failures = || {
+            self.db
+                .property_int_value(rocksdb::properties::BACKGROUND_ERRORS)
+                .map_err(engine)
+        };
         let before = failures()?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_cf_opt(self.log(), Some(put_place(from)), Some(put_place(to)), &options);
+        self.db.compact_range_cf_opt(
+            self.log(),
+            Some(put_place(from)),
+            Some(put_place(to)),
+            &options,
+        );
         Ok(failures()? == before)
     }
 }
@@ -416,7 +520,10 @@ struct Iterators {
 }
 
 impl Iterators {
-    fn ask<T>(&self, ask: impl FnOnce(SyncSender<Result<T, StoreError>>) -> IteratorRequest) -> Result<T, StoreError> {
+    fn ask<T>(
+        &self,
+        ask: impl FnOnce(SyncSender<Result<T, StoreError>>) -> IteratorRequest,
+    ) -> Result<T, StoreError> {
         let (answer, answered) = mpsc::sync_channel(1);
         let ended = || StoreError::Engine("the thread that owns the iterators ended".into());
         self.requests.send(ask(answer)).map_err(|_| ended())?;
@@ -462,11 +569,17 @@ fn read_records(records: &mut DBRawIterator<'_>) -> Result<Records, StoreError> 
 }
 
 /// Reads rows from the cursor on, and leaves the cursor after the last of them.
-fn read_rows(cursor: &mut DBRawIterator<'_>, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
+fn read_rows(
+    cursor: &mut DBRawIterator<'_>,
+    rows_max: usize,
+    bytes_max: usize,
+) -> Result<Vec<Row>, StoreError> {
     let mut rows = Vec::new();
     let mut bytes = 0;
     while rows.len() < rows_max && bytes < bytes_max {
-        let Some((at, value)) = current_row(cursor)? else { break };
+        let Some((at, value)) = current_row(cursor)? else {
+            break;
+        };
         bytes += value.len();
         rows.push(read(at, Some(value))?.to_row(at));
         cursor.next();
@@ -478,8 +591,9 @@ fn read_rows(cursor: &mut DBRawIterator<'_>, rows_max: usize, bytes_max: usize) 
 mod tests {
     use super::*;
 
-    /// In an old store, most revisions have no rows left. If pieces had a fixed number of revisions, one file would
-    /// span very many pieces, and a sweep would rewrite the file for each of them.
+    /// In an old store, most revisions have no rows left. If pieces had a fixed number of
+    /// revisions, one file would span very many pieces, and a sweep would rewrite the file for each
+    /// of them.
     #[test]
     fn a_sparse_range_is_one_piece_of_a_sweep() {
         let dir = tempfile::tempdir().unwrap();
@@ -487,37 +601,63 @@ mod tests {
         let row = |main: Revision, bytes| Row {
             at: At::start_of(main),
             key: "k".as_bytes().into(),
-            value: (0..bytes).map(|i: usize| (i.wrapping_mul(main as usize + 7) >> 3) as u8).collect::<Vec<_>>().into(),
+            value: (0..bytes)
+                .map(|i: usize| (i.wrapping_mul(main as usize + 7) >> 3) as u8)
+                .collect::<Vec<_>>()
+                .into(),
             create: main,
             version: 1,
             lease: 0,
         };
         let end = 100_000_000;
-        rocks.write(&(1..100).map(|n| row(n * 1_000_000, 1000)).collect::<Vec<_>>(), &[]).unwrap();
+        rocks
+            .write(
+                &(1..100)
+                    .map(|n| row(n * 1_000_000, 1000))
+                    .collect::<Vec<_>>(),
+                &[],
+            )
+            .unwrap();
         rocks.flush().unwrap();
         assert_eq!(rocks.piece_end(0, end), end);
         assert_eq!(rocks.piece_end(0, 5), 5);
     }
 
-    /// A compaction needs as much extra space as its piece has, so a few revisions with large values must not be one
-    /// piece.
+    /// A compaction needs as much extra space as its piece has, so a few revisions with large
+    /// values must not be one piece.
     #[test]
     fn a_piece_of_a_sweep_is_limited_in_bytes() {
         const VALUE_BYTES: u64 = 4 << 20;
         let dir = tempfile::tempdir().unwrap();
         let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
-        let noise = (0..VALUE_BYTES / 8).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
+        let noise = (0..VALUE_BYTES / 8)
+            .flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
         let value: Bytes = noise.collect();
         let revisions = (PIECE_BYTES / VALUE_BYTES) as Revision;
         let end = 2 * revisions;
         for main in 1..end {
             let at = At::start_of(main);
             let key = "k".as_bytes().into();
-            rocks.write(&[Row { at, key, value: value.clone(), create: main, version: 1, lease: 0 }], &[]).unwrap();
+            rocks
+                .write(
+                    &[Row {
+                        at,
+                        key,
+                        value: value.clone(),
+                        create: main,
+                        version: 1,
+                        lease: 0,
+                    }],
+                    &[],
+                )
+                .unwrap();
         }
         rocks.flush().unwrap();
         let length = rocks.piece_end(1, end) - 1;
-        assert!((revisions / 2..=revisions).contains(&length), "{length} revisions");
+        assert!(
+            (revisions / 2..=revisions).contains(&length),
+            "{length} revisions"
+        );
     }
 
     #[test]
@@ -527,9 +667,17 @@ mod tests {
         let torn = put_place(At { main: 7, sub: 9 });
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        rocks.db.put_cf_opt(rocks.log(), &torn[..11], b"row", &options).unwrap();
-        let damage = rocks.scan(At::default(), At::end_of(100), 10, 1000).unwrap_err();
+        rocks
+            .db
+            .put_cf_opt(rocks.log(), &torn[..11], b"row", &options)
+            .unwrap();
+        let damage = rocks
+            .scan(At::default(), At::end_of(100), 10, 1000)
+            .unwrap_err();
         assert!(damage.is_damage());
-        assert_eq!(damage.to_string(), "the row 7.0 is malformed: a number has the wrong length or is out of range");
+        assert_eq!(
+            damage.to_string(),
+            "the row 7.0 is malformed: a number has the wrong length or is out of range"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! How a row is encoded in `log`, the store's table of key versions. The row's place is the RocksDB key.
+//! How a row is encoded in `log`, the store's table of key versions. The row's place is the RocksDB
+//! key.
 //!
 //! ```text
 //! key   = main:8, sub:4                      big-endian, so that the order of bytes is that of places
@@ -23,7 +24,10 @@ pub(super) fn put_place(at: At) -> [u8; PLACE_LEN] {
 pub(super) fn read_place(place: &[u8]) -> Result<At, Malformed> {
     let (main, sub) = place.split_first_chunk::<8>().ok_or(Malformed::Short)?;
     let sub = sub.try_into().map_err(|_| Malformed::Number)?;
-    Ok(At { main: i64::from_be_bytes(*main), sub: u32::from_be_bytes(sub) })
+    Ok(At {
+        main: i64::from_be_bytes(*main),
+        sub: u32::from_be_bytes(sub),
+    })
 }
 
 /// For error messages: the valid place that sorts closest to a malformed key of `log`.
@@ -57,7 +61,13 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<RowRef<'_>, Malformed> {
     match kind {
         TOMBSTONE => {
             reader.end()?;
-            Ok(RowRef { key, value: &[], create: 0, version: 0, lease: 0 })
+            Ok(RowRef {
+                key,
+                value: &[],
+                create: 0,
+                version: 0,
+                lease: 0,
+            })
         }
         VERSION => {
             let create = reader.int()?;
@@ -66,7 +76,13 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<RowRef<'_>, Malformed> {
                 return Err(Malformed::Number);
             }
             let lease = reader.int()?;
-            Ok(RowRef { key, value: reader.rest(), create, version, lease })
+            Ok(RowRef {
+                key,
+                value: reader.rest(),
+                create,
+                version,
+                lease,
+            })
         }
         _ => Err(Malformed::Unknown("row")),
     }
@@ -107,14 +123,25 @@ mod tests {
         let whole = put_place(At { main: 7, sub: 9 });
         assert_eq!(read_place(&whole[..10]), Err(Malformed::Number));
         assert_eq!(nearest_place(&whole[..10]), At { main: 7, sub: 0 });
-        assert_eq!(nearest_place(&[&whole[..], b"more"].concat()), At { main: 7, sub: 9 });
+        assert_eq!(
+            nearest_place(&[&whole[..], b"more"].concat()),
+            At { main: 7, sub: 9 }
+        );
         assert_eq!(nearest_place(b""), At::default());
     }
 
     #[test]
     fn the_order_of_bytes_is_that_of_places() {
         let places = [(0, 0), (1, 7), (1, 300), (255, 0), (256, 0), (1 << 40, 1)];
-        let bytes: Vec<_> = places.iter().map(|(main, sub)| put_place(At { main: *main, sub: *sub })).collect();
+        let bytes: Vec<_> = places
+            .iter()
+            .map(|(main, sub)| {
+                put_place(At {
+                    main: *main,
+                    sub: *sub,
+                })
+            })
+            .collect();
         assert!(bytes.is_sorted());
     }
 }

@@ -1,26 +1,29 @@
 //! Garbage collection of `log`: which rows may be dropped, and the sweeps that drop them.
 //!
-//! A sweep compacts parts of `log` piece by piece, up to a revision called the floor. It begins after the index has
-//! forgotten (removed) all obsolete versions up to that floor. It rewrites only the ranges of revisions that hold much
-//! garbage ([`super::regions`]), so its cost follows the changes and not the size of the store. The sweep asks the
-//! index once for all places in these ranges that the index still knows. Every other row in them may be dropped. The
-//! engine's compaction threads check rows against this list of places. They never read the index itself, because a
-//! thread that is preempted while it holds the index lock would block apply.
+//! A sweep compacts parts of `log` piece by piece, up to a revision called the floor. It begins
+//! after the index has forgotten (removed) all obsolete versions up to that floor. It rewrites only
+//! the ranges of revisions that hold much garbage ([`super::regions`]), so its cost follows the
+//! changes and not the size of the store. The sweep asks the index once for all places in these
+//! ranges that the index still knows. Every other row in them may be dropped. The engine's
+//! compaction threads check rows against this list of places. They never read the index itself,
+//! because a thread that is preempted while it holds the index lock would block apply.
 //!
 //! # Safety
 //!
 //! After a crash at any moment, the index that is rebuilt from `log` must answer as before.
 //!
-//! - No row that a read needs is dropped. The list covers exactly the ranges in which rows are dropped. These end at
-//!   the floor, and the index gains versions only above the floor.
-//! - A forgotten value may be dropped at once, or stay for any time. It was forgotten because a later row of its key
-//!   lies at or below a flushed compact revision. The last such row is still stored, so a rebuilt index forgets the
-//!   value again.
-//! - That last row may be a forgotten tombstone. If it were dropped while a value that it hides is still in some file,
-//!   the deleted key would return. So a tombstone is kept until a *full* sweep, one that skipped nothing from revision
-//!   0 on, has passed it. That sweep began after the index forgot the values that the tombstone hides. A sweep that
-//!   skips anything proves nothing about tombstones, and neither does a sweep before the last start.
-//! - An open snapshot is not affected, because the engine keeps the snapshot's files (`Engine::hold`).
+//! - No row that a read needs is dropped. The list covers exactly the ranges in which rows are
+//!   dropped. These end at the floor, and the index gains versions only above the floor.
+//! - A forgotten value may be dropped at once, or stay for any time. It was forgotten because a
+//!   later row of its key lies at or below a flushed compact revision. The last such row is still
+//!   stored, so a rebuilt index forgets the value again.
+//! - That last row may be a forgotten tombstone. If it were dropped while a value that it hides is
+//!   still in some file, the deleted key would return. So a tombstone is kept until a *full* sweep,
+//!   one that skipped nothing from revision 0 on, has passed it. That sweep began after the index
+//!   forgot the values that the tombstone hides. A sweep that skips anything proves nothing about
+//!   tombstones, and neither does a sweep before the last start.
+//! - An open snapshot is not affected, because the engine keeps the snapshot's files
+//!   (`Engine::hold`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,11 +34,12 @@ use parking_lot::{Mutex, RwLock};
 use super::regions::{Depth, Regions, Selection};
 use etcd_state::mvcc::{At, Revision, Row};
 
-/// The store's view of the index, which lists the versions of each key. The store must keep every row that the index
-/// knows.
+/// The store's view of the index, which lists the versions of each key. The store must keep every
+/// row that the index knows.
 pub trait KnownRows: Send + Sync {
-    /// Calls `visitor` for each version in the index, in any order, with its place (revision and sub-revision) and its
-    /// [`row_bytes`](super::row_bytes). Versions that are added or forgotten during the call may be left out.
+    /// Calls `visitor` for each version in the index, in any order, with its place (revision and
+    /// sub-revision) and its [`row_bytes`](super::row_bytes). Versions that are added or forgotten
+    /// during the call may be left out.
     fn each(&self, visitor: &mut dyn FnMut(At, u64));
 }
 
@@ -48,8 +52,8 @@ pub(super) struct Sweeps {
     known: RwLock<Option<Known>>,
     /// The floor of the last sweep that has ended.
     swept: AtomicI64,
-    /// The floor of the last full sweep. Forgotten tombstones up to this revision may be dropped, because that sweep
-    /// has dropped the values that they hid.
+    /// The floor of the last full sweep. Forgotten tombstones up to this revision may be dropped,
+    /// because that sweep has dropped the values that they hid.
     fully_swept: AtomicI64,
     /// A full sweep is requested up to this revision.
     requested: AtomicI64,
@@ -86,19 +90,29 @@ pub(super) struct Piece {
 
 impl Sweep {
     fn piece(&self) -> Piece {
-        Piece { sweep: self.number, from: At::start_of(self.next), to: At::start_of(self.to) }
+        Piece {
+            sweep: self.number,
+            from: At::start_of(self.next),
+            to: At::start_of(self.to),
+        }
     }
 
     /// The part of the first range that is not swept yet.
     fn rest(&self) -> Option<Range<Revision>> {
-        let range = self.selection.ranges.iter().find(|range| range.end > self.next)?;
+        let range = self
+            .selection
+            .ranges
+            .iter()
+            .find(|range| range.end > self.next)?;
         Some(range.start.max(self.next)..range.end)
     }
 }
 
 fn contains(ranges: &[Range<Revision>], revision: Revision) -> bool {
     let first = ranges.partition_point(|range| range.end <= revision);
-    ranges.get(first).is_some_and(|range| range.start <= revision)
+    ranges
+        .get(first)
+        .is_some_and(|range| range.start <= revision)
 }
 
 impl Sweeps {
@@ -116,9 +130,12 @@ impl Sweeps {
         *self.regions.lock() = regions;
     }
 
-    /// Records which places in `ranges` the index still knows. This allows the engine to drop the other rows there.
+    /// Records which places in `ranges` the index still knows. This allows the engine to drop the
+    /// other rows there.
     pub fn forgot(&self, ranges: Vec<Range<Revision>>) {
-        let Some(index) = self.index.read().clone() else { return };
+        let Some(index) = self.index.read().clone() else {
+            return;
+        };
         let mut places = Vec::new();
         if !ranges.is_empty() {
             index.each(&mut |at, _| {
@@ -135,21 +152,29 @@ impl Sweeps {
     pub fn drops(&self, at: At, tombstone: bool) -> bool {
         self.examined.fetch_add(1, Ordering::Relaxed);
         let known = self.known.read();
-        let Some(Known { ranges, places }) = &*known else { return false };
+        let Some(Known { ranges, places }) = &*known else {
+            return false;
+        };
         let may_hide_a_value = tombstone && at.main > self.fully_swept();
         !may_hide_a_value && contains(ranges, at.main) && places.binary_search(&at).is_err()
     }
 
     /// Whether a sweep with this floor and depth is still to be done.
     pub fn is_due(&self, floor: Revision, depth: Depth) -> bool {
-        floor > if depth == Depth::Full { self.fully_swept() } else { self.swept() }
+        floor
+            > if depth == Depth::Full {
+                self.fully_swept()
+            } else {
+                self.swept()
+            }
     }
 
-    /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same piece until it is
-    /// done. `piece_end(from, end)` returns where the piece that begins at `from` ends, which is `end` at the latest.
+    /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same
+    /// piece until it is done. `piece_end(from, end)` returns where the piece that begins at `from`
+    /// ends, which is `end` at the latest.
     ///
-    /// Pieces vary in their number of revisions, because old revisions have few rows left, and a piece of a fixed
-    /// length would be almost empty there.
+    /// Pieces vary in their number of revisions, because old revisions have few rows left, and a
+    /// piece of a fixed length would be almost empty there.
     pub fn next(
         &self,
         floor: Revision,
@@ -182,17 +207,34 @@ impl Sweeps {
             }
         });
         let selection = regions.select(&known, floor, depth);
-        assert!(selection.ranges.iter().all(|range| range.end <= floor + 1), "a sweep stays below its floor");
+        assert!(
+            selection.ranges.iter().all(|range| range.end <= floor + 1),
+            "a sweep stays below its floor"
+        );
         self.forgot(selection.ranges.clone());
-        Some(Sweep { number: self.begun.fetch_add(1, Ordering::Relaxed), floor, selection, next: 0, to: 0 })
+        Some(Sweep {
+            number: self.begun.fetch_add(1, Ordering::Relaxed),
+            floor,
+            selection,
+            next: 0,
+            to: 0,
+        })
     }
 
     /// Ends a sweep whose pieces are all done.
     fn end(&self, running: &mut Option<Sweep>) {
-        let Some(Sweep { floor, selection, .. }) = running.take() else { return };
+        let Some(Sweep {
+            floor, selection, ..
+        }) = running.take()
+        else {
+            return;
+        };
         *self.known.write() = None;
-        self.regions.lock().swept(&selection, floor, self.fully_swept());
-        // Only the ranges that were really compacted count here, whatever the reason for which they were chosen.
+        self.regions
+            .lock()
+            .swept(&selection, floor, self.fully_swept());
+        // Only the ranges that were really compacted count here, whatever the reason for which they
+        // were chosen.
         if selection.ranges.first() == Some(&(0..floor + 1)) {
             self.fully_swept.fetch_max(floor, Ordering::AcqRel);
         }
@@ -204,8 +246,8 @@ impl Sweeps {
         self.swept.load(Ordering::Acquire)
     }
 
-    /// The floor of the last full sweep. Up to this revision, that sweep has dropped all values that the index had
-    /// forgotten before the sweep began.
+    /// The floor of the last full sweep. Up to this revision, that sweep has dropped all values
+    /// that the index had forgotten before the sweep began.
     pub fn fully_swept(&self) -> Revision {
         self.fully_swept.load(Ordering::Acquire)
     }
@@ -227,11 +269,14 @@ impl Sweeps {
         self.examined.load(Ordering::Relaxed)
     }
 
-    /// Marks a piece as done. Ignores any piece but the current one of the running sweep, because two tasks may get the
-    /// same piece, and the slower task reports it after the sweep has moved on.
+    /// Marks a piece as done. Ignores any piece but the current one of the running sweep, because
+    /// two tasks may get the same piece, and the slower task reports it after the sweep has moved
+    /// on.
     pub fn done(&self, piece: Piece) {
         let mut running = self.running.lock();
-        let Some(sweep) = running.as_mut().filter(|sweep| sweep.piece() == piece) else { return };
+        let Some(sweep) = running.as_mut().filter(|sweep| sweep.piece() == piece) else {
+            return;
+        };
         sweep.next = piece.to.main;
         if sweep.rest().is_none() {
             self.end(&mut running);
@@ -249,8 +294,9 @@ mod tests {
         fn each(&self, _visitor: &mut dyn FnMut(At, u64)) {}
     }
 
-    /// Two tasks get the same piece, and one reports it late. If that report advanced the sweep, another piece could be
-    /// skipped. A tombstone would then be dropped while the values that it hides remain in the skipped piece.
+    /// Two tasks get the same piece, and one reports it late. If that report advanced the sweep,
+    /// another piece could be skipped. A tombstone would then be dropped while the values that it
+    /// hides remain in the skipped piece.
     #[test]
     fn a_late_piece_counts_once_and_only_for_its_sweep() {
         let sweeps = Sweeps::default();

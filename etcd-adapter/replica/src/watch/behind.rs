@@ -1,21 +1,25 @@
-//! Tracks the watchers that are behind, and chooses where the catch-up reader next reads the store's log for them.
+//! Tracks the watchers that are behind, and chooses where the catch-up reader next reads the
+//! store's log for them.
 //!
-//! If the log is read from the lowest place (revision and sub-revision) that a watcher needs, one pass serves all
-//! watchers. But a watcher that begins millions of revisions in the past would then hold up those that only missed the
-//! last second. So watchers are grouped by how far they are behind, and the groups take turns. A watcher changes its
-//! group as it advances. Groups add little work, because a row is read once for each group, and there are few groups.
+//! If the log is read from the lowest place (revision and sub-revision) that a watcher needs, one
+//! pass serves all watchers. But a watcher that begins millions of revisions in the past would then
+//! hold up those that only missed the last second. So watchers are grouped by how far they are
+//! behind, and the groups take turns. A watcher changes its group as it advances. Groups add little
+//! work, because a row is read once for each group, and there are few groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::WatcherKey;
 use etcd_state::mvcc::{At, Revision};
 
-/// For each group, the most revisions that its watchers may be behind. A watcher belongs to the first group that fits.
+/// For each group, the most revisions that its watchers may be behind. A watcher belongs to the
+/// first group that fits.
 const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX];
 
-/// A session (a client's watch stream) whose queue has space for more events. The first field is the session's number.
-/// The second is the ID of the session's watcher that is receiving a large revision in parts, if there is one. Until
-/// that watcher has all parts, no other watcher of the session may be served.
+/// A session (a client's watch stream) whose queue has space for more events. The first field is
+/// the session's number. The second is the ID of the session's watcher that is receiving a large
+/// revision in parts, if there is one. Until that watcher has all parts, no other watcher of the
+/// session may be served.
 pub type Ready = (u64, Option<i64>);
 
 #[derive(Debug, Default)]
@@ -29,11 +33,18 @@ pub struct Behind {
 
 impl Behind {
     pub fn insert(&mut self, key: WatcherKey, from: At) {
-        self.count += usize::from(self.sessions.entry(key.session).or_default().insert((from, key.id)));
+        self.count += usize::from(
+            self.sessions
+                .entry(key.session)
+                .or_default()
+                .insert((from, key.id)),
+        );
     }
 
     pub fn remove(&mut self, key: WatcherKey, from: At) {
-        let Some(places) = self.sessions.get_mut(&key.session) else { return };
+        let Some(places) = self.sessions.get_mut(&key.session) else {
+            return;
+        };
         self.count -= usize::from(places.remove(&(from, key.id)));
         if places.is_empty() {
             self.sessions.remove(&key.session);
@@ -49,7 +60,12 @@ impl Behind {
     }
 
     /// The watchers of these sessions that need a place in `[from, to)` next.
-    pub fn within(&self, ready: &[Ready], from: At, to: At) -> impl Iterator<Item = (WatcherKey, At)> {
+    pub fn within(
+        &self,
+        ready: &[Ready],
+        from: At,
+        to: At,
+    ) -> impl Iterator<Item = (WatcherKey, At)> {
         let range = (from.min(to), i64::MIN)..(to, i64::MIN);
         ready.iter().flat_map(move |(session, only)| {
             let places = self.sessions.get(session).into_iter().flat_map({
@@ -57,18 +73,35 @@ impl Behind {
                 move |places| places.range(range.clone())
             });
             let places = places.filter(move |(_, id)| only.is_none_or(|only| only == *id));
-            places.map(|(at, id)| (WatcherKey { session: *session, id: *id }, *at))
+            places.map(|(at, id)| {
+                (
+                    WatcherKey {
+                        session: *session,
+                        id: *id,
+                    },
+                    *at,
+                )
+            })
         })
     }
 
-    /// Gives the turn to the next group that has a watcher to serve, and returns the lowest place that this group
-    /// needs. Only places before `end`, and only watchers of the `ready` sessions, count.
+    /// Gives the turn to the next group that has a watcher to serve, and returns the lowest place
+    /// that this group needs. Only places before `end`, and only watchers of the `ready` sessions,
+    /// count.
     pub fn next(&mut self, ready: &[Ready], newest: Revision, end: At) -> Option<At> {
         let (turn, lowest) = (1..=GROUPS.len()).find_map(|step| {
             let group = (self.turn + step) % GROUPS.len();
             let from = At::start_of(newest.saturating_sub(GROUPS[group]));
-            let to = if group == 0 { end } else { At::start_of(newest.saturating_sub(GROUPS[group - 1])).min(end) };
-            let lowest = ready.iter().filter_map(|one| self.within(&[*one], from, to).next()).map(|(_, at)| at).min();
+            let to = if group == 0 {
+                end
+            } else {
+                At::start_of(newest.saturating_sub(GROUPS[group - 1])).min(end)
+            };
+            let lowest = ready
+                .iter()
+                .filter_map(|one| self.within(&[*one], from, to).next())
+                .map(|(_, at)| at)
+                .min();
             Some((group, lowest?))
         })?;
         self.turn = turn;
@@ -90,9 +123,28 @@ mod tests {
         }
         let ready: Vec<Ready> = behind.sessions().map(|session| (session, None)).collect();
         let end = At::start_of(newest);
-        let turns: Vec<_> = (0..6).map(|_| behind.next(&ready, newest, end).unwrap().main).collect();
-        assert_eq!(turns, [newest - 2_000_000, 5, newest - 20, newest - 2_000_000, 5, newest - 20]);
-        assert_eq!(behind.next(&ready[3..], newest, end), Some(At::start_of(newest - 20)), "the others are not ready");
-        assert_eq!(behind.next(&ready[3..], newest, At::start_of(newest - 20)), None);
+        let turns: Vec<_> = (0..6)
+            .map(|_| behind.next(&ready, newest, end).unwrap().main)
+            .collect();
+        assert_eq!(
+            turns,
+            [
+                newest - 2_000_000,
+                5,
+                newest - 20,
+                newest - 2_000_000,
+                5,
+                newest - 20
+            ]
+        );
+        assert_eq!(
+            behind.next(&ready[3..], newest, end),
+            Some(At::start_of(newest - 20)),
+            "the others are not ready"
+        );
+        assert_eq!(
+            behind.next(&ready[3..], newest, At::start_of(newest - 20)),
+            None
+        );
     }
 }

@@ -16,30 +16,36 @@ use etcd_state::mvcc::Row;
 /// Field number of `events` in a watch response.
 const EVENTS: u32 = 11;
 
-/// A row, and the version that it replaced. While the event exists, its bytes count against the memory budget of
-/// watches. They count only once, however many queues hold the event.
+/// A row, and the version that it replaced. While the event exists, its bytes count against the
+/// memory budget of watches. They count only once, however many queues hold the event.
 pub struct Event {
     pub row: Row,
     share: PoolShare,
     without_prev: OnceLock<Bytes>,
-    /// The encoding with the previous version. It contains that version's whole value, so it can be large even for a
-    /// deletion.
+    /// The encoding with the previous version. It contains that version's whole value, so it can be
+    /// large even for a deletion.
     with_prev: OnceLock<Bytes>,
 }
 
 impl Event {
     pub fn new(row: Row, memory: &Arc<Pool>) -> Arc<Event> {
         let share = memory.count(size_of_row(&row));
-        Arc::new(Event { row, share, without_prev: OnceLock::new(), with_prev: OnceLock::new() })
+        Arc::new(Event {
+            row,
+            share,
+            without_prev: OnceLock::new(),
+            with_prev: OnceLock::new(),
+        })
     }
 
-    /// Approximate size in memory and on the wire. The size includes the previous version once that is kept, so even a
-    /// deletion can be large.
+    /// Approximate size in memory and on the wire. The size includes the previous version once that
+    /// is kept, so even a deletion can be large.
     pub fn size(&self) -> usize {
         size_of_row(&self.row) + self.with_prev.get().map_or(0, Bytes::len)
     }
 
-    /// The event as a field of a watch response. It includes the previous version only after [`Event::keep_prev`].
+    /// The event as a field of a watch response. It includes the previous version only after
+    /// [`Event::keep_prev`].
     pub fn encoded(&self, with_prev: bool) -> Bytes {
         if with_prev && let Some(bytes) = self.with_prev.get() {
             return bytes.clone();
@@ -52,9 +58,12 @@ impl Event {
         self.without_prev.get_or_init(write).clone()
     }
 
-    /// Looks up the key's previous version with `find`, and stores it in the event for all watchers that want it.
-    /// Returns true if this call did so, and false if an earlier call already had.
-    pub fn keep_prev<E>(&self, find: impl FnOnce(&Row) -> Result<Option<Row>, E>) -> Result<bool, E> {
+    /// Looks up the key's previous version with `find`, and stores it in the event for all watchers
+    /// that want it. Returns true if this call did so, and false if an earlier call already had.
+    pub fn keep_prev<E>(
+        &self,
+        find: impl FnOnce(&Row) -> Result<Option<Row>, E>,
+    ) -> Result<bool, E> {
         if self.with_prev.get().is_some() {
             return Ok(false);
         }
@@ -73,12 +82,20 @@ impl std::fmt::Debug for Event {
 fn encode(row: &Row, prev: Option<&Row>) -> Bytes {
     let (kind, kv) = if row.is_tombstone() {
         let key = Bytes::copy_from_slice(&row.key);
-        let tombstone = mvccpb::KeyValue { key, mod_revision: row.at.main, ..Default::default() };
+        let tombstone = mvccpb::KeyValue {
+            key,
+            mod_revision: row.at.main,
+            ..Default::default()
+        };
         (mvccpb::event::EventType::Delete, tombstone)
     } else {
         (mvccpb::event::EventType::Put, key_value(row))
     };
-    let event = mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: prev.map(key_value) };
+    let event = mvccpb::Event {
+        r#type: kind.into(),
+        kv: Some(kv),
+        prev_kv: prev.map(key_value),
+    };
     let len = event.encoded_len();
     let mut bytes = BytesMut::with_capacity(len + 12);
     encode_key(EVENTS, WireType::LengthDelimited, &mut bytes);
@@ -127,11 +144,24 @@ mod tests {
 
     fn row(main: i64, value: &'static str, version: i64) -> Row {
         let at = At { main, sub: 0 };
-        Row { at, key: b"key"[..].into(), value: Bytes::from(value), create: 2, version, lease: 0 }
+        Row {
+            at,
+            key: b"key"[..].into(),
+            value: Bytes::from(value),
+            create: 2,
+            version,
+            lease: 0,
+        }
     }
 
     fn decode(events: Vec<Bytes>) -> WatchResponse {
-        let frame = Frame { head: WatchResponse { watch_id: 5, ..Default::default() }, events };
+        let frame = Frame {
+            head: WatchResponse {
+                watch_id: 5,
+                ..Default::default()
+            },
+            events,
+        };
         let bytes = frame.encode_to_vec();
         assert_eq!(bytes.len(), frame.encoded_len());
         WatchResponse::decode(&bytes[..]).unwrap()
@@ -140,23 +170,47 @@ mod tests {
     #[test]
     fn a_pre_encoded_event_decodes_as_an_etcd_event() {
         let event = Event::new(row(3, "new", 2), &Pool::new(0));
-        assert!(event.keep_prev(|_| Ok::<_, ()>(Some(row(2, "old", 1)))).unwrap());
+        assert!(
+            event
+                .keep_prev(|_| Ok::<_, ()>(Some(row(2, "old", 1))))
+                .unwrap()
+        );
         assert!(!event.keep_prev(|_| Err("it is looked up again")).unwrap());
         let response = decode(vec![event.encoded(false), event.encoded(true)]);
         assert_eq!(response.watch_id, 5);
         let kv = Some(key_value(&row(3, "new", 2)));
         let put = mvccpb::event::EventType::Put.into();
-        assert_eq!(response.events[0], mvccpb::Event { r#type: put, kv: kv.clone(), prev_kv: None });
+        assert_eq!(
+            response.events[0],
+            mvccpb::Event {
+                r#type: put,
+                kv: kv.clone(),
+                prev_kv: None
+            }
+        );
         let prev_kv = Some(key_value(&row(2, "old", 1)));
-        assert_eq!(response.events[1], mvccpb::Event { r#type: put, kv, prev_kv });
+        assert_eq!(
+            response.events[1],
+            mvccpb::Event {
+                r#type: put,
+                kv,
+                prev_kv
+            }
+        );
     }
 
     #[test]
     fn a_deletion_has_only_its_key_and_revision() {
-        let gone = Row { create: 0, ..row(4, "", 0) };
+        let gone = Row {
+            create: 0,
+            ..row(4, "", 0)
+        };
         let response = decode(vec![Event::new(gone, &Pool::new(0)).encoded(false)]);
         let kv = response.events[0].kv.clone().unwrap();
         assert_eq!((kv.mod_revision, kv.create_revision, kv.version), (4, 0, 0));
-        assert_eq!(response.events[0].r#type, i32::from(mvccpb::event::EventType::Delete));
+        assert_eq!(
+            response.events[0].r#type,
+            i32::from(mvccpb::event::EventType::Delete)
+        );
     }
 }

@@ -1,6 +1,6 @@
-//! Interval tree: finds the watchers that want a key. The ranges are in a sorted array that is searched as a binary
-//! tree. Each node also stores the highest range end in its subtree, so that a lookup takes logarithmic time, however
-//! many ranges there are.
+//! Interval tree: finds the watchers that want a key. The ranges are in a sorted array that is
+//! searched as a binary tree. Each node also stores the highest range end in its subtree, so that a
+//! lookup takes logarithmic time, however many ranges there are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,11 @@ impl Keys {
     /// Builds the range from the two fields of a request. `None` if the range is empty.
     pub fn of_request(key: Bytes, range_end: Bytes) -> Option<Keys> {
         let zero: &[u8] = &[0];
-        let start = if key.is_empty() { Bytes::from_static(&[0]) } else { key };
+        let start = if key.is_empty() {
+            Bytes::from_static(&[0])
+        } else {
+            key
+        };
         let end = match &range_end[..] {
             [] => End::Single,
             end if end == zero => End::Never,
@@ -49,11 +53,12 @@ impl Keys {
 /// Maps key ranges to values of type `T`, such as watchers.
 #[derive(Debug)]
 pub struct Intervals<T> {
-    /// The values that are registered for a single key. They are in sets so that removal is fast: very many watchers
-    /// may want the same key, and all may end at once.
+    /// The values that are registered for a single key. They are in sets so that removal is fast:
+    /// very many watchers may want the same key, and all may end at once.
     singles: BTreeMap<Bytes, BTreeSet<T>>,
     ranges: BTreeMap<Keys, BTreeSet<T>>,
-    /// The ranges that were in `ranges` at the last rebuild. The array is sorted, and is searched as a balanced tree.
+    /// The ranges that were in `ranges` at the last rebuild. The array is sorted, and is searched
+    /// as a balanced tree.
     tree: Vec<Node>,
     /// The ranges that are in `ranges` but not yet in the tree.
     added: BTreeSet<Keys>,
@@ -72,7 +77,13 @@ impl<T> Default for Intervals<T> {
     fn default() -> Self {
         let singles = BTreeMap::new();
         let ranges = BTreeMap::new();
-        Intervals { singles, ranges, tree: Vec::new(), added: BTreeSet::new(), removed: 0 }
+        Intervals {
+            singles,
+            ranges,
+            tree: Vec::new(),
+            added: BTreeSet::new(),
+            removed: 0,
+        }
     }
 }
 
@@ -80,7 +91,10 @@ impl<T: Copy + Ord> Intervals<T> {
     pub fn insert(&mut self, keys: &Keys, value: T) {
         match keys.end {
             End::Single => {
-                self.singles.entry(keys.start.clone()).or_default().insert(value);
+                self.singles
+                    .entry(keys.start.clone())
+                    .or_default()
+                    .insert(value);
             }
             End::Before(_) | End::Never => {
                 if let Some(values) = self.ranges.get_mut(keys) {
@@ -123,14 +137,20 @@ impl<T: Copy + Ord> Intervals<T> {
             values.iter().copied().for_each(&mut found);
         }
         let changes = self.added.len() + self.removed;
-        // Do not rebuild after each change, because apply waits for the rebuild, and clients may create and cancel
-        // watchers all the time. Rebuild once the number of changes exceeds the square root of the tree's size. Until
-        // then, each lookup walks `added` one by one. The square root balances the cost of these walks against the cost
-        // of the rebuilds, however many ranges there are.
+        // Do not rebuild after each change, because apply waits for the rebuild, and clients may
+        // create and cancel watchers all the time. Rebuild once the number of changes exceeds the
+        // square root of the tree's size. Until then, each lookup walks `added` one by one. The
+        // square root balances the cost of these walks against the cost of the rebuilds, however
+        // many ranges there are.
         if changes * changes > self.tree.len() {
             self.rebuild();
         }
-        for keys in self.added.iter().take_while(|keys| keys.start[..] <= *key).filter(|keys| keys.contains(key)) {
+        for keys in self
+            .added
+            .iter()
+            .take_while(|keys| keys.start[..] <= *key)
+            .filter(|keys| keys.contains(key))
+        {
             self.ranges[keys].iter().copied().for_each(&mut found);
         }
         let mut parts = vec![(0, self.tree.len())];
@@ -156,11 +176,20 @@ impl<T: Copy + Ord> Intervals<T> {
     }
 
     fn is_in_tree(&self, keys: &Keys) -> bool {
-        self.tree.binary_search_by(|node| node.keys.cmp(keys)).is_ok()
+        self.tree
+            .binary_search_by(|node| node.keys.cmp(keys))
+            .is_ok()
     }
 
     fn rebuild(&mut self) {
-        self.tree = self.ranges.keys().map(|keys| Node { keys: keys.clone(), furthest: None }).collect();
+        self.tree = self
+            .ranges
+            .keys()
+            .map(|keys| Node {
+                keys: keys.clone(),
+                furthest: None,
+            })
+            .collect();
         set_furthest(&mut self.tree);
         self.added.clear();
         self.removed = 0;
@@ -171,13 +200,18 @@ impl<T: Copy + Ord> Intervals<T> {
 fn set_furthest(part: &mut [Node]) -> Option<Bytes> {
     let middle = part.len() / 2;
     let (left, rest) = part.split_at_mut(middle);
-    let Some((node, right)) = rest.split_first_mut() else { return Some(Bytes::new()) };
+    let Some((node, right)) = rest.split_first_mut() else {
+        return Some(Bytes::new());
+    };
     let own = match &node.keys.end {
         End::Before(end) => Some(end.clone()),
         End::Single | End::Never => None,
     };
     let ends = [set_furthest(left), own, set_furthest(right)];
-    node.furthest = ends.into_iter().collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max());
+    node.furthest = ends
+        .into_iter()
+        .collect::<Option<Vec<_>>>()
+        .and_then(|ends| ends.into_iter().max());
     node.furthest.clone()
 }
 
@@ -195,7 +229,9 @@ mod tests {
 
     fn keys() -> impl Strategy<Value = Keys> {
         let end = prop_oneof![Just(Bytes::new()), Just(Bytes::from_static(&[0])), key()];
-        (key(), end).prop_filter_map("no key can be in it", |(start, end)| Keys::of_request(start, end))
+        (key(), end).prop_filter_map("no key can be in it", |(start, end)| {
+            Keys::of_request(start, end)
+        })
     }
 
     proptest! {
@@ -223,8 +259,8 @@ mod tests {
     }
 
     proptest! {
-        /// With only 12 ranges, the same range is added and removed many times, sometimes with a rebuild of the tree in
-        /// between and sometimes without.
+        /// With only 12 ranges, the same range is added and removed many times, sometimes with a
+        /// rebuild of the tree in between and sometimes without.
         #[test]
         fn a_lookup_sees_all_changes_before_it(
             ranges in proptest::collection::vec(keys(), 12),
@@ -252,12 +288,14 @@ mod tests {
         }
     }
 
-    /// A lookup must not rebuild the tree after every change, because apply waits for each lookup, and clients may
-    /// create and cancel watchers all the time.
+    /// A lookup must not rebuild the tree after every change, because apply waits for each lookup,
+    /// and clients may create and cancel watchers all the time.
     #[test]
     fn a_change_among_very_many_ranges_is_cheap() {
         const RANGES: usize = 50_000;
-        let range = |number: usize| Keys::of_request(format!("{number}/").into(), format!("{number}0").into()).unwrap();
+        let range = |number: usize| {
+            Keys::of_request(format!("{number}/").into(), format!("{number}0").into()).unwrap()
+        };
         let mut intervals = Intervals::default();
         (0..RANGES).for_each(|number| intervals.insert(&range(number), number));
         intervals.find(b"", |_| {});
@@ -301,26 +339,35 @@ mod tests {
         }
     }
 
-    /// Removal must be fast, because it runs under the lock of the watch hub, and apply needs that lock to publish
-    /// events.
+    /// Removal must be fast, because it runs under the lock of the watch hub, and apply needs that
+    /// lock to publish events.
     #[test]
     fn removing_many_watchers_of_one_key_is_fast() {
         const WATCHERS: usize = 10_000;
-        let of = |end: &'static str| Keys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap();
+        let of = |end: &'static str| {
+            Keys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap()
+        };
         for keys in [of(""), of("b")] {
             let mut intervals = Intervals::default();
             (0..WATCHERS).for_each(|number| intervals.insert(&keys, Counted(number)));
             COMPARISONS.set(0);
             // The order is scattered, so that a linear search from either end would be slow.
-            (0..WATCHERS).for_each(|number| intervals.remove(&keys, Counted(number * 7919 % WATCHERS)));
-            assert!(COMPARISONS.get() < 100 * WATCHERS, "{} comparisons", COMPARISONS.get());
+            (0..WATCHERS)
+                .for_each(|number| intervals.remove(&keys, Counted(number * 7919 % WATCHERS)));
+            assert!(
+                COMPARISONS.get() < 100 * WATCHERS,
+                "{} comparisons",
+                COMPARISONS.get()
+            );
             intervals.find(b"a", |Counted(number)| panic!("{number} is there still"));
         }
     }
 
     #[test]
     fn an_empty_range_is_none_and_an_empty_key_is_the_first() {
-        let of = |key: &'static str, end: &'static str| Keys::of_request(Bytes::from(key), Bytes::from(end));
+        let of = |key: &'static str, end: &'static str| {
+            Keys::of_request(Bytes::from(key), Bytes::from(end))
+        };
         assert_eq!(of("b", "a"), None);
         assert_eq!(of("b", "b"), None);
         assert!(of("", "\0").unwrap().contains(b"anything"));

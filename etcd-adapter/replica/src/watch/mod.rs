@@ -1,14 +1,15 @@
 //! Watches: delivers applied events to the watchers of their keys (fan-out with flow control).
 //!
-//! The applier publishes each batch to the [`Hub`], which queues every event for the sessions whose watchers want it. A
-//! session is one watch stream of a client. The queue of each session is bounded, and so is the memory of all queues
-//! (backpressure). A watcher whose session does not keep up falls behind, and so does one that begins in the past. The
-//! catch-up reader ([`CatchUpReader`]) reads the missed events for all such watchers together. No slow client holds up
-//! apply. A revision with very many changes is not queued at all: every watcher of its keys falls behind.
-//! `staging.rs` limits what many watchers can make of one event.
+//! The applier publishes each batch to the [`Hub`], which queues every event for the sessions whose
+//! watchers want it. A session is one watch stream of a client. The queue of each session is
+//! bounded, and so is the memory of all queues (backpressure). A watcher whose session does not
+//! keep up falls behind, and so does one that begins in the past. The catch-up reader
+//! ([`CatchUpReader`]) reads the missed events for all such watchers together. No slow client holds
+//! up apply. A revision with very many changes is not queued at all: every watcher of its keys
+//! falls behind. `staging.rs` limits what many watchers can make of one event.
 //!
-//! These must never happen: a watch gets an event twice or not at all, a revision is split over two responses, progress
-//! is reported before the events that it covers, or progress goes back.
+//! These must never happen: a watch gets an event twice or not at all, a revision is split over two
+//! responses, progress is reported before the events that it covers, or progress goes back.
 
 mod behind;
 mod catch_up;
@@ -44,15 +45,17 @@ use staging::Staging;
 use crate::view::{ReadError, View};
 use etcd_state::mvcc::{At, Key, Revision, Row};
 
-/// The ring keeps at most this many bytes of recent events, for watchers that are a little behind. It also keeps at
-/// most a quarter of the memory budget of watches. These events may come to use half of the budget, because an event
-/// doubles in size once it is encoded.
+/// The ring keeps at most this many bytes of recent events, for watchers that are a little behind.
+/// It also keeps at most a quarter of the memory budget of watches. These events may come to use
+/// half of the budget, because an event doubles in size once it is encoded.
 const RING_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum number of changes in a revision that is queued for watchers directly. The catch-up reader reads a larger
-/// revision from the store, because apply would otherwise have to hold all of its events in memory at once.
+/// Maximum number of changes in a revision that is queued for watchers directly. The catch-up
+/// reader reads a larger revision from the store, because apply would otherwise have to hold all of
+/// its events in memory at once.
 const REVISION_ROWS_MAX: usize = 4096;
-/// The same limit in bytes: the approximate size of the revision's changes, including their previous versions.
+/// The same limit in bytes: the approximate size of the revision's changes, including their
+/// previous versions.
 const REVISION_BYTES_MAX: usize = 4 << 20;
 /// A revision with at most this many changes is queued whatever its size in bytes.
 const FEW_ROWS: usize = 16;
@@ -73,13 +76,15 @@ pub struct WatchOptions {
     pub no_put: bool,
     pub no_delete: bool,
     pub prev_kv: bool,
-    /// The compact revision when the watcher was created. Events up to this revision are sent without their previous
-    /// versions, because those are compacted, even if they are still in memory or in the store.
+    /// The compact revision when the watcher was created. Events up to this revision are sent
+    /// without their previous versions, because those are compacted, even if they are still in
+    /// memory or in the store.
     pub compacted: Revision,
     pub progress: bool,
     pub fragment: bool,
-    /// If set, the watcher never falls behind. Events that cannot be queued for it are dropped, and its session reports
-    /// the loss, so that the session's owner can read the current state instead.
+    /// If set, the watcher never falls behind. Events that cannot be queued for it are dropped, and
+    /// its session reports the loss, so that the session's owner can read the current state
+    /// instead.
     pub newest_only: bool,
 }
 
@@ -100,10 +105,16 @@ impl WatchOptions {
     }
 
     pub fn wants(&self, row: &Row) -> bool {
-        row.at.main >= self.from && !(if row.is_tombstone() { self.no_delete } else { self.no_put })
+        row.at.main >= self.from
+            && !(if row.is_tombstone() {
+                self.no_delete
+            } else {
+                self.no_put
+            })
     }
 
-    /// Whether the watcher's events of this revision should include the previous version of their key.
+    /// Whether the watcher's events of this revision should include the previous version of their
+    /// key.
     pub fn wants_prev(&self, revision: Revision) -> bool {
         self.prev_kv && revision > self.compacted
     }
@@ -126,8 +137,9 @@ struct Watcher {
     sync_state: SyncState,
     /// The revision of the last event or progress notification that was queued for the watcher.
     handed: Revision,
-    /// Lowest revision that a progress notification to the watcher may name. This is the requested start revision. If
-    /// the request had none, it is the newest revision at the time of the watcher's creation.
+    /// Lowest revision that a progress notification to the watcher may name. This is the requested
+    /// start revision. If the request had none, it is the newest revision at the time of the
+    /// watcher's creation.
     progress_from: Revision,
 }
 
@@ -148,9 +160,11 @@ pub struct Hub {
 }
 
 struct HubState {
-    /// The memory budget that all events share, whether they are in a session's queue or in the ring.
+    /// The memory budget that all events share, whether they are in a session's queue or in the
+    /// ring.
     memory: Arc<Pool>,
-    /// All events up to this revision have been handed out: queued for the synced watchers that want them.
+    /// All events up to this revision have been handed out: queued for the synced watchers that
+    /// want them.
     revision: Revision,
     watchers: BTreeMap<WatcherKey, Watcher>,
     synced: Intervals<WatcherKey>,
@@ -163,16 +177,17 @@ struct HubState {
     /// Sessions to which a revision is handed in parts, because it is too large for one item.
     unfinished: BTreeMap<u64, UnfinishedRevision>,
     ring: Ring,
-    /// The watchers that asked for progress notifications, by their key range. [`Hub::prompt`] looks them up here.
+    /// The watchers that asked for progress notifications, by their key range. [`Hub::prompt`]
+    /// looks them up here.
     prompted: BTreeMap<Keys, BTreeSet<WatcherKey>>,
-    /// Deferred progress notifications. Each item is a key range and the revision at which a client has read that
-    /// range. The events of that revision are not queued yet. The watchers of the range get their notification once the
-    /// events are queued.
+    /// Deferred progress notifications. Each item is a key range and the revision at which a client
+    /// has read that range. The events of that revision are not queued yet. The watchers of the
+    /// range get their notification once the events are queued.
     awaited: BTreeMap<Keys, Revision>,
 }
 
-/// A session that is receiving a large revision in parts. It gets nothing else until the last part, because clients
-/// join the parts into one response only if they follow each other.
+/// A session that is receiving a large revision in parts. It gets nothing else until the last part,
+/// because clients join the parts into one response only if they follow each other.
 struct UnfinishedRevision {
     /// The watcher that gets the parts.
     id: i64,
@@ -180,17 +195,19 @@ struct UnfinishedRevision {
     waiting: Vec<Item>,
 }
 
-/// A group of whole revisions within one call of [`Hub::publish`]. The groups are in revision order.
+/// A group of whole revisions within one call of [`Hub::publish`]. The groups are in revision
+/// order.
 enum Part {
     /// Changes of any number of revisions.
     Rows(Vec<Row>),
-    /// A revision with too many changes to be handed out. `keys` are the keys that it changed, sorted.
+    /// A revision with too many changes to be handed out. `keys` are the keys that it changed,
+    /// sorted.
     Large { revision: Revision, keys: Vec<Key> },
 }
 
 impl Hub {
-    /// Creates a hub that publishes the revisions after the view's revision. A watcher that asks for earlier events
-    /// starts out behind.
+    /// Creates a hub that publishes the revisions after the view's revision. A watcher that asks
+    /// for earlier events starts out behind.
     pub fn new(view: View, memory: Arc<Pool>) -> Hub {
         let reader = Arc::<Notify>::default();
         let revision = view.revision();
@@ -210,12 +227,17 @@ impl Hub {
             prompted: BTreeMap::new(),
             awaited: BTreeMap::new(),
         };
-        Hub { view, state: Arc::new(Mutex::new(state)), reader }
+        Hub {
+            view,
+            state: Arc::new(Mutex::new(state)),
+            reader,
+        }
     }
 
-    /// Hands out `rows`, which must be all new rows up to `revision`, in order. Call it once the rows are applied and
-    /// readable. If a watcher wants the previous version of a row, this function looks that version up at once, because
-    /// a compaction may remove it before the event is sent.
+    /// Hands out `rows`, which must be all new rows up to `revision`, in order. Call it once the
+    /// rows are applied and readable. If a watcher wants the previous version of a row, this
+    /// function looks that version up at once, because a compaction may remove it before the event
+    /// is sent.
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
         let parts = self.parts(rows);
         let mut state = self.state.lock();
@@ -241,14 +263,22 @@ impl Hub {
                     let before = event.size();
                     event.keep_prev(|row| self.view.previous(row))?;
                     let more = event.size() - before;
-                    with_prev.iter().for_each(|session| staging.of(*session).charge(&state.sessions[session], more, 0));
+                    with_prev.iter().for_each(|session| {
+                        staging
+                            .of(*session)
+                            .charge(&state.sessions[session], more, 0)
+                    });
                 }
                 state.ring.push(event);
             }
         }
         let before = std::mem::replace(&mut state.revision, revision);
-        // Apply passes the view's revision, which never goes back, and from which the hub has started.
-        assert!(before <= revision, "progress must not go back: {revision} after {before}");
+        // Apply passes the view's revision, which never goes back, and from which the hub has
+        // started.
+        assert!(
+            before <= revision,
+            "progress must not go back: {revision} after {before}"
+        );
         let mut woken = state.queue(staging);
         // Progress comes after the events that it covers.
         for (keys, seen) in std::mem::take(&mut state.awaited) {
@@ -275,7 +305,10 @@ impl Hub {
                 _ if is_large(rows) => {
                     let mut keys: Vec<Key> = rows.iter().map(|row| row.key.clone()).collect();
                     keys.sort();
-                    parts.push(Part::Large { revision: rows[0].at.main, keys });
+                    parts.push(Part::Large {
+                        revision: rows[0].at.main,
+                        keys,
+                    });
                 }
                 Some(Part::Rows(before)) => before.extend_from_slice(rows),
                 _ => parts.push(Part::Rows(rows.to_vec())),
@@ -284,12 +317,12 @@ impl Hub {
         parts
     }
 
-    /// Reports progress at once to each watcher that watches exactly this key range and has asked for progress
-    /// notifications. A Kubernetes API server needs this for a consistent list: it has read `revision`, and waits until
-    /// its watch cache for these keys has reached that revision.
+    /// Reports progress at once to each watcher that watches exactly this key range and has asked
+    /// for progress notifications. A Kubernetes API server needs this for a consistent list: it has
+    /// read `revision`, and waits until its watch cache for these keys has reached that revision.
     ///
-    /// A revision becomes readable a moment before its events are queued. If this call comes in between, the
-    /// notification is deferred until the events are queued.
+    /// A revision becomes readable a moment before its events are queued. If this call comes in
+    /// between, the notification is deferred until the events are queued.
     pub fn prompt(&self, keys: &Keys, revision: Revision) {
         let mut state = self.state.lock();
         let mut woken = Vec::new();
@@ -314,11 +347,14 @@ impl Hub {
 }
 
 impl HubState {
-    /// Queues progress for each watcher of this key range that has asked for progress and is up to date. Skips a
-    /// watcher whose last event or notification has already reached revision `seen`.
+    /// Queues progress for each watcher of this key range that has asked for progress and is up to
+    /// date. Skips a watcher whose last event or notification has already reached revision `seen`.
     fn report_progress(&mut self, keys: &Keys, seen: Revision, woken: &mut Vec<Arc<Queue>>) {
         let prompted = self.prompted.get(keys).into_iter().flatten();
-        let waiting: Vec<_> = prompted.filter(|key| self.watchers[key].handed < seen).copied().collect();
+        let waiting: Vec<_> = prompted
+            .filter(|key| self.watchers[key].handed < seen)
+            .copied()
+            .collect();
         for keys in waiting.chunk_by(|one, other| one.session == other.session) {
             self.push_progress(keys[0].session, keys.iter().map(|key| key.id));
             woken.push(self.sessions[&keys[0].session].clone());
@@ -343,19 +379,31 @@ impl HubState {
         self.sessions[&session].push_progress(up_to_date, revision);
     }
 
-    /// Adds an event to `staged` for every synced watcher that wants it. If the session cannot take more events, the
-    /// watcher falls behind instead. Returns the sessions that also want the key's previous version. The list may
-    /// contain duplicates.
+    /// Adds an event to `staged` for every synced watcher that wants it. If the session cannot take
+    /// more events, the watcher falls behind instead. Returns the sessions that also want the key's
+    /// previous version. The list may contain duplicates.
     fn hand_out(&mut self, event: &Arc<Event>, staging: &mut Staging) -> Vec<u64> {
-        let HubState { synced, watchers, sessions, unfinished, .. } = self;
+        let HubState {
+            synced,
+            watchers,
+            sessions,
+            unfinished,
+            ..
+        } = self;
         let main = event.row.at.main;
         let mut full = Vec::new();
         let mut with_prev = Vec::new();
         synced.find(&event.row.key, |key| {
-            let watcher = watchers.get_mut(&key).expect("every key in `synced` is in `watchers`");
-            // `set_sync_state` changes both together, whatever a client requests. A watcher that is behind would get
-            // this event a second time from the catch-up reader.
-            assert_eq!(watcher.sync_state, SyncState::Synced, "a watcher in `synced` is not synced");
+            let watcher = watchers
+                .get_mut(&key)
+                .expect("every key in `synced` is in `watchers`");
+            // `set_sync_state` changes both together, whatever a client requests. A watcher that is
+            // behind would get this event a second time from the catch-up reader.
+            assert_eq!(
+                watcher.sync_state,
+                SyncState::Synced,
+                "a watcher in `synced` is not synced"
+            );
             if !staging.visit(key.session) {
                 full.push(key);
                 return;
@@ -377,29 +425,44 @@ impl HubState {
         with_prev
     }
 
-    /// Skips a revision that is too large to be queued. Every synced watcher of one of its keys falls behind, and gets
-    /// the revision from the store.
+    /// Skips a revision that is too large to be queued. Every synced watcher of one of its keys
+    /// falls behind, and gets the revision from the store.
     fn pass_over(&mut self, revision: Revision, keys: &[Key], staging: &mut Staging) {
         let wants = |watcher: &Watcher| {
-            let WatchOptions { keys: range, from, .. } = &*watcher.options;
+            let WatchOptions {
+                keys: range, from, ..
+            } = &*watcher.options;
             let first = keys.partition_point(|key| key[..] < range.start[..]);
             *from <= revision && keys.get(first).is_some_and(|key| range.contains(key))
         };
-        let synced = self.watchers.iter().filter(|(_, watcher)| watcher.sync_state == SyncState::Synced);
-        let wanting: Vec<_> = synced.filter(|(_, watcher)| wants(watcher)).map(|(key, _)| *key).collect();
+        let synced = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| watcher.sync_state == SyncState::Synced);
+        let wanting: Vec<_> = synced
+            .filter(|(_, watcher)| wants(watcher))
+            .map(|(key, _)| *key)
+            .collect();
         self.fall_behind(wanting, revision, staging);
         self.ring.restart(revision + 1);
     }
 
-    /// Marks these synced watchers as behind: they were handed everything before `revision`, and need the rest.
-    fn fall_behind(&mut self, watchers: Vec<WatcherKey>, revision: Revision, staging: &mut Staging) {
+    /// Marks these synced watchers as behind: they were handed everything before `revision`, and
+    /// need the rest.
+    fn fall_behind(
+        &mut self,
+        watchers: Vec<WatcherKey>,
+        revision: Revision,
+        staging: &mut Staging,
+    ) {
         for key in watchers {
             let watcher = &self.watchers[&key];
             let staged = staging.of(key.session);
             if watcher.handed == revision {
                 staged.taken_back.insert(key.id, revision);
             }
-            // A watcher that begins in the future needs nothing before that, so no compaction must end it.
+            // A watcher that begins in the future needs nothing before that, so no compaction must
+            // end it.
             let from = revision.max(watcher.options.from);
             let newest_only = watcher.options.newest_only;
             self.set_back(key, At::start_of(from));
@@ -410,10 +473,15 @@ impl HubState {
         }
     }
 
-    /// Marks a watcher as behind at `from`, because its events from there on were not queued, or were dropped from the
-    /// queue. A `newest_only` watcher stays synced, and its session only learns that events were lost.
+    /// Marks a watcher as behind at `from`, because its events from there on were not queued, or
+    /// were dropped from the queue. A `newest_only` watcher stays synced, and its session only
+    /// learns that events were lost.
     fn set_back(&mut self, key: WatcherKey, from: At) {
-        let Some(watcher) = self.watchers.get_mut(&key).filter(|one| one.sync_state != SyncState::Ended) else {
+        let Some(watcher) = self
+            .watchers
+            .get_mut(&key)
+            .filter(|one| one.sync_state != SyncState::Ended)
+        else {
             return;
         };
         watcher.handed = watcher.handed.min(from.main - 1);
@@ -426,7 +494,10 @@ impl HubState {
 
     /// Queues what is staged, and returns the queues to be woken.
     fn queue(&mut self, staging: Staging) -> Vec<Arc<Queue>> {
-        staging.paused.into_iter().for_each(|key| self.set_sync_state(key, SyncState::Synced));
+        staging
+            .paused
+            .into_iter()
+            .for_each(|key| self.set_sync_state(key, SyncState::Synced));
         let mut woken = Vec::with_capacity(staging.sessions.len());
         for (session, staged) in staging.sessions {
             let queue = &self.sessions[&session];
@@ -436,20 +507,25 @@ impl HubState {
         woken
     }
 
-    /// Backpressure: while events exceed their memory budget, the sessions that are furthest behind drop what is queued
-    /// for them. The catch-up reader delivers these events later.
+    /// Backpressure: while events exceed their memory budget, the sessions that are furthest behind
+    /// drop what is queued for them. The catch-up reader delivers these events later.
     ///
-    /// `before` is the hub's revision before the batch that was just published. A session keeps its queue if all its
-    /// events are newer than `before`, because its client has had no time to read them. It also keeps its queue if the
-    /// ring of recent events still holds them all, because dropping them would free nothing.
+    /// `before` is the hub's revision before the batch that was just published. A session keeps its
+    /// queue if all its events are newer than `before`, because its client has had no time to read
+    /// them. It also keeps its queue if the ring of recent events still holds them all, because
+    /// dropping them would free nothing.
     fn shed_slowest(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
         if !self.memory.is_full() {
             return;
         }
         let oldest = |(session, queue): (&u64, &Arc<Queue>)| Some((queue.oldest()?, *session));
         let kept_from = self.ring.from().min(before + 1);
-        let mut slowest: Vec<_> =
-            self.sessions.iter().filter_map(oldest).filter(|(oldest, _)| *oldest < kept_from).collect();
+        let mut slowest: Vec<_> = self
+            .sessions
+            .iter()
+            .filter_map(oldest)
+            .filter(|(oldest, _)| *oldest < kept_from)
+            .collect();
         slowest.sort_unstable();
         for (_, session) in slowest {
             if !self.memory.is_full() {
@@ -463,10 +539,12 @@ impl HubState {
         }
     }
 
-    /// Changes the sync state of a watcher. Every change must go through this function, because it also updates
-    /// `synced` and `behind`.
+    /// Changes the sync state of a watcher. Every change must go through this function, because it
+    /// also updates `synced` and `behind`.
     fn set_sync_state(&mut self, key: WatcherKey, sync_state: SyncState) {
-        let Some(watcher) = self.watchers.get_mut(&key) else { return };
+        let Some(watcher) = self.watchers.get_mut(&key) else {
+            return;
+        };
         match std::mem::replace(&mut watcher.sync_state, sync_state) {
             SyncState::Synced => self.synced.remove(&watcher.options.keys, key),
             SyncState::Behind(from) => self.behind.remove(key, from),
@@ -484,16 +562,27 @@ impl HubState {
 
     fn insert(&mut self, key: WatcherKey, watcher: Watcher) {
         if watcher.options.progress {
-            self.prompted.entry(watcher.options.keys.clone()).or_default().insert(key);
+            self.prompted
+                .entry(watcher.options.keys.clone())
+                .or_default()
+                .insert(key);
         }
         let sync_state = watcher.sync_state;
-        self.watchers.insert(key, Watcher { sync_state: SyncState::Ended, ..watcher });
+        self.watchers.insert(
+            key,
+            Watcher {
+                sync_state: SyncState::Ended,
+                ..watcher
+            },
+        );
         self.set_sync_state(key, sync_state);
     }
 
     fn remove(&mut self, key: WatcherKey) -> bool {
         self.set_sync_state(key, SyncState::Ended);
-        let Some(watcher) = self.watchers.remove(&key) else { return false };
+        let Some(watcher) = self.watchers.remove(&key) else {
+            return false;
+        };
         if let Some(keys) = self.prompted.get_mut(&watcher.options.keys) {
             keys.remove(&key);
             if keys.is_empty() {
@@ -503,24 +592,35 @@ impl HubState {
         true
     }
 
-    /// Begins to send a revision to a watcher in parts. Returns false if another watcher of its session is receiving
-    /// parts.
+    /// Begins to send a revision to a watcher in parts. Returns false if another watcher of its
+    /// session is receiving parts.
     fn begin(&mut self, key: WatcherKey) -> bool {
-        let begun = || UnfinishedRevision { id: key.id, waiting: Vec::new() };
+        let begun = || UnfinishedRevision {
+            id: key.id,
+            waiting: Vec::new(),
+        };
         self.unfinished.entry(key.session).or_insert_with(begun).id == key.id
     }
 
-    /// If this watcher was receiving a revision in parts, ends that transfer, and queues the answers that were held
-    /// back during it.
+    /// If this watcher was receiving a revision in parts, ends that transfer, and queues the
+    /// answers that were held back during it.
     fn release(&mut self, key: WatcherKey) {
-        if self.unfinished.get(&key.session).is_some_and(|one| one.id == key.id) {
-            let waiting = self.unfinished.remove(&key.session).into_iter().flat_map(|one| one.waiting);
+        if self
+            .unfinished
+            .get(&key.session)
+            .is_some_and(|one| one.id == key.id)
+        {
+            let waiting = self
+                .unfinished
+                .remove(&key.session)
+                .into_iter()
+                .flat_map(|one| one.waiting);
             waiting.for_each(|item| self.sessions[&key.session].push(item));
         }
     }
 
-    /// Queues the item that ends a watcher. If the watcher was receiving a revision in parts, the item follows the
-    /// parts that are queued.
+    /// Queues the item that ends a watcher. If the watcher was receiving a revision in parts, the
+    /// item follows the parts that are queued.
     fn end(&mut self, key: WatcherKey, item: Item) {
         match self.unfinished.get_mut(&key.session) {
             Some(one) if one.id == key.id => {
@@ -532,7 +632,8 @@ impl HubState {
         }
     }
 
-    /// Queues the answer to a request, or holds it back while the session is receiving a revision in parts.
+    /// Queues the answer to a request, or holds it back while the session is receiving a revision
+    /// in parts.
     fn answer(&mut self, session: u64, item: Item) {
         let queue = &self.sessions[&session];
         match self.unfinished.get_mut(&session) {

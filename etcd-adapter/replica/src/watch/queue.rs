@@ -1,8 +1,8 @@
 //! The queue between the hub and one stream.
 //!
-//! It keeps the hub's order: the creation of a watcher comes before its events, and progress comes after the events
-//! that it covers. The stream may merge the events of one watcher into one response, but must not move events past any
-//! other kind of item.
+//! It keeps the hub's order: the creation of a watcher comes before its events, and progress comes
+//! after the events that it covers. The stream may merge the events of one watcher into one
+//! response, but must not move events past any other kind of item.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,12 +17,12 @@ use etcd_state::mvcc::{At, Revision};
 
 /// Bytes of events that one session may have queued. Beyond that its watchers fall behind.
 pub const QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Bytes that the lists of one session's queued events may always take, however full the memory budget is. That is
-/// enough for a few hundred events of one watcher.
+/// Bytes that the lists of one session's queued events may always take, however full the memory
+/// budget is. That is enough for a few hundred events of one watcher.
 pub const LISTS_BYTES_MIN: usize = 4 << 10;
 
-/// What items are charged until they are sent: their lists in the memory budget, and all their bytes in the limit of
-/// the session's tenant.
+/// What items are charged until they are sent: their lists in the memory budget, and all their
+/// bytes in the limit of the session's tenant.
 pub type Charged = [Option<PoolShare>; 2];
 
 /// One message for the client of a stream. Items are sent in order.
@@ -33,12 +33,13 @@ pub enum Item {
         watcher: i64,
         options: Arc<WatchOptions>,
         events: Vec<Arc<Event>>,
-        /// If the catch-up reader read these events: the newest revision at the time of that read. `None` if the hub
-        /// queued the events directly when they were published.
+        /// If the catch-up reader read these events: the newest revision at the time of that read.
+        /// `None` if the hub queued the events directly when they were published.
         caught_up: Option<Revision>,
-        /// Set if the last revision in `events` is so large that it is sent in parts, and continues in the next item.
-        /// Otherwise all of the watcher's events of a revision are queued at once, though they may be spread over
-        /// several items, with items of other watchers between them.
+        /// Set if the last revision in `events` is so large that it is sent in parts, and continues
+        /// in the next item. Otherwise all of the watcher's events of a revision are queued at
+        /// once, though they may be spread over several items, with items of other watchers between
+        /// them.
         unfinished: bool,
     },
     Created {
@@ -54,7 +55,8 @@ pub enum Item {
         watcher: i64,
         revision: Revision,
     },
-    /// The server ended the watcher, because the watcher needs revisions below the compact revision `compacted`.
+    /// The server ended the watcher, because the watcher needs revisions below the compact revision
+    /// `compacted`.
     Compacted {
         watcher: i64,
         compacted: Revision,
@@ -64,8 +66,8 @@ pub enum Item {
         watcher: i64,
         revision: Revision,
     },
-    /// Progress notification for all watchers of the stream. Sent `times` times, because the client asked for it that
-    /// often.
+    /// Progress notification for all watchers of the stream. Sent `times` times, because the client
+    /// asked for it that often.
     ProgressOfAll {
         revision: Revision,
         times: usize,
@@ -75,7 +77,13 @@ pub enum Item {
 impl Item {
     /// Whether this item ends in the middle of a revision, whose rest must follow.
     pub fn is_unfinished(&self) -> bool {
-        matches!(self, Item::Events { unfinished: true, .. })
+        matches!(
+            self,
+            Item::Events {
+                unfinished: true,
+                ..
+            }
+        )
     }
 }
 
@@ -85,7 +93,8 @@ pub struct Queue {
     bytes: AtomicUsize,
     /// A copy of the bytes that the lists in `content` are charged.
     lists_bytes: AtomicUsize,
-    /// The limit that this session shares with the other sessions of its tenant, if it belongs to one.
+    /// The limit that this session shares with the other sessions of its tenant, if it belongs to
+    /// one.
     pub tenant: OnceLock<Arc<Pool>>,
     wake: Notify,
 }
@@ -115,13 +124,16 @@ impl Queue {
         self.content.lock().items.push(item);
     }
 
-    /// Queues a progress notification for each watcher in `of`. If the queue ends in a series of progress
-    /// notifications, and one of them is for the same watcher, raises its revision instead of adding another. So even
-    /// if the client stops reading, each watcher has at most one notification between two events.
+    /// Queues a progress notification for each watcher in `of`. If the queue ends in a series of
+    /// progress notifications, and one of them is for the same watcher, raises its revision instead
+    /// of adding another. So even if the client stops reading, each watcher has at most one
+    /// notification between two events.
     pub fn push_progress(&self, mut of: BTreeSet<i64>, upto: Revision) {
         let items = &mut self.content.lock().items;
-        let after_events =
-            items.iter().rposition(|item| !matches!(item, Item::Progress { .. })).map_or(0, |last| last + 1);
+        let after_events = items
+            .iter()
+            .rposition(|item| !matches!(item, Item::Progress { .. }))
+            .map_or(0, |last| last + 1);
         for item in &mut items[after_events..] {
             if let Item::Progress { watcher, revision } = item
                 && of.remove(watcher)
@@ -129,10 +141,14 @@ impl Queue {
                 *revision = upto;
             }
         }
-        // Count the new notifications against the queue's limit, because they can still pile up if the client reads
-        // nothing: more can be added after each event.
-        self.bytes.fetch_add(of.len() * size_of::<Item>(), Ordering::Relaxed);
-        items.extend(of.into_iter().map(|watcher| Item::Progress { watcher, revision: upto }));
+        // Count the new notifications against the queue's limit, because they can still pile up if
+        // the client reads nothing: more can be added after each event.
+        self.bytes
+            .fetch_add(of.len() * size_of::<Item>(), Ordering::Relaxed);
+        items.extend(of.into_iter().map(|watcher| Item::Progress {
+            watcher,
+            revision: upto,
+        }));
     }
 
     pub fn push_all(&self, more: Vec<Item>, bytes: usize, more_charged: Charged) {
@@ -145,7 +161,10 @@ impl Queue {
                 (Some(_), None) => {}
             }
         }
-        self.lists_bytes.store(charged[0].as_ref().map_or(0, PoolShare::bytes), Ordering::Relaxed);
+        self.lists_bytes.store(
+            charged[0].as_ref().map_or(0, PoolShare::bytes),
+            Ordering::Relaxed,
+        );
         // Update the count under the lock, because `take` resets it to zero.
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if items.is_empty() {
@@ -166,17 +185,21 @@ impl Queue {
 
     /// The limit on [`Queue::bytes`]. It is 0 while the session's tenant holds all that it may.
     pub fn bytes_max(&self) -> usize {
-        self.tenant.get().map_or(QUEUE_BYTES_MAX, |tenant| tenant.share().min(QUEUE_BYTES_MAX))
+        self.tenant.get().map_or(QUEUE_BYTES_MAX, |tenant| {
+            tenant.share().min(QUEUE_BYTES_MAX)
+        })
     }
 
     pub fn lists_bytes(&self) -> usize {
         self.lists_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the catch-up reader may queue more. If not, the stream wakes the reader after it has emptied the queue.
+    /// Whether the catch-up reader may queue more. If not, the stream wakes the reader after it has
+    /// emptied the queue.
     pub fn has_space(&self, memory: &Pool) -> bool {
         let mut content = self.content.lock();
-        content.awaited = self.bytes() >= self.bytes_max() || self.lists_bytes() >= LISTS_BYTES_MIN.max(memory.share());
+        content.awaited = self.bytes() >= self.bytes_max()
+            || self.lists_bytes() >= LISTS_BYTES_MIN.max(memory.share());
         !content.awaited
     }
 
@@ -190,15 +213,20 @@ impl Queue {
 
     /// The oldest revision of which events are queued.
     pub fn oldest(&self) -> Option<Revision> {
-        self.content.lock().items.iter().find_map(|item| match item {
-            Item::Events { events, .. } => events.first().map(|event| event.row.at.main),
-            _ => None,
-        })
+        self.content
+            .lock()
+            .items
+            .iter()
+            .find_map(|item| match item {
+                Item::Events { events, .. } => events.first().map(|event| event.row.at.main),
+                _ => None,
+            })
     }
 
-    /// Drops all queued events, and the progress notifications that would report them as delivered. Returns the
-    /// watchers that lost events, each with the place of its first lost event. Leaves the queue unchanged while the
-    /// client has only a part of a revision, because the rest of that revision must come next.
+    /// Drops all queued events, and the progress notifications that would report them as delivered.
+    /// Returns the watchers that lost events, each with the place of its first lost event. Leaves
+    /// the queue unchanged while the client has only a part of a revision, because the rest of that
+    /// revision must come next.
     pub fn drop_events(&self) -> BTreeMap<i64, At> {
         let mut dropped = BTreeMap::new();
         let mut content = self.content.lock();
@@ -206,7 +234,9 @@ impl Queue {
             return dropped;
         }
         content.items.retain(|item| match item {
-            Item::Events { watcher, events, .. } => {
+            Item::Events {
+                watcher, events, ..
+            } => {
                 if let Some(first) = events.first() {
                     dropped.entry(*watcher).or_insert(first.row.at);
                 }
@@ -214,8 +244,9 @@ impl Queue {
             }
             Item::Progress { watcher, .. } => !dropped.contains_key(watcher),
             Item::ProgressOfAll { .. } => dropped.is_empty(),
-            // This watcher has ended, so do not return it as one that lost events. Its ID may belong to a new watcher
-            // by now, which must not be moved back to the old watcher's place.
+            // This watcher has ended, so do not return it as one that lost events. Its ID may
+            // belong to a new watcher by now, which must not be moved back to the old watcher's
+            // place.
             Item::Canceled { watcher, .. } | Item::Compacted { watcher, .. } => {
                 dropped.remove(watcher);
                 true
@@ -243,7 +274,12 @@ impl Queue {
         }
         let missed = std::mem::take(&mut content.missed);
         let awaited = std::mem::take(&mut content.awaited);
-        Taken { items, charged, missed, awaited }
+        Taken {
+            items,
+            charged,
+            missed,
+            awaited,
+        }
     }
 }
 
@@ -258,7 +294,14 @@ mod tests {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..ITEMS {
-                    queue.push_all(vec![Item::Canceled { watcher: 1, revision: 1 }], 1, Charged::default());
+                    queue.push_all(
+                        vec![Item::Canceled {
+                            watcher: 1,
+                            revision: 1,
+                        }],
+                        1,
+                        Charged::default(),
+                    );
                 }
             });
             let mut taken = 0;

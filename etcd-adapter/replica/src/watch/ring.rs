@@ -20,7 +20,12 @@ pub struct Ring {
 impl Ring {
     /// An empty ring, to which events from this revision on are added.
     pub fn new(from: Revision, bytes_max: usize) -> Ring {
-        Ring { events: VecDeque::new(), bytes: 0, bytes_max, from }
+        Ring {
+            events: VecDeque::new(),
+            bytes: 0,
+            bytes_max,
+            from,
+        }
     }
 
     /// Drops all events. The ring then collects the events from revision `from` on.
@@ -39,18 +44,23 @@ impl Ring {
         self.grow(bytes);
     }
 
-    /// Adds `bytes` to the size of the ring, and drops the oldest events while the size is above the limit.
+    /// Adds `bytes` to the size of the ring, and drops the oldest events while the size is above
+    /// the limit.
     pub fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
         while self.bytes > self.bytes_max {
-            let Some(oldest) = self.events.pop_front() else { break };
+            let Some(oldest) = self.events.pop_front() else {
+                break;
+            };
             self.bytes -= oldest.size();
-            // The revision of the dropped event is now incomplete, so the ring is complete only from the next one.
+            // The revision of the dropped event is now incomplete, so the ring is complete only
+            // from the next one.
             self.from = oldest.row.at.main + 1;
         }
     }
 
-    /// The events from this place on. They are complete if the place is in revision [`Ring::from`] or later.
+    /// The events from this place on. They are complete if the place is in revision [`Ring::from`]
+    /// or later.
     pub fn since(&self, from: At) -> impl Iterator<Item = &Arc<Event>> {
         let first = self.events.partition_point(|event| event.row.at < from);
         self.events.range(first..)

@@ -9,8 +9,8 @@ use super::queue::{Charged, Item, Queue, Taken};
 use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
 use etcd_state::mvcc::At;
 
-/// A dropped session removes its watchers in groups of this size. It releases the hub's lock after each group, so that
-/// apply can publish events in between.
+/// A dropped session removes its watchers in groups of this size. It releases the hub's lock after
+/// each group, so that apply can publish events in between.
 const ENDED_AT_ONCE: usize = 256;
 
 /// The result of a request to watch.
@@ -37,27 +37,38 @@ impl Session {
         state.next_session += 1;
         state.sessions.insert(number, queue.clone());
         drop(state);
-        Session { hub: hub.clone(), number, queue, next_id: 0 }
+        Session {
+            hub: hub.clone(),
+            number,
+            queue,
+            next_id: 0,
+        }
     }
 
-    /// Names the session's user, so that a user gets no more of the catch-up reader by opening more sessions.
+    /// Names the session's user, so that a user gets no more of the catch-up reader by opening more
+    /// sessions.
     pub fn set_user(&self, user: String) {
         if !user.is_empty() {
             self.hub.state.lock().users.insert(self.number, user);
         }
     }
 
-    /// Charges the session's events to this pool from now on. Its watchers fall behind while the pool is full.
+    /// Charges the session's events to this pool from now on. Its watchers fall behind while the
+    /// pool is full.
     pub fn set_tenant(&self, events: Arc<Pool>) {
         let _ = self.queue.tenant.set(events);
     }
 
     fn key(&self, id: i64) -> WatcherKey {
-        WatcherKey { session: self.number, id }
+        WatcherKey {
+            session: self.number,
+            id,
+        }
     }
 
-    /// Creates a watcher. If `options.from` is 0, the watcher begins after the newest revision that clients can read.
-    /// This holds even if the hub has not yet queued that revision's events. If `id` is 0, the session chooses an ID.
+    /// Creates a watcher. If `options.from` is 0, the watcher begins after the newest revision that
+    /// clients can read. This holds even if the hub has not yet queued that revision's events. If
+    /// `id` is 0, the session chooses an ID.
     pub fn create(&mut self, id: i64, mut options: WatchOptions) -> CreateResult {
         let mut state = self.hub.state.lock();
         let session = self.number;
@@ -81,41 +92,79 @@ impl Session {
             (options.from, progress_from) = (revision + 1, revision);
         }
         let from = At::start_of(options.from);
-        let sync_state = if from.main > state.revision { SyncState::Synced } else { SyncState::Behind(from) };
-        state.answer(self.number, Item::Created { watcher: id, revision });
-        state.insert(self.key(id), Watcher { options: Arc::new(options), sync_state, handed: 0, progress_from });
+        let sync_state = if from.main > state.revision {
+            SyncState::Synced
+        } else {
+            SyncState::Behind(from)
+        };
+        state.answer(
+            self.number,
+            Item::Created {
+                watcher: id,
+                revision,
+            },
+        );
+        state.insert(
+            self.key(id),
+            Watcher {
+                options: Arc::new(options),
+                sync_state,
+                handed: 0,
+                progress_from,
+            },
+        );
         CreateResult::Watcher(id)
     }
 
-    /// Refuses a request for a watcher. The refusal is queued, so that answers keep the order of their requests.
+    /// Refuses a request for a watcher. The refusal is queued, so that answers keep the order of
+    /// their requests.
     pub fn refuse(&self, reason: impl Into<String>) {
         let mut state = self.hub.state.lock();
         let revision = state.revision;
-        state.answer(self.number, Item::Refused { revision, reason: reason.into() });
+        state.answer(
+            self.number,
+            Item::Refused {
+                revision,
+                reason: reason.into(),
+            },
+        );
     }
 
-    /// Ends a watch. The confirmation follows the events that are already queued for the watch. Returns false if there
-    /// is no watch of this ID.
+    /// Ends a watch. The confirmation follows the events that are already queued for the watch.
+    /// Returns false if there is no watch of this ID.
     pub fn cancel(&self, id: i64) -> bool {
         let mut state = self.hub.state.lock();
         let revision = state.revision;
         let removed = state.remove(self.key(id));
         if removed {
-            state.end(self.key(id), Item::Canceled { watcher: id, revision });
+            state.end(
+                self.key(id),
+                Item::Canceled {
+                    watcher: id,
+                    revision,
+                },
+            );
         }
         removed
     }
 
-    /// Queues progress for the whole stream, to be sent `times` times. Does so only if every watcher of the stream is
-    /// up to date.
+    /// Queues progress for the whole stream, to be sent `times` times. Does so only if every
+    /// watcher of the stream is up to date.
     pub fn progress_of_all(&self, times: usize) {
         let mut state = self.hub.state.lock();
         let revision = state.revision;
-        let live = self.own(&state).filter(|(_, watcher)| watcher.sync_state != SyncState::Ended);
-        let (keys, up_to_date): (Vec<_>, Vec<_>) = live.map(|(key, watcher)| (*key, watcher.has_all(revision))).unzip();
+        let live = self
+            .own(&state)
+            .filter(|(_, watcher)| watcher.sync_state != SyncState::Ended);
+        let (keys, up_to_date): (Vec<_>, Vec<_>) = live
+            .map(|(key, watcher)| (*key, watcher.has_all(revision)))
+            .unzip();
         if !keys.is_empty() && up_to_date.into_iter().all(|one| one) {
             for key in keys {
-                state.watchers.entry(key).and_modify(|watcher| watcher.handed = revision);
+                state
+                    .watchers
+                    .entry(key)
+                    .and_modify(|watcher| watcher.handed = revision);
             }
             self.queue.push(Item::ProgressOfAll { revision, times });
         }
@@ -125,7 +174,10 @@ impl Session {
 
     /// Queues a progress notification for each of these watchers that is up to date.
     pub fn progress_of(&self, ids: impl IntoIterator<Item = i64>) {
-        self.hub.state.lock().push_progress(self.number, ids.into_iter());
+        self.hub
+            .state
+            .lock()
+            .push_progress(self.number, ids.into_iter());
         self.queue.wake();
     }
 
@@ -144,13 +196,15 @@ impl Session {
         self.take_newest().0
     }
 
-    /// Takes the queued items. Also returns whether events for a `newest_only` watcher were dropped.
+    /// Takes the queued items. Also returns whether events for a `newest_only` watcher were
+    /// dropped.
     pub fn take_newest(&self) -> (Vec<Item>, bool) {
         let Taken { items, missed, .. } = self.take_all();
         (items, missed)
     }
 
-    /// Takes the queued items, with their charge. The caller must keep the charge until it has sent them.
+    /// Takes the queued items, with their charge. The caller must keep the charge until it has sent
+    /// them.
     pub fn take_charged(&self) -> (Vec<Item>, Charged) {
         let Taken { items, charged, .. } = self.take_all();
         (items, charged)
@@ -164,8 +218,13 @@ impl Session {
         taken
     }
 
-    fn own<'a>(&self, state: &'a HubState) -> impl Iterator<Item = (&'a WatcherKey, &'a Watcher)> + use<'a> {
-        state.watchers.range(self.key(i64::MIN)..=self.key(i64::MAX))
+    fn own<'a>(
+        &self,
+        state: &'a HubState,
+    ) -> impl Iterator<Item = (&'a WatcherKey, &'a Watcher)> + use<'a> {
+        state
+            .watchers
+            .range(self.key(i64::MIN)..=self.key(i64::MAX))
     }
 }
 
@@ -173,10 +232,14 @@ impl Drop for Session {
     fn drop(&mut self) {
         loop {
             let mut state = self.hub.state.lock();
-            let keys: Vec<_> = self.own(&state).take(ENDED_AT_ONCE).map(|(key, _)| *key).collect();
+            let keys: Vec<_> = self
+                .own(&state)
+                .take(ENDED_AT_ONCE)
+                .map(|(key, _)| *key)
+                .collect();
             if keys.is_empty() {
-                // Remove the session only after its watchers, because the hub expects the session of every watcher to
-                // exist.
+                // Remove the session only after its watchers, because the hub expects the session
+                // of every watcher to exist.
                 state.sessions.remove(&self.number);
                 state.unfinished.remove(&self.number);
                 state.users.remove(&self.number);

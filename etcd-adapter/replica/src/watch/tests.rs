@@ -16,17 +16,29 @@ use etcd_state::command::{Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
 use etcd_state::mvcc::{State, apply};
 
 fn keys(start: &str, end: &str) -> Keys {
-    Keys::of_request(Bytes::copy_from_slice(start.as_bytes()), Bytes::copy_from_slice(end.as_bytes())).unwrap()
+    Keys::of_request(
+        Bytes::copy_from_slice(start.as_bytes()),
+        Bytes::copy_from_slice(end.as_bytes()),
+    )
+    .unwrap()
 }
 
 /// The watchers that are behind, each with the place that it needs next.
 fn behind(hub: &Hub) -> Vec<(WatcherKey, At)> {
     let state = hub.state.lock();
-    let all: Vec<_> = state.behind.sessions().map(|session| (session, None)).collect();
-    state.behind.within(&all, At::default(), At::end_of(Revision::MAX)).collect()
+    let all: Vec<_> = state
+        .behind
+        .sessions()
+        .map(|session| (session, None))
+        .collect();
+    state
+        .behind
+        .within(&all, At::default(), At::end_of(Revision::MAX))
+        .collect()
 }
 
-/// A store that commands are applied to, with the hub and the catch-up reader that deliver its changes to watchers.
+/// A store that commands are applied to, with the hub and the catch-up reader that deliver its
+/// changes to watchers.
 struct World {
     content: Arc<RwLock<State>>,
     store: Store,
@@ -45,10 +57,25 @@ impl World {
         let view = View::new(content.clone(), store.clone());
         let hub = Hub::new(view.clone(), memory);
         let reader = CatchUpReader::new(hub.clone());
-        let mut world = World { content, store, view, hub, reader, rows: Vec::new() };
+        let mut world = World {
+            content,
+            store,
+            view,
+            hub,
+            reader,
+            rows: Vec::new(),
+        };
         let name = "one".into();
         let replaces = Position::NONE;
-        let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1, node: None };
+        let hello = Hello {
+            name,
+            peer_urls: vec![],
+            client_urls: vec![],
+            nonce: 1,
+            replaces,
+            level: 1,
+            node: None,
+        };
         world.apply(EntryBody::hello(hello));
         world
     }
@@ -58,9 +85,23 @@ impl World {
         let mut content = self.content.write();
         let position = content.applied();
         let mut batch = Batch::default();
-        let applied = apply(&mut content, position, &body, &Staged { store: &self.store, batch: &batch }).unwrap();
+        let applied = apply(
+            &mut content,
+            position,
+            &body,
+            &Staged {
+                store: &self.store,
+                batch: &batch,
+            },
+        )
+        .unwrap();
         batch.add(applied.changes, &applied.dirty);
-        let origin = Origin { journal: 1, entry: position, checksum: 0, dispute: None };
+        let origin = Origin {
+            journal: 1,
+            entry: position,
+            checksum: 0,
+            dispute: None,
+        };
         let sealed = batch.seal(&content, origin);
         let published = Published::of(&content);
         drop(content);
@@ -84,7 +125,11 @@ impl World {
     }
 
     fn put(&mut self, key: &str, value: Bytes) {
-        self.run(Command::Put(Put { key: Bytes::copy_from_slice(key.as_bytes()), value, ..Put::default() }));
+        self.run(Command::Put(Put {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            value,
+            ..Put::default()
+        }));
     }
 }
 
@@ -92,14 +137,23 @@ impl World {
 fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     let World { hub, .. } = World::new(Pool::new(usize::MAX));
     let mut session = Session::open(&hub);
-    session.create(0, WatchOptions { progress: true, ..WatchOptions::plain(keys("a/", "a0")) });
+    session.create(
+        0,
+        WatchOptions {
+            progress: true,
+            ..WatchOptions::plain(keys("a/", "a0"))
+        },
+    );
     session.take();
 
-    // Each `prompt` stands for a client that has listed these keys at this revision. Of two lists at the same revision,
-    // only the first causes a progress notification.
+    // Each `prompt` stands for a client that has listed these keys at this revision. Of two lists
+    // at the same revision, only the first causes a progress notification.
     hub.prompt(&keys("a/", "a0"), 1);
     hub.prompt(&keys("a/", "a0"), 1);
-    assert!(matches!(session.take()[..], [Item::Progress { revision: 1, .. }]));
+    assert!(matches!(
+        session.take()[..],
+        [Item::Progress { revision: 1, .. }]
+    ));
 
     hub.prompt(&keys("a/", "a0"), 2);
     hub.prompt(&keys("b/", "b0"), 2);
@@ -113,21 +167,30 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
         lease: 0,
     };
     hub.publish(vec![row(2, "c")], 2).unwrap();
-    assert!(matches!(session.take()[..], [Item::Progress { revision: 2, .. }]));
+    assert!(matches!(
+        session.take()[..],
+        [Item::Progress { revision: 2, .. }]
+    ));
     hub.prompt(&keys("a/", "a0"), 3);
     hub.publish(vec![row(3, "a/1")], 3).unwrap();
-    assert!(matches!(session.take()[..], [Item::Events { .. }]), "the event makes a progress notification unnecessary");
+    assert!(
+        matches!(session.take()[..], [Item::Events { .. }]),
+        "the event makes a progress notification unnecessary"
+    );
     hub.publish(vec![row(4, "c")], 4).unwrap();
     assert!(session.take().is_empty());
 }
 
-/// A revision is readable before it is published to watchers. A client that has read it and then watches "from now"
-/// expects only the events of later revisions.
+/// A revision is readable before it is published to watchers. A client that has read it and then
+/// watches "from now" expects only the events of later revisions.
 #[test]
 fn a_watcher_from_now_gets_no_earlier_event() {
     let mut world = World::new(Pool::new(usize::MAX));
     let put = |seq| {
-        let put = Put { key: Bytes::from_static(b"a"), ..Put::default() };
+        let put = Put {
+            key: Bytes::from_static(b"a"),
+            ..Put::default()
+        };
         EntryBody {
             producer: Position(1),
             seq,
@@ -139,25 +202,48 @@ fn a_watcher_from_now_gets_no_earlier_event() {
     };
     let rows = world.apply(put(1));
     let mut session = Session::open(&world.hub);
-    session.create(0, WatchOptions { progress: true, ..WatchOptions::plain(keys("a", "")) });
-    assert!(matches!(session.take()[..], [Item::Created { revision: 2, .. }]));
+    session.create(
+        0,
+        WatchOptions {
+            progress: true,
+            ..WatchOptions::plain(keys("a", ""))
+        },
+    );
+    assert!(matches!(
+        session.take()[..],
+        [Item::Created { revision: 2, .. }]
+    ));
     world.hub.prompt(&keys("a", ""), 1);
     assert!(session.take().is_empty(), "progress never goes back");
     world.hub.publish(rows, 2).unwrap();
     let rows = world.apply(put(2));
     world.hub.publish(rows, 3).unwrap();
     let items = session.take();
-    let [Item::Events { events, .. }] = &items[..] else { panic!("{items:?}") };
-    assert_eq!(events.iter().map(|event| event.row.at.main).collect::<Vec<_>>(), [3]);
+    let [Item::Events { events, .. }] = &items[..] else {
+        panic!("{items:?}")
+    };
+    assert_eq!(
+        events
+            .iter()
+            .map(|event| event.row.at.main)
+            .collect::<Vec<_>>(),
+        [3]
+    );
 }
 
-/// The adapter uses `newest_only` watchers for clients that wait for a lock or an election. A dropped event may be the
-/// one that ends the wait, so the session must report the loss.
+/// The adapter uses `newest_only` watchers for clients that wait for a lock or an election. A
+/// dropped event may be the one that ends the wait, so the session must report the loss.
 #[test]
 fn a_newest_only_watcher_is_told_about_a_gap() {
     let World { hub, .. } = World::new(Pool::new(usize::MAX));
     let mut session = Session::open(&hub);
-    session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys("a", "")) });
+    session.create(
+        0,
+        WatchOptions {
+            newest_only: true,
+            ..WatchOptions::plain(keys("a", ""))
+        },
+    );
     session.take();
     let row = |main, bytes| Row {
         at: At::start_of(main),
@@ -167,7 +253,8 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
         version: main - 1,
         lease: 0,
     };
-    hub.publish(vec![row(2, QUEUE_BYTES_MAX), row(3, 0)], 3).unwrap();
+    hub.publish(vec![row(2, QUEUE_BYTES_MAX), row(3, 0)], 3)
+        .unwrap();
     let (items, missed) = session.take_newest();
     assert!(missed && matches!(items[..], [Item::Events { .. }]));
     hub.publish(vec![row(4, 0)], 4).unwrap();
@@ -182,18 +269,37 @@ fn previous_versions_count_towards_the_size_of_events() {
     let mut world = World::new(Pool::new(usize::MAX));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
     for session in [&mut reader, &mut sleeper] {
-        session.create(0, WatchOptions { prev_kv: true, no_put: true, ..WatchOptions::plain(keys("a", "")) });
+        session.create(
+            0,
+            WatchOptions {
+                prev_kv: true,
+                no_put: true,
+                ..WatchOptions::plain(keys("a", ""))
+            },
+        );
     }
     for _ in 0..50 {
         world.put("a", vec![0; BYTES].into());
-        world.run(Command::DeleteRange(DeleteRange { key: Bytes::from_static(b"a"), ..DeleteRange::default() }));
+        world.run(Command::DeleteRange(DeleteRange {
+            key: Bytes::from_static(b"a"),
+            ..DeleteRange::default()
+        }));
         reader.take();
     }
     let kept = world.hub.state.lock().ring.len();
     assert!(kept <= 2 * RING_BYTES_MAX / BYTES, "{kept} are kept");
-    let events = |item: &Item| if let Item::Events { events, .. } = item { events.len() } else { 0 };
+    let events = |item: &Item| {
+        if let Item::Events { events, .. } = item {
+            events.len()
+        } else {
+            0
+        }
+    };
     let queued: usize = sleeper.take().iter().map(events).sum();
-    assert!(queued <= QUEUE_BYTES_MAX / BYTES + 1 && world.hub.counts().1 == 1, "{queued} are queued");
+    assert!(
+        queued <= QUEUE_BYTES_MAX / BYTES + 1 && world.hub.counts().1 == 1,
+        "{queued} are queued"
+    );
 }
 
 /// A client that does not read must neither exhaust the memory nor lose events.
@@ -219,22 +325,41 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
     let mut read = Vec::new();
     for main in 2..1000 {
         hub.publish(vec![row(main)], main).unwrap();
-        assert!(memory.held() <= memory.bytes_max() + 2 * BYTES, "{} at {main}", memory.held());
-        read.extend(sessions[29].take().into_iter().filter_map(|item| match item {
-            Item::Events { events, .. } => Some(events[0].row.at.main),
-            _ => None,
-        }));
+        assert!(
+            memory.held() <= memory.bytes_max() + 2 * BYTES,
+            "{} at {main}",
+            memory.held()
+        );
+        read.extend(
+            sessions[29]
+                .take()
+                .into_iter()
+                .filter_map(|item| match item {
+                    Item::Events { events, .. } => Some(events[0].row.at.main),
+                    _ => None,
+                }),
+        );
     }
-    assert!(read.into_iter().eq((2..1000).filter(|main| main % 30 == 29)));
-    // A slow watcher must resume at the first event that is not in its queue. `sessions[2]` has the session number 3,
-    // and its key changes at revision 2 and then every 30 revisions.
-    let events = |item: &Item| if let Item::Events { events, .. } = item { events.len() } else { 0 };
+    assert!(
+        read.into_iter()
+            .eq((2..1000).filter(|main| main % 30 == 29))
+    );
+    // A slow watcher must resume at the first event that is not in its queue. `sessions[2]` has the
+    // session number 3, and its key changes at revision 2 and then every 30 revisions.
+    let events = |item: &Item| {
+        if let Item::Events { events, .. } = item {
+            events.len()
+        } else {
+            0
+        }
+    };
     let queued: usize = sessions[2].take().iter().map(events).sum();
     let slow = WatcherKey { session: 3, id: 0 };
     assert!(behind(&hub).contains(&(slow, At::start_of(2 + 30 * queued as i64))));
 }
 
-/// Clients that do not read their events may use up the memory budget. That must not affect a client that reads.
+/// Clients that do not read their events may use up the memory budget. That must not affect a
+/// client that reads.
 #[test]
 fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     let World { hub, .. } = World::new(Pool::new(0));
@@ -246,25 +371,53 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     for main in 2..10 {
         let at = At::start_of(main);
         let key = "a".as_bytes().into();
-        let row = Row { at, key, value: Bytes::new(), create: 2, version: main - 1, lease: 0 };
+        let row = Row {
+            at,
+            key,
+            value: Bytes::new(),
+            create: 2,
+            version: main - 1,
+            lease: 0,
+        };
         hub.publish(vec![row], main).unwrap();
         let items = reader.take();
-        assert!(matches!(items[..], [Item::Events { .. }]), "{main}: {items:?}");
+        assert!(
+            matches!(items[..], [Item::Events { .. }]),
+            "{main}: {items:?}"
+        );
     }
     assert!(sleeper.take().is_empty());
-    assert_eq!(behind(&hub), [(WatcherKey { session: 2, id: 0 }, At::start_of(2))]);
+    assert_eq!(
+        behind(&hub),
+        [(WatcherKey { session: 2, id: 0 }, At::start_of(2))]
+    );
 }
 
-/// The watchers of a very large revision fall behind, and get it from the catch-up reader. If it were queued directly,
-/// apply would have to build all its events in memory before it could continue, and read the store for the previous
-/// version of each.
+/// The watchers of a very large revision fall behind, and get it from the catch-up reader. If it
+/// were queued directly, apply would have to build all its events in memory before it could
+/// continue, and read the store for the previous version of each.
 #[test]
 fn a_very_large_revision_is_read_from_the_store() {
     let mut world = World::new(Pool::new(RING_BYTES_MAX));
-    let many = |count| (0..count).map(|n| Op::Put(Put { key: format!("k{n:05}").into(), ..Put::default() })).collect();
+    let many = |count| {
+        (0..count)
+            .map(|n| {
+                Op::Put(Put {
+                    key: format!("k{n:05}").into(),
+                    ..Put::default()
+                })
+            })
+            .collect()
+    };
     let large = |count, bytes| {
         let value = Bytes::from(vec![0; bytes]);
-        let put = |n| Op::Put(Put { key: format!("l{n}").into(), value: value.clone(), ..Put::default() });
+        let put = |n| {
+            Op::Put(Put {
+                key: format!("l{n}").into(),
+                value: value.clone(),
+                ..Put::default()
+            })
+        };
         (0..count).map(put).collect()
     };
     for (success, is_large) in [
@@ -275,11 +428,23 @@ fn a_very_large_revision_is_read_from_the_store() {
     ] {
         let mut session = Session::open(&world.hub);
         for (start, end) in [("k", "m"), ("a", "k"), ("k00007a", "")] {
-            session.create(0, WatchOptions { prev_kv: true, ..WatchOptions::plain(keys(start, end)) });
+            session.create(
+                0,
+                WatchOptions {
+                    prev_kv: true,
+                    ..WatchOptions::plain(keys(start, end))
+                },
+            );
         }
-        world.run(Command::Txn(Txn { success, ..Txn::default() }));
+        world.run(Command::Txn(Txn {
+            success,
+            ..Txn::default()
+        }));
         let newest = At::start_of(world.view.revision());
-        let late: Vec<_> = behind(&world.hub).into_iter().map(|(key, at)| (key.id, at)).collect();
+        let late: Vec<_> = behind(&world.hub)
+            .into_iter()
+            .map(|(key, at)| (key.id, at))
+            .collect();
         assert_eq!(late, if is_large { vec![(0, newest)] } else { vec![] });
         assert_eq!(world.hub.state.lock().ring.len() == 0, is_large);
     }
@@ -295,22 +460,41 @@ fn a_blocked_session_is_skipped_and_resumes() {
         world.put("a", vec![0; 100 << 10].into());
     }
     for session in [&mut reader, &mut sleeper] {
-        session.create(0, WatchOptions { from: 2, ..WatchOptions::plain(keys("a", "")) });
+        session.create(
+            0,
+            WatchOptions {
+                from: 2,
+                ..WatchOptions::plain(keys("a", ""))
+            },
+        );
     }
-    let events = |item: &Item| if let Item::Events { events, .. } = item { events.len() } else { 0 };
+    let events = |item: &Item| {
+        if let Item::Events { events, .. } = item {
+            events.len()
+        } else {
+            0
+        }
+    };
     for session in [&reader, &sleeper] {
         let mut got = 0;
         while world.reader.turn().unwrap() != ReadRound::Idle || got < CHANGES {
             got += session.take().iter().map(events).sum::<usize>();
         }
         assert_eq!(got, CHANGES);
-        let queued = world.hub.state.lock().sessions.values().map(|queue| queue.bytes()).max();
+        let queued = world
+            .hub
+            .state
+            .lock()
+            .sessions
+            .values()
+            .map(|queue| queue.bytes())
+            .max();
         assert!(queued.unwrap() < 3 * QUEUE_BYTES_MAX, "{queued:?}");
     }
 }
 
-/// Sessions that are equally far behind the ring need no more turns of the reader than one session. They also share
-/// each event in memory, which a second read of the row would have built again.
+/// Sessions that are equally far behind the ring need no more turns of the reader than one session.
+/// They also share each event in memory, which a second read of the row would have built again.
 #[test]
 fn the_reader_reads_a_row_once_for_all_sessions() {
     const CHANGES: usize = 50;
@@ -325,18 +509,37 @@ fn the_reader_reads_a_row_once_for_all_sessions() {
         reader.piece_bytes = 1000..=1000;
         let mut sessions: Vec<_> = (0..count).map(|_| Session::open(&hub)).collect();
         for session in &mut sessions {
-            session.create(0, WatchOptions { from: 2, ..WatchOptions::plain(keys("a", "")) });
+            session.create(
+                0,
+                WatchOptions {
+                    from: 2,
+                    ..WatchOptions::plain(keys("a", ""))
+                },
+            );
         }
         let mut turns = 0_usize;
         while reader.turn().unwrap() != ReadRound::Idle {
             turns += 1;
         }
-        let events = |item: Item| if let Item::Events { events, .. } = item { events } else { Vec::new() };
-        let received: Vec<Vec<Arc<Event>>> =
-            sessions.iter().map(|session| session.take().into_iter().flat_map(events).collect()).collect();
+        let events = |item: Item| {
+            if let Item::Events { events, .. } = item {
+                events
+            } else {
+                Vec::new()
+            }
+        };
+        let received: Vec<Vec<Arc<Event>>> = sessions
+            .iter()
+            .map(|session| session.take().into_iter().flat_map(events).collect())
+            .collect();
         for got in &received {
             assert_eq!(got.len(), CHANGES);
-            assert!(got.iter().zip(&received[0]).all(|(one, other)| Arc::ptr_eq(one, other)), "a row was read twice");
+            assert!(
+                got.iter()
+                    .zip(&received[0])
+                    .all(|(one, other)| Arc::ptr_eq(one, other)),
+                "a row was read twice"
+            );
         }
         turns
     };
@@ -419,36 +622,73 @@ impl Client {
         for item in &items {
             if let Some(id) = self.unfinished.take() {
                 let next_watcher = match item {
-                    Item::Events { watcher, .. } | Item::Canceled { watcher, .. } | Item::Compacted { watcher, .. } => {
-                        watcher
-                    }
+                    Item::Events { watcher, .. }
+                    | Item::Canceled { watcher, .. }
+                    | Item::Compacted { watcher, .. } => watcher,
                     _ => panic!("{item:?} comes between the parts of a revision"),
                 };
-                assert_eq!(*next_watcher, id, "it comes between the parts of a revision");
+                assert_eq!(
+                    *next_watcher, id,
+                    "it comes between the parts of a revision"
+                );
             }
             match item {
-                Item::Events { watcher, events, unfinished, .. } => {
-                    let received = self.received.get_mut(watcher).expect("its creation comes first");
+                Item::Events {
+                    watcher,
+                    events,
+                    unfinished,
+                    ..
+                } => {
+                    let received = self
+                        .received
+                        .get_mut(watcher)
+                        .expect("its creation comes first");
                     assert!(!received.ended);
                     received.got.extend(events.iter().map(|event| event.row.at));
-                    assert!(received.is_right(rows), "{:?} of {:?}", received.got, received.wanted(rows));
+                    assert!(
+                        received.is_right(rows),
+                        "{:?} of {:?}",
+                        received.got,
+                        received.wanted(rows)
+                    );
                     self.unfinished = unfinished.then_some(*watcher);
                 }
-                Item::Created { watcher, .. } => drop(self.received.insert(*watcher, self.asked.remove(0))),
-                Item::Canceled { watcher, .. } => drop(self.received.remove(watcher).expect("it was created")),
-                Item::Compacted { watcher, .. } => self.received.get_mut(watcher).expect("it was created").ended = true,
-                Item::Progress { watcher, revision } => assert!(self.received[watcher].has_all(rows, *revision)),
+                Item::Created { watcher, .. } => {
+                    drop(self.received.insert(*watcher, self.asked.remove(0)))
+                }
+                Item::Canceled { watcher, .. } => {
+                    drop(self.received.remove(watcher).expect("it was created"))
+                }
+                Item::Compacted { watcher, .. } => {
+                    self.received
+                        .get_mut(watcher)
+                        .expect("it was created")
+                        .ended = true
+                }
+                Item::Progress { watcher, revision } => {
+                    assert!(self.received[watcher].has_all(rows, *revision))
+                }
                 Item::ProgressOfAll { revision, .. } => {
-                    assert!(self.received.values().all(|received| received.ended || received.has_all(rows, *revision)));
+                    assert!(
+                        self.received
+                            .values()
+                            .all(|received| received.ended || received.has_all(rows, *revision))
+                    );
                 }
                 Item::Refused { .. } => unreachable!("nothing was refused"),
             }
         }
-        for (id, Received { got, .. }) in
-            self.received.iter().filter(|(id, received)| !received.ended && self.unfinished != Some(**id))
+        for (id, Received { got, .. }) in self
+            .received
+            .iter()
+            .filter(|(id, received)| !received.ended && self.unfinished != Some(**id))
         {
             let next = self.received[id].wanted(rows).get(got.len()).copied();
-            assert!(next.zip(got.last().copied()).is_none_or(|(next, last)| next.main > last.main), "half a revision");
+            assert!(
+                next.zip(got.last().copied())
+                    .is_none_or(|(next, last)| next.main > last.main),
+                "half a revision"
+            );
         }
         !items.is_empty()
     }
@@ -456,23 +696,28 @@ impl Client {
 
 impl Received {
     fn wanted(&self, rows: &[Row]) -> Vec<At> {
-        let wanted = rows.iter().filter(|row| row.at.main >= self.from && self.keys.contains(&row.key));
+        let wanted = rows
+            .iter()
+            .filter(|row| row.at.main >= self.from && self.keys.contains(&row.key));
         wanted.map(|row| row.at).collect()
     }
 
-    /// Whether the watcher has received a prefix of its expected events, without gaps or duplicates.
+    /// Whether the watcher has received a prefix of its expected events, without gaps or
+    /// duplicates.
     fn is_right(&self, rows: &[Row]) -> bool {
         self.wanted(rows).starts_with(&self.got)
     }
 
     fn has_all(&self, rows: &[Row], revision: Revision) -> bool {
-        self.wanted(rows).get(self.got.len()).is_none_or(|next| next.main > revision)
+        self.wanted(rows)
+            .get(self.got.len())
+            .is_none_or(|next| next.main > revision)
     }
 }
 
 proptest! {
-    /// With the small values of `piece`, the catch-up reader reads so few bytes at a time that it delivers most
-    /// revisions in parts.
+    /// With the small values of `piece`, the catch-up reader reads so few bytes at a time that it
+    /// delivers most revisions in parts.
     #[test]
     fn every_watcher_gets_every_event_once_and_in_order(
         acts in proptest::collection::vec(act(), 1..80),
@@ -524,8 +769,8 @@ proptest! {
                 Act::ReadRound => drop(world.reader.turn().unwrap()),
             }
         }
-        // Run both the reader and the clients in each round (`|`, not `||`), because the reader may be waiting for
-        // memory that the clients free by consuming events.
+        // Run both the reader and the clients in each round (`|`, not `||`), because the reader may
+        // be waiting for memory that the clients free by consuming events.
         while (world.reader.turn().unwrap() != ReadRound::Idle)
             | (clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count() > 0)
         {}
@@ -536,31 +781,55 @@ proptest! {
     }
 }
 
-/// Many watchers have to catch up at once when their client has read nothing for a while. A publication may have to wait
-/// for one turn of the reader, so the reader must split the work into many turns.
+/// Many watchers have to catch up at once when their client has read nothing for a while. A
+/// publication may have to wait for one turn of the reader, so the reader must split the work into
+/// many turns.
 #[test]
 fn many_catching_up_watchers_do_not_delay_publishing() {
     const WATCHERS: usize = 2000;
     const OF_ALL: usize = 20;
     const REVISIONS: i64 = 25_000;
     // Each revision has two changes, and each key a watcher of its own.
-    let at = |change: usize| At { main: change as i64 / 2, sub: change as u32 % 2 };
+    let at = |change: usize| At {
+        main: change as i64 / 2,
+        sub: change as u32 % 2,
+    };
     let key = |number: usize| format!("{:04}", number % WATCHERS).into_bytes();
     let row = |change: usize| {
         let at = at(change);
-        Row { at, key: key(change).into(), value: Bytes::new(), create: at.main, version: 1, lease: 0 }
+        Row {
+            at,
+            key: key(change).into(),
+            value: Bytes::new(),
+            create: at.main,
+            version: 1,
+            lease: 0,
+        }
     };
-    let World { hub, mut reader, .. } = World::new(Pool::new(usize::MAX));
+    let World {
+        hub, mut reader, ..
+    } = World::new(Pool::new(usize::MAX));
     let publish = |main: i64| {
         let change = 2 * main as usize;
-        hub.publish(vec![row(change), row(change + 1)], main).unwrap();
+        hub.publish(vec![row(change), row(change + 1)], main)
+            .unwrap();
     };
     (2..REVISIONS).for_each(publish);
     let mut session = Session::open(&hub);
     for number in 0..WATCHERS + OF_ALL {
-        let (from, to) = if number < WATCHERS { (key(number), Vec::new()) } else { (vec![0], vec![0]) };
+        let (from, to) = if number < WATCHERS {
+            (key(number), Vec::new())
+        } else {
+            (vec![0], vec![0])
+        };
         let keys = Keys::of_request(from.into(), to.into()).unwrap();
-        session.create(0, WatchOptions { from: 2, ..WatchOptions::plain(keys) });
+        session.create(
+            0,
+            WatchOptions {
+                from: 2,
+                ..WatchOptions::plain(keys)
+            },
+        );
     }
 
     let mut received = vec![Vec::new(); WATCHERS + OF_ALL];
@@ -575,15 +844,34 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
         });
         loop {
             let is_last = publishing.is_finished();
-            let queued: usize = hub.state.lock().sessions.values().map(|queue| queue.bytes()).sum();
-            assert!(queued < 2 * QUEUE_BYTES_MAX + 2 * (OF_ALL + 1) * 200, "{queued}");
+            let queued: usize = hub
+                .state
+                .lock()
+                .sessions
+                .values()
+                .map(|queue| queue.bytes())
+                .sum();
+            assert!(
+                queued < 2 * QUEUE_BYTES_MAX + 2 * (OF_ALL + 1) * 200,
+                "{queued}"
+            );
             let items = session.take();
             let is_quiet = items.is_empty();
             for item in items {
-                let Item::Events { watcher, events, .. } = item else { continue };
+                let Item::Events {
+                    watcher, events, ..
+                } = item
+                else {
+                    continue;
+                };
                 received[watcher as usize].extend(events.iter().map(|event| event.row.at));
             }
-            assert!(received[WATCHERS..].iter().all(|received| received.len() % 2 == 0), "a revision is split");
+            assert!(
+                received[WATCHERS..]
+                    .iter()
+                    .all(|received| received.len() % 2 == 0),
+                "a revision is split"
+            );
             let is_idle = reader.turn().unwrap() == ReadRound::Idle;
             turns += usize::from(!is_idle);
             if is_idle && is_quiet && is_last {

@@ -1,5 +1,5 @@
-//! Checks the state machine against the reference model (`model.rs`): answers, events, revisions, and reads at every
-//! revision.
+//! Checks the state machine against the reference model (`model.rs`): answers, events, revisions,
+//! and reads at every revision.
 
 use etcd_state::command::{Command, Range, Txn};
 use etcd_state::mvcc::{Outcome, Refusal};
@@ -12,7 +12,11 @@ use crate::replica::{Replica, entries};
 
 /// The model's answer to a plain read.
 fn model_range(model: &Model, request: &Range) -> Result<Seen, Refusal> {
-    let revision = if request.revision <= 0 { model.revision } else { request.revision };
+    let revision = if request.revision <= 0 {
+        model.revision
+    } else {
+        request.revision
+    };
     if revision > model.revision {
         return Err(Refusal::FutureRevision);
     }
@@ -22,10 +26,18 @@ fn model_range(model: &Model, request: &Range) -> Result<Seen, Refusal> {
     Ok(Model::range(request, &model.history[&revision]))
 }
 
-fn agree(commands: Vec<Command>, reads: Vec<Range>, txns: Vec<Txn>, forget_every: usize) -> Result<(), TestCaseError> {
+fn agree(
+    commands: Vec<Command>,
+    reads: Vec<Range>,
+    txns: Vec<Txn>,
+    forget_every: usize,
+) -> Result<(), TestCaseError> {
     let (mut replica, _) = Replica::memory();
     let mut model = Model::new();
-    for (i, (position, body)) in entries(commands.into_iter().map(|command| vec![command])).iter().enumerate() {
+    for (i, (position, body)) in entries(commands.into_iter().map(|command| vec![command]))
+        .iter()
+        .enumerate()
+    {
         let applied = replica.apply(*position, body);
         replica.write();
         prop_assert_eq!(applied.outcome, Outcome::Taken);
@@ -39,28 +51,52 @@ fn agree(commands: Vec<Command>, reads: Vec<Range>, txns: Vec<Txn>, forget_every
         if let (Command::LeaseGrant { id: 0, ttl }, Ok(Seen::Lease(id, _)), Ok(answer)) =
             (command, &mut expected, &reply.result)
         {
-            // A grant with id 0 lets the server choose the lease id. The model cannot predict the replica's choice, so
-            // it adopts that id.
-            let Seen::Lease(chosen, _) = replica.seen(answer) else { panic!("a grant answers {answer:?}") };
+            // A grant with id 0 lets the server choose the lease id. The model cannot predict the
+            // replica's choice, so it adopts that id.
+            let Seen::Lease(chosen, _) = replica.seen(answer) else {
+                panic!("a grant answers {answer:?}")
+            };
             prop_assert!(chosen > 0 && !model.leases.contains_key(&chosen));
             model.leases.insert(chosen, (*ttl, *position));
             *id = chosen;
         }
-        let seen = reply.result.as_ref().map(|answer| replica.seen(answer)).map_err(Clone::clone);
+        let seen = reply
+            .result
+            .as_ref()
+            .map(|answer| replica.seen(answer))
+            .map_err(Clone::clone);
         prop_assert_eq!(seen, expected, "{:?}", command);
         prop_assert_eq!(reply.revision, model.revision);
-        prop_assert_eq!(replica.events(&applied.changes), &model.events[events_before..]);
+        prop_assert_eq!(
+            replica.events(&applied.changes),
+            &model.events[events_before..]
+        );
         {
             let state = replica.state.read();
             prop_assert_eq!(state.revision(), model.revision);
             prop_assert_eq!(state.compact_revision(), model.compact_revision);
             prop_assert_eq!(state.index().live(), model.now().len() as u64);
-            let leases: Vec<_> = state.leases().iter().map(|(id, lease)| (*id, lease.ttl, lease.renewed_at)).collect();
-            prop_assert_eq!(leases, model.leases.iter().map(|(id, (ttl, at))| (*id, *ttl, *at)).collect::<Vec<_>>());
+            let leases: Vec<_> = state
+                .leases()
+                .iter()
+                .map(|(id, lease)| (*id, lease.ttl, lease.renewed_at))
+                .collect();
+            prop_assert_eq!(
+                leases,
+                model
+                    .leases
+                    .iter()
+                    .map(|(id, (ttl, at))| (*id, *ttl, *at))
+                    .collect::<Vec<_>>()
+            );
             for (id, lease) in state.leases() {
                 let attached: Vec<_> = lease.keys.iter().map(|key| key.to_vec()).collect();
-                let expected: Vec<_> =
-                    model.now().values().filter(|kv| kv.lease == *id).map(|kv| kv.key.clone()).collect();
+                let expected: Vec<_> = model
+                    .now()
+                    .values()
+                    .filter(|kv| kv.lease == *id)
+                    .map(|kv| kv.key.clone())
+                    .collect();
                 prop_assert_eq!(attached, expected);
             }
         }
@@ -69,7 +105,12 @@ fn agree(commands: Vec<Command>, reads: Vec<Range>, txns: Vec<Txn>, forget_every
             replica.forget(1 + i % 3);
         }
         for request in &reads {
-            prop_assert_eq!(replica.range(request), model_range(&model, request), "{:?}", request);
+            prop_assert_eq!(
+                replica.range(request),
+                model_range(&model, request),
+                "{:?}",
+                request
+            );
         }
         for txn in &txns {
             let expected = model.apply(*position, &Command::Txn(txn.clone()));
@@ -78,7 +119,10 @@ fn agree(commands: Vec<Command>, reads: Vec<Range>, txns: Vec<Txn>, forget_every
     }
     // In the end, compare the full content at every readable revision.
     for (revision, content) in model.history.range(model.compact_revision..) {
-        let request = Range { revision: *revision, ..everything() };
+        let request = Range {
+            revision: *revision,
+            ..everything()
+        };
         prop_assert_eq!(replica.range(&request), Ok(Model::range(&request, content)));
     }
     Ok(())
@@ -86,7 +130,11 @@ fn agree(commands: Vec<Command>, reads: Vec<Range>, txns: Vec<Txn>, forget_every
 
 fn everything() -> Range {
     let zero = bytes::Bytes::from_static(b"\0");
-    Range { key: zero.clone(), range_end: zero, ..Range::default() }
+    Range {
+        key: zero.clone(),
+        range_end: zero,
+        ..Range::default()
+    }
 }
 
 proptest! {

@@ -1,9 +1,11 @@
-//! One journal, many replicas: they arrive at the same state, the same answers and the same hashes at every
-//! position, regardless of batching, flushes, garbage collection and crashes.
+//! One journal, many replicas: they arrive at the same state, the same answers and the same hashes
+//! at every position, regardless of batching, flushes, garbage collection and crashes.
 
 use etcd_replica::store::{Depth, Store};
 use etcd_state::command::{AuthCommand, Command, decode, encode};
-use etcd_state::mvcc::{Applied, At, ContentHash, MetaKey, Refusal, Restore, Revision, Row, State, Unusable};
+use etcd_state::mvcc::{
+    Applied, At, ContentHash, MetaKey, Refusal, Restore, Revision, Row, State, Unusable,
+};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -12,8 +14,8 @@ use proto::Position;
 use crate::generate;
 use crate::replica::{Replica, entries};
 
-/// How often a replica writes, flushes, crashes and lets its engine compact, and how large its steps are. Each `_every`
-/// field is a number of applied entries.
+/// How often a replica writes, flushes, crashes and lets its engine compact, and how large its
+/// steps are. Each `_every` field is a number of applied entries.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     write_every: usize,
@@ -27,14 +29,31 @@ struct Pace {
 }
 
 fn pace() -> impl Strategy<Value = Pace> {
-    (1..5usize, 1..7usize, 3..15usize, 1..20usize, 0..3usize, 1..4usize).prop_map(|numbers| {
-        let (write_every, flush_every, crash_every, forget_steps, compact_every, step_keys) = numbers;
-        Pace { write_every, flush_every, crash_every, forget_steps, compact_every, step_keys }
-    })
+    (
+        1..5usize,
+        1..7usize,
+        3..15usize,
+        1..20usize,
+        0..3usize,
+        1..4usize,
+    )
+        .prop_map(|numbers| {
+            let (write_every, flush_every, crash_every, forget_steps, compact_every, step_keys) =
+                numbers;
+            Pace {
+                write_every,
+                flush_every,
+                crash_every,
+                forget_steps,
+                compact_every,
+                step_keys,
+            }
+        })
 }
 
-/// Applies all entries, and returns the replica and the result of each entry. With a pace, the replica also flushes,
-/// compacts and crashes on the way. Without one, it only writes once, at the end.
+/// Applies all entries, and returns the replica and the result of each entry. With a pace, the
+/// replica also flushes, compacts and crashes on the way. Without one, it only writes once, at the
+/// end.
 fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Vec<Applied>) {
     let (mut replica, memory) = Replica::memory();
     let mut results: Vec<Applied> = Vec::new();
@@ -66,14 +85,20 @@ fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Ve
             let revision = replica.state.read().revision();
             replica.store.forgot(revision);
             let from = (steps * 7) as i64 % revision;
-            replica.store.compact(At::start_of(from), At::start_of(from + 3)).unwrap();
+            replica
+                .store
+                .compact(At::start_of(from), At::start_of(from + 3))
+                .unwrap();
         }
         // Crashes get rarer, so that the replica makes progress between them.
         if steps % (pace.crash_every * (1 + steps / 50)) == 0 && steps < 400 {
             memory.crash();
             replica = Replica::open(Store::memory(memory.clone()));
             let applied = replica.state.read().applied();
-            next = journal.iter().position(|(position, _)| *position >= applied).unwrap_or(journal.len());
+            next = journal
+                .iter()
+                .position(|(position, _)| *position >= applied)
+                .unwrap_or(journal.len());
         }
     }
     replica.write();
@@ -81,7 +106,10 @@ fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Ve
 }
 
 fn journal(commands: Vec<Vec<Command>>) -> Vec<(Position, bytes::Bytes)> {
-    entries(commands).iter().map(|(position, body)| (*position, encode(body))).collect()
+    entries(commands)
+        .iter()
+        .map(|(position, body)| (*position, encode(body)))
+        .collect()
 }
 
 type Records = Vec<(MetaKey, Vec<u8>)>;
@@ -89,10 +117,27 @@ type Records = Vec<(MetaKey, Vec<u8>)>;
 /// Copies all records and rows of a replica, in the form that `restore` takes.
 fn copy(replica: &Replica, results: &[Applied]) -> (Records, Vec<Row>) {
     let state = replica.state.read();
-    let keys: std::collections::BTreeSet<MetaKey> =
-        results.iter().flat_map(|applied| applied.dirty.iter().copied()).chain([MetaKey::Scalars]).collect();
-    let records = keys.into_iter().filter_map(|key| Some((key, state.record(key)?))).collect();
-    (records, replica.store.scan(At::default(), At::end_of(Revision::MAX), usize::MAX, usize::MAX).unwrap())
+    let keys: std::collections::BTreeSet<MetaKey> = results
+        .iter()
+        .flat_map(|applied| applied.dirty.iter().copied())
+        .chain([MetaKey::Scalars])
+        .collect();
+    let records = keys
+        .into_iter()
+        .filter_map(|key| Some((key, state.record(key)?)))
+        .collect();
+    (
+        records,
+        replica
+            .store
+            .scan(
+                At::default(),
+                At::end_of(Revision::MAX),
+                usize::MAX,
+                usize::MAX,
+            )
+            .unwrap(),
+    )
 }
 
 fn restore(records: &Records, rows: &[Row]) -> Result<State, Unusable> {
@@ -104,16 +149,27 @@ fn restore(records: &Records, rows: &[Row]) -> Result<State, Unusable> {
     restore.finish()
 }
 
-/// A content hash is computed in steps. Entries may be applied between these steps, as long as the index keeps every
-/// version that the hash covers.
+/// A content hash is computed in steps. Entries may be applied between these steps, as long as the
+/// index keeps every version that the hash covers.
 #[test]
 fn a_content_hash_in_steps_covers_the_state_at_its_start() {
     let (mut replica, _memory) = Replica::memory();
-    let put = |n: u8| Command::Put(etcd_state::command::Put { key: vec![n].into(), ..Default::default() });
+    let put = |n: u8| {
+        Command::Put(etcd_state::command::Put {
+            key: vec![n].into(),
+            ..Default::default()
+        })
+    };
     let compact = |revision| Command::Compact { revision };
-    let commands = [(0..9).map(put).collect(), vec![compact(4), put(0), put(9)], vec![compact(11)]];
+    let commands = [
+        (0..9).map(put).collect(),
+        vec![compact(4), put(0), put(9)],
+        vec![compact(11)],
+    ];
     let journal = entries(commands);
-    journal[..2].iter().for_each(|(position, body)| drop(replica.apply(*position, body)));
+    journal[..2]
+        .iter()
+        .for_each(|(position, body)| drop(replica.apply(*position, body)));
     let mut hash = ContentHash::new(&replica.state.read());
     let expected = ContentHash::of(&replica.state.read());
     assert_eq!(hash.step(replica.state.read().index(), 3), Ok(false));
@@ -125,7 +181,10 @@ fn a_content_hash_in_steps_covers_the_state_at_its_start() {
     assert_eq!(late.step(replica.state.read().index(), 3), Ok(false));
     replica.apply(journal[3].0, &journal[3].1);
     replica.state.write().forget(11, 1);
-    assert_eq!(late.step(replica.state.read().index(), 3), Err(Refusal::Compacted));
+    assert_eq!(
+        late.step(replica.state.read().index(), 3),
+        Err(Refusal::Compacted)
+    );
 }
 
 proptest! {
@@ -146,7 +205,8 @@ proptest! {
         for revision in one.compact_revision().max(1)..=one.revision() {
             prop_assert_eq!(reference.kv_hash(revision), paced.kv_hash(revision), "at {}", revision);
         }
-        // Reads at or above the compact revision are the same, however much each replica has forgotten.
+        // Reads at or above the compact revision are the same, however much each replica has
+        // forgotten.
         for revision in one.compact_revision().max(1)..=one.revision() {
             prop_assert_eq!(content(&reference, revision), content(&paced, revision), "at {}", revision);
         }
@@ -187,15 +247,16 @@ proptest! {
             None => drop(rows.remove(victim - records.len())),
         }
         if let Ok(restored) = restore(&records, &rows) {
-            // If the restore accepts the damaged data, the state hash must be unchanged. The applied position may still
-            // be wrong, because the state hash does not cover it. Only the store's own checksums can detect a flipped
-            // bit in that field.
+            // If the restore accepts the damaged data, the state hash must be unchanged. The
+            // applied position may still be wrong, because the state hash does not cover it. Only
+            // the store's own checksums can detect a flipped bit in that field.
             prop_assert_eq!(restored.hash(), state.hash());
         }
     }
 
-    /// The state hash stays the same if an old version of a key is missing, even if that version is not compacted yet
-    /// and clients can still read it. The content hash exists to detect such a loss.
+    /// The state hash stays the same if an old version of a key is missing, even if that version is
+    /// not compacted yet and clients can still read it. The content hash exists to detect such a
+    /// loss.
     #[test]
     fn the_content_hash_covers_exactly_the_readable_rows(
         commands in vec(generate::any_command(), 1..30),
@@ -242,58 +303,93 @@ proptest! {
 fn enable() -> Vec<Command> {
     let root = || "root".to_owned();
     let commands = [
-        AuthCommand::UserAdd { name: root(), password: None },
-        AuthCommand::UserGrantRole { user: root(), role: root() },
+        AuthCommand::UserAdd {
+            name: root(),
+            password: None,
+        },
+        AuthCommand::UserGrantRole {
+            user: root(),
+            role: root(),
+        },
         AuthCommand::Enable,
     ];
     commands.map(Command::Auth).into()
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    prop_oneof![generate::any_command(), generate::auth_command().prop_map(Command::Auth)]
+    prop_oneof![
+        generate::any_command(),
+        generate::auth_command().prop_map(Command::Auth)
+    ]
 }
 
 fn content(replica: &Replica, revision: Revision) -> crate::model::Seen {
     let zero = bytes::Bytes::from_static(b"\0");
-    let request = etcd_state::command::Range { key: zero.clone(), range_end: zero, revision, ..Default::default() };
+    let request = etcd_state::command::Range {
+        key: zero.clone(),
+        range_end: zero,
+        revision,
+        ..Default::default()
+    };
     replica.range(&request).unwrap()
 }
 
-/// Regression test. A key is put and deleted, and after a compaction the index forgets both versions. The engine then
-/// compacts the file with the tombstone, but not the file with the value, and the process dies. Before the fix, the
-/// engine dropped the tombstone. The next process rebuilt the index from the remaining rows, and the deleted key
-/// reappeared.
+/// Regression test. A key is put and deleted, and after a compaction the index forgets both
+/// versions. The engine then compacts the file with the tombstone, but not the file with the value,
+/// and the process dies. Before the fix, the engine dropped the tombstone. The next process rebuilt
+/// the index from the remaining rows, and the deleted key reappeared.
 #[test]
 fn a_tombstone_outlives_the_value_that_it_hides() {
     let (mut replica, memory) = Replica::memory();
     let put = |key: &'static str| {
         let key = bytes::Bytes::from_static(key.as_bytes());
-        Command::Put(etcd_state::command::Put { key, ..Default::default() })
+        Command::Put(etcd_state::command::Put {
+            key,
+            ..Default::default()
+        })
     };
     let delete = Command::DeleteRange(etcd_state::command::DeleteRange {
         key: bytes::Bytes::from_static(b"gone"),
         ..Default::default()
     });
-    let commands = vec![put("gone"), put("stays"), delete, put("stays"), Command::Compact { revision: 5 }];
+    let commands = vec![
+        put("gone"),
+        put("stays"),
+        delete,
+        put("stays"),
+        Command::Compact { revision: 5 },
+    ];
     for (position, body) in entries([commands]) {
         replica.apply(position, &body);
     }
     replica.write();
     replica.store.flush().unwrap();
     replica.state.write().forget(5, usize::MAX);
-    assert!(!replica.state.read().index().knows(b"gone", At { main: 4, sub: 0 }));
+    assert!(
+        !replica
+            .state
+            .read()
+            .index()
+            .knows(b"gone", At { main: 4, sub: 0 })
+    );
     replica.store.forgot(5);
-    replica.store.compact(At::start_of(4), At::start_of(5)).unwrap();
+    replica
+        .store
+        .compact(At::start_of(4), At::start_of(5))
+        .unwrap();
     memory.crash();
     let reopened = Replica::open(Store::memory(memory.clone()));
     assert_eq!(reopened.state.read().hash(), replica.state.read().hash());
 
-    // The first full sweep (the store's garbage collection) drops the value. The tombstone may be dropped only after
-    // that sweep.
+    // The first full sweep (the store's garbage collection) drops the value. The tombstone may be
+    // dropped only after that sweep.
     assert_eq!(memory.len(), 4);
     while reopened.store.sweep(5, Depth::Full).unwrap() {}
     assert_eq!(memory.len(), 2);
     reopened.store.forgot(5);
-    reopened.store.compact(At::start_of(4), At::start_of(5)).unwrap();
+    reopened
+        .store
+        .compact(At::start_of(4), At::start_of(5))
+        .unwrap();
     assert_eq!(memory.len(), 1);
 }

@@ -19,16 +19,28 @@ use crate::generate;
 use crate::replica::{Replica, entries};
 
 fn rocks(dir: &Path) -> Store {
-    Store::rocks(dir, &RocksOptions { memtable_bytes: 1 << 20, ..RocksOptions::default() }).unwrap()
+    Store::rocks(
+        dir,
+        &RocksOptions {
+            memtable_bytes: 1 << 20,
+            ..RocksOptions::default()
+        },
+    )
+    .unwrap()
 }
 
 fn all_rows(store: &Store) -> Vec<Row> {
     let mut rows = Vec::new();
     let mut from = At::default();
     loop {
-        let some = store.scan(from, At::end_of(Revision::MAX), 3, 1 << 20).unwrap();
+        let some = store
+            .scan(from, At::end_of(Revision::MAX), 3, 1 << 20)
+            .unwrap();
         let Some(last) = some.last() else { return rows };
-        from = At { sub: last.at.sub + 1, ..last.at };
+        from = At {
+            sub: last.at.sub + 1,
+            ..last.at
+        };
         rows.extend(some);
     }
 }
@@ -117,31 +129,50 @@ fn every_kind_of_lookup_reports_a_missing_row() {
         replica.write();
         let at = |main| At { main, sub: 0 };
         let missing = At { main: 150, sub: 1 };
-        for places in [vec![missing], vec![at(151), missing, at(149)], vec![at(300), missing, at(2)]] {
+        for places in [
+            vec![missing],
+            vec![at(151), missing, at(149)],
+            vec![at(300), missing, at(2)],
+        ] {
             let rows = replica.store.rows(&places);
-            assert!(matches!(rows, Err(StoreError::Missing(place)) if place == missing), "{rows:?}");
+            assert!(
+                matches!(rows, Err(StoreError::Missing(place)) if place == missing),
+                "{rows:?}"
+            );
         }
         let found = replica.store.rows(&[at(300), at(2), at(150)]).unwrap();
-        assert_eq!(found.iter().map(|row| &row.value[..]).collect::<Vec<_>>(), [b"298", &b"0"[..], b"148"]);
-        // A lookup steps an iterator from one wanted row to the next, but must seek if too many rows lie between them.
-        // This revision of 300 rows forces such a seek.
+        assert_eq!(
+            found.iter().map(|row| &row.value[..]).collect::<Vec<_>>(),
+            [b"298", &b"0"[..], b"148"]
+        );
+        // A lookup steps an iterator from one wanted row to the next, but must seek if too many
+        // rows lie between them. This revision of 300 rows forces such a seek.
         let wide = (0..300).map(|n| {
             etcd_state::command::Op::Put(etcd_state::command::Put {
                 key: format!("wide{n}").into(),
                 ..Default::default()
             })
         });
-        let txn = etcd_state::command::Txn { success: wide.collect(), ..Default::default() };
+        let txn = etcd_state::command::Txn {
+            success: wide.collect(),
+            ..Default::default()
+        };
         let later = [vec![Command::Txn(txn)], put(9)];
         for (position, body) in entries((0..300).map(put).chain(later)).split_off(301) {
             replica.apply(position, &body);
         }
         replica.write();
         let rows = replica.store.rows(&[at(303), at(302), at(301)]).unwrap();
-        assert_eq!(rows.iter().map(|row| row.at).collect::<Vec<_>>(), [at(303), at(302), at(301)]);
+        assert_eq!(
+            rows.iter().map(|row| row.at).collect::<Vec<_>>(),
+            [at(303), at(302), at(301)]
+        );
         assert_eq!(rows[0].key[..], *b"k9");
         let close = replica.store.rows(&[at(151), at(149), at(150)]).unwrap();
-        assert_eq!(close.iter().map(|row| &row.value[..]).collect::<Vec<_>>(), [b"149", b"147", b"148"]);
+        assert_eq!(
+            close.iter().map(|row| &row.value[..]).collect::<Vec<_>>(),
+            [b"149", b"147", b"148"]
+        );
     }
 }
 
@@ -150,37 +181,67 @@ fn every_kind_of_lookup_reports_a_missing_row() {
 fn previous_values_of_a_delete_come_in_key_order() {
     let dir = tempfile::tempdir().unwrap();
     for mut replica in [Replica::memory().0, Replica::open(rocks(dir.path()))] {
-        let put = |key: &'static str| Command::Put(etcd_state::command::Put { key: key.into(), ..Default::default() });
-        let delete = DeleteRange { key: "a".into(), range_end: "c".into(), prev_kv: true };
+        let put = |key: &'static str| {
+            Command::Put(etcd_state::command::Put {
+                key: key.into(),
+                ..Default::default()
+            })
+        };
+        let delete = DeleteRange {
+            key: "a".into(),
+            range_end: "c".into(),
+            prev_kv: true,
+        };
         let mut replies = Vec::new();
-        for (position, body) in entries([vec![put("b")], vec![put("a")], vec![Command::DeleteRange(delete)]]) {
+        for (position, body) in entries([
+            vec![put("b")],
+            vec![put("a")],
+            vec![Command::DeleteRange(delete)],
+        ]) {
             replies = replica.apply(position, &body).replies;
         }
         replica.write();
-        let Ok(Answer::DeleteRange { prev, .. }) = &replies[0].result else { panic!("{replies:?}") };
+        let Ok(Answer::DeleteRange { prev, .. }) = &replies[0].result else {
+            panic!("{replies:?}")
+        };
         let view = View::new(replica.state.clone(), replica.store.clone());
-        let kvs = block_on(view.replaced(prev, replies[0].revision, &mut Claim::unbounded())).unwrap();
-        assert_eq!(kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [b"a", b"b"]);
+        let kvs =
+            block_on(view.replaced(prev, replies[0].revision, &mut Claim::unbounded())).unwrap();
+        assert_eq!(
+            kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(),
+            [b"a", b"b"]
+        );
     }
 }
 
 #[test]
 fn a_lost_row_fails_the_read_and_marks_the_view_broken() {
     let (mut replica, memory) = Replica::memory();
-    let put =
-        |n: u64| vec![Command::Put(etcd_state::command::Put { key: format!("k{n}").into(), ..Default::default() })];
+    let put = |n: u64| {
+        vec![Command::Put(etcd_state::command::Put {
+            key: format!("k{n}").into(),
+            ..Default::default()
+        })]
+    };
     for (position, body) in entries((0..3).map(put)) {
         replica.apply(position, &body);
     }
     replica.write();
     let view = View::new(replica.state.clone(), replica.store.clone());
-    let all = etcd_state::command::Range { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let all = etcd_state::command::Range {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Default::default()
+    };
     let range = || block_on(view.range(&all, &mut Claim::unbounded()));
     assert_eq!(range().unwrap().kvs.len(), 3);
     assert_eq!(view.broken(), None);
     memory.lose(At { main: 3, sub: 0 });
     let read = range();
-    assert!(matches!(read, Err(ReadError::Store(StoreError::Missing(_)))), "{read:?}");
+    assert!(
+        matches!(read, Err(ReadError::Store(StoreError::Missing(_)))),
+        "{read:?}"
+    );
     assert_eq!(view.broken().unwrap(), "the row 3.0 is missing");
 }
 
@@ -202,38 +263,56 @@ fn a_sweep_deletes_only_forgotten_rows() {
     }
     replica.write();
     replica.forget(usize::MAX);
-    assert_eq!(all_rows(&replica.store).len(), 400, "nothing is forgotten before the compaction is flushed");
+    assert_eq!(
+        all_rows(&replica.store).len(),
+        400,
+        "nothing is forgotten before the compaction is flushed"
+    );
     replica.store.flush().unwrap();
     replica.forget(usize::MAX);
     let left = all_rows(&replica.store);
     // What is left: the ten keys as they were at revision 380, and the 21 changes since.
     assert_eq!(left.len(), 31);
-    assert!(left.iter().all(|row| replica.state.read().index().knows(&row.key, row.at)));
+    assert!(
+        left.iter()
+            .all(|row| replica.state.read().index().knows(&row.key, row.at))
+    );
     let (_, state) = replica.store.load().unwrap().unwrap();
     assert_eq!(state.hash(), replica.state.read().hash());
 }
 
-/// A sweep deletes obsolete rows by compacting the store one range (piece) at a time. A piece whose compaction failed
-/// still holds old values, so it must not count as swept. Otherwise the tombstones that hide those values could be
-/// dropped, and deleted keys would reappear.
+/// A sweep deletes obsolete rows by compacting the store one range (piece) at a time. A piece whose
+/// compaction failed still holds old values, so it must not count as swept. Otherwise the
+/// tombstones that hide those values could be dropped, and deleted keys would reappear.
 #[test]
 fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(rocks(dir.path()));
     let put = |n: u64| {
         let value = n.to_string().into();
-        vec![Command::Put(etcd_state::command::Put { key: "k".into(), value, ..Default::default() })]
+        vec![Command::Put(etcd_state::command::Put {
+            key: "k".into(),
+            value,
+            ..Default::default()
+        })]
     };
-    for (position, body) in entries((0..100).map(put).chain([vec![Command::Compact { revision: 90 }]])) {
+    for (position, body) in entries(
+        (0..100)
+            .map(put)
+            .chain([vec![Command::Compact { revision: 90 }]]),
+    ) {
         replica.apply(position, &body);
     }
     replica.write();
     replica.store.flush().unwrap();
     replica.state.write().forget(90, usize::MAX);
-    for file in std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()) {
+    for file in std::fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
         if file.extension().is_some_and(|kind| kind == "sst") {
-            // Damage the file so that the compaction fails. Overwrite it in place, because the engine has it open and
-            // would not see a new file.
+            // Damage the file so that the compaction fails. Overwrite it in place, because the
+            // engine has it open and would not see a new file.
             let mut file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
             file.write_all(&[0; 100]).unwrap();
         }
@@ -242,17 +321,26 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     assert_eq!(replica.store.swept(), 0);
 }
 
-/// The engine's compaction threads must decide which rows to drop without taking the index lock. Applying an entry
-/// needs that lock, so a thread that was preempted while holding it would stop all entries from being applied.
+/// The engine's compaction threads must decide which rows to drop without taking the index lock.
+/// Applying an entry needs that lock, so a thread that was preempted while holding it would stop
+/// all entries from being applied.
 #[test]
 fn rows_are_dropped_without_the_index_lock() {
     let dir = tempfile::tempdir().unwrap();
     let put = |n: u64| {
         let value = vec![n as u8].into();
-        vec![Command::Put(etcd_state::command::Put { key: "k".into(), value, ..Default::default() })]
+        vec![Command::Put(etcd_state::command::Put {
+            key: "k".into(),
+            value,
+            ..Default::default()
+        })]
     };
     for mut replica in [Replica::open(rocks(dir.path())), Replica::memory().0] {
-        for (position, body) in entries((0..100).map(put).chain([vec![Command::Compact { revision: 90 }]])) {
+        for (position, body) in entries(
+            (0..100)
+                .map(put)
+                .chain([vec![Command::Compact { revision: 90 }]]),
+        ) {
             replica.apply(position, &body);
         }
         replica.write();
@@ -263,20 +351,28 @@ fn rows_are_dropped_without_the_index_lock() {
         let store = replica.store.clone();
         let (done, ended) = std::sync::mpsc::channel();
         std::thread::spawn(move || done.send(store.compact(At::default(), At::start_of(200))));
-        ended.recv_timeout(PATIENCE).expect("the compaction does not wait for the index lock").unwrap();
+        ended
+            .recv_timeout(PATIENCE)
+            .expect("the compaction does not wait for the index lock")
+            .unwrap();
         drop(locked);
         assert_eq!(all_rows(&replica.store).len(), 12);
     }
 }
 
-/// Damage must be distinguishable from the engine's other errors, because the adapter deletes and rebuilds a damaged
-/// store. Any other error may be temporary, and is no reason to delete the store.
+/// Damage must be distinguishable from the engine's other errors, because the adapter deletes and
+/// rebuilds a damaged store. Any other error may be temporary, and is no reason to delete the
+/// store.
 #[test]
 fn a_flipped_bit_in_the_store_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(rocks(dir.path()));
     let put = |n: u64| {
-        let put = etcd_state::command::Put { key: "k".into(), value: vec![n as u8; 900].into(), ..Default::default() };
+        let put = etcd_state::command::Put {
+            key: "k".into(),
+            value: vec![n as u8; 900].into(),
+            ..Default::default()
+        };
         vec![Command::Put(put)]
     };
     for (position, body) in entries((0..100).map(put)) {
@@ -285,9 +381,13 @@ fn a_flipped_bit_in_the_store_is_reported_as_damage() {
     replica.write();
     replica.store.flush().unwrap();
     drop(replica);
-    let files = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    let files = std::fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let tables = files.filter(|file| file.extension().is_some_and(|kind| kind == "sst"));
-    let largest = tables.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    let largest = tables
+        .max_by_key(|file| file.metadata().unwrap().len())
+        .unwrap();
     let mut bytes = std::fs::read(&largest).unwrap();
     bytes[1000] ^= 1;
     std::fs::write(largest, bytes).unwrap();
@@ -297,8 +397,8 @@ fn a_flipped_bit_in_the_store_is_reported_as_damage() {
 
 const VICTIM: &str = "ETCD_ADAPTER_TEST_VICTIM";
 
-/// The journal that [`victim`] applies. It is deterministic, so the parent process can generate the same journal for
-/// comparison.
+/// The journal that [`victim`] applies. It is deterministic, so the parent process can generate the
+/// same journal for comparison.
 fn victims_journal() -> Vec<(Position, EntryBody)> {
     let put = |n: usize| {
         Command::Put(etcd_state::command::Put {
@@ -320,7 +420,9 @@ fn victims_journal() -> Vec<(Position, EntryBody)> {
 /// Not a test of its own: the test below starts it as a process and kills it.
 #[test]
 fn victim() {
-    let Ok(dir) = std::env::var(VICTIM) else { return };
+    let Ok(dir) = std::env::var(VICTIM) else {
+        return;
+    };
     let mut replica = Replica::open(rocks(Path::new(&dir)));
     for (i, (position, body)) in victims_journal().iter().enumerate() {
         replica.apply(*position, body);
@@ -334,9 +436,9 @@ fn victim() {
     panic!("the victim was not killed");
 }
 
-/// The child process (`victim`) requests no flush. RocksDB flushes by itself when a memtable is full. Each such flush
-/// must include the records (the state other than rows) together with the rows, so that the store is consistent after
-/// the kill.
+/// The child process (`victim`) requests no flush. RocksDB flushes by itself when a memtable is
+/// full. Each such flush must include the records (the state other than rows) together with the
+/// rows, so that the store is consistent after the kill.
 #[test]
 fn kv_c4_a_compaction_continues_after_a_kill() {
     let journal = victims_journal();
@@ -351,14 +453,20 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
             .spawn()
             .unwrap();
         let tables = || {
-            let names = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
-            let numbers = names.filter_map(|name| name.to_str()?.strip_suffix(".sst")?.parse::<u64>().ok());
+            let names = std::fs::read_dir(dir.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name());
+            let numbers =
+                names.filter_map(|name| name.to_str()?.strip_suffix(".sst")?.parse::<u64>().ok());
             numbers.max()
         };
         let mut first = None;
         while first.is_none_or(|first| tables() < Some(first + files)) {
             first = first.or_else(tables);
-            assert!(child.try_wait().unwrap().is_none(), "the victim exited before it was killed");
+            assert!(
+                child.try_wait().unwrap().is_none(),
+                "the victim exited before it was killed"
+            );
             #[expect(
                 clippy::disallowed_methods,
                 reason = "the kill must come before the victim ends, so this looks more often than `eventually`"
@@ -368,13 +476,24 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         child.kill().unwrap();
         child.wait().unwrap();
 
-        let (_, found) = rocks(dir.path()).load().unwrap().expect("something was flushed");
+        let (_, found) = rocks(dir.path())
+            .load()
+            .unwrap()
+            .expect("something was flushed");
         let compacted = found.compact_revision();
         let (mut reference, _) = Replica::memory();
-        for (position, body) in journal.iter().take_while(|(position, _)| *position < found.applied()) {
+        for (position, body) in journal
+            .iter()
+            .take_while(|(position, _)| *position < found.applied())
+        {
             reference.apply(*position, body);
         }
-        assert_eq!(reference.state.read().hash(), found.hash(), "at {}", found.applied());
+        assert_eq!(
+            reference.state.read().hash(),
+            found.hash(),
+            "at {}",
+            found.applied()
+        );
         recovered_positions.push(found.applied());
 
         // The reopened store must drop the remaining compacted rows, and keep all other rows.
@@ -383,9 +502,15 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         again.forget(usize::MAX);
         while again.store.sweep(compacted, Depth::Full).unwrap() {}
         let left = all_rows(&again.store);
-        assert!(left.iter().all(|row| again.state.read().index().knows(&row.key, row.at)));
+        assert!(
+            left.iter()
+                .all(|row| again.state.read().index().knows(&row.key, row.at))
+        );
         let late = left.iter().filter(|row| row.at.main <= compacted).count();
-        assert!(compacted < 1 || late <= 700, "{late} rows of 700 keys are left below the compaction");
+        assert!(
+            compacted < 1 || late <= 700,
+            "{late} rows of 700 keys are left below the compaction"
+        );
         assert_eq!(again.kv_hash(again.state.read().revision()), before);
     }
     assert!(
@@ -401,7 +526,10 @@ fn an_inconsistent_store_is_not_used() {
     let (mut replica, memory) = Replica::memory();
     let put = |key: &'static str| {
         let key = bytes::Bytes::from_static(key.as_bytes());
-        vec![Command::Put(etcd_state::command::Put { key, ..Default::default() })]
+        vec![Command::Put(etcd_state::command::Put {
+            key,
+            ..Default::default()
+        })]
     };
     let journal = entries([put("a"), put("b")]);
     for (position, body) in &journal[..2] {
@@ -420,17 +548,29 @@ fn an_inconsistent_store_is_not_used() {
     assert!(error.is_damage(), "{error}");
 }
 
-/// A large batch is written in parts, and the engine may flush after any of them. If the process then crashes, the
-/// store must reopen with the state from before the batch.
+/// A large batch is written in parts, and the engine may flush after any of them. If the process
+/// then crashes, the store must reopen with the state from before the batch.
 #[test]
 fn a_batch_of_which_only_a_part_was_written_is_applied_again() {
     let journal = entries([
-        (0..25_000).map(|n| Command::Put(Put { key: format!("{n}").into(), ..Default::default() })).collect(),
-        vec![Command::DeleteRange(DeleteRange { key: "0".into(), range_end: "a".into(), ..Default::default() })],
+        (0..25_000)
+            .map(|n| {
+                Command::Put(Put {
+                    key: format!("{n}").into(),
+                    ..Default::default()
+                })
+            })
+            .collect(),
+        vec![Command::DeleteRange(DeleteRange {
+            key: "0".into(),
+            range_end: "a".into(),
+            ..Default::default()
+        })],
     ]);
     let dir = tempfile::tempdir().unwrap();
     let memory = Arc::new(Memory::new());
-    let engines: [&dyn Fn() -> Store; 2] = [&|| Store::memory(memory.clone()), &|| rocks(dir.path())];
+    let engines: [&dyn Fn() -> Store; 2] =
+        [&|| Store::memory(memory.clone()), &|| rocks(dir.path())];
     for open in engines {
         let mut replica = Replica::open(open());
         for (position, body) in &journal[..2] {
@@ -440,8 +580,8 @@ fn a_batch_of_which_only_a_part_was_written_is_applied_again() {
         let before = replica.state.read().hash();
         replica.apply(journal[2].0, &journal[2].1);
         let after = replica.state.read().hash();
-        let sealed =
-            std::mem::take(&mut replica.batch).seal(&replica.state.read(), crate::replica::origin(journal[2].0));
+        let sealed = std::mem::take(&mut replica.batch)
+            .seal(&replica.state.read(), crate::replica::origin(journal[2].0));
         let mut parts = sealed.parts();
         replica.store.write_part(parts.next().unwrap()).unwrap();
         replica.store.flush().unwrap();

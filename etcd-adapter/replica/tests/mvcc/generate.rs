@@ -9,11 +9,26 @@ use proto::Position;
 /// A configuration that makes a test try `cases` cases. `PROPTEST_CASES` overrides that number.
 pub fn cases(cases: u32) -> ProptestConfig {
     let config = ProptestConfig::default();
-    if std::env::var_os("PROPTEST_CASES").is_some() { config } else { ProptestConfig { cases, ..config } }
+    if std::env::var_os("PROPTEST_CASES").is_some() {
+        config
+    } else {
+        ProptestConfig { cases, ..config }
+    }
 }
 
 const KEYS: &[&[u8]] = &[b"a", b"b", b"ba", b"bb", b"c", b"c\0", b"\xff"];
-const ENDS: &[&[u8]] = &[b"", b"", b"\0", b"\0", b"b", b"bb", b"c", b"d", b"\xff\xff", b"a"];
+const ENDS: &[&[u8]] = &[
+    b"",
+    b"",
+    b"\0",
+    b"\0",
+    b"b",
+    b"bb",
+    b"c",
+    b"d",
+    b"\xff\xff",
+    b"a",
+];
 
 pub fn key() -> impl Strategy<Value = Bytes> {
     (0..KEYS.len()).prop_map(|i| Bytes::from_static(KEYS[i]))
@@ -24,7 +39,13 @@ fn end() -> impl Strategy<Value = Bytes> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    prop_oneof![Just(&b""[..]), Just(&b"x"[..]), Just(&b"y"[..]), Just(&b"longer"[..])].prop_map(Bytes::from_static)
+    prop_oneof![
+        Just(&b""[..]),
+        Just(&b"x"[..]),
+        Just(&b"y"[..]),
+        Just(&b"longer"[..])
+    ]
+    .prop_map(Bytes::from_static)
 }
 
 fn lease() -> impl Strategy<Value = i64> {
@@ -32,18 +53,24 @@ fn lease() -> impl Strategy<Value = i64> {
 }
 
 pub fn put() -> impl Strategy<Value = Put> {
-    (key(), value(), lease(), any::<bool>(), 0..8u8).prop_map(|(key, value, lease, prev_kv, flags)| Put {
-        key,
-        value: if flags == 1 { Bytes::new() } else { value },
-        lease: if flags == 2 { 0 } else { lease },
-        prev_kv,
-        ignore_value: flags == 1,
-        ignore_lease: flags == 2,
-    })
+    (key(), value(), lease(), any::<bool>(), 0..8u8).prop_map(
+        |(key, value, lease, prev_kv, flags)| Put {
+            key,
+            value: if flags == 1 { Bytes::new() } else { value },
+            lease: if flags == 2 { 0 } else { lease },
+            prev_kv,
+            ignore_value: flags == 1,
+            ignore_lease: flags == 2,
+        },
+    )
 }
 
 pub fn delete() -> impl Strategy<Value = DeleteRange> {
-    (key(), end(), any::<bool>()).prop_map(|(key, range_end, prev_kv)| DeleteRange { key, range_end, prev_kv })
+    (key(), end(), any::<bool>()).prop_map(|(key, range_end, prev_kv)| DeleteRange {
+        key,
+        range_end,
+        prev_kv,
+    })
 }
 
 pub fn range() -> impl Strategy<Value = Range> {
@@ -58,22 +85,32 @@ pub fn range() -> impl Strategy<Value = Range> {
     let revision = prop_oneof![3 => Just(0i64), 1 => -2..30i64];
     let filter = || prop_oneof![6 => Just(0i64), 1 => 1..20i64];
     let filters = (filter(), filter(), filter(), filter());
-    (key(), end(), -1..4i64, revision, order, target, 0..10u8, filters).prop_map(
-        |(key, range_end, limit, revision, sort_order, sort_target, flags, filters)| Range {
-            key,
-            range_end,
-            limit,
-            revision,
-            sort_order,
-            sort_target,
-            keys_only: flags == 1,
-            count_only: flags == 2,
-            mod_revision_min: filters.0,
-            mod_revision_max: filters.1,
-            create_revision_min: filters.2,
-            create_revision_max: filters.3,
-        },
+    (
+        key(),
+        end(),
+        -1..4i64,
+        revision,
+        order,
+        target,
+        0..10u8,
+        filters,
     )
+        .prop_map(
+            |(key, range_end, limit, revision, sort_order, sort_target, flags, filters)| Range {
+                key,
+                range_end,
+                limit,
+                revision,
+                sort_order,
+                sort_target,
+                keys_only: flags == 1,
+                count_only: flags == 2,
+                mod_revision_min: filters.0,
+                mod_revision_max: filters.1,
+                create_revision_min: filters.2,
+                create_revision_max: filters.3,
+            },
+        )
 }
 
 fn compare() -> impl Strategy<Value = Compare> {
@@ -110,20 +147,33 @@ pub fn txn() -> impl Strategy<Value = Txn> {
         ]
     };
     let op = leaf().prop_recursive(2, 8, 3, |op| {
-        (vec(compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..3))
-            .prop_map(|(compare, success, failure)| Op::Txn(Txn { compare, success, failure }))
+        (vec(compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..3)).prop_map(
+            |(compare, success, failure)| {
+                Op::Txn(Txn {
+                    compare,
+                    success,
+                    failure,
+                })
+            },
+        )
     });
-    (vec(compare(), 0..3), vec(op.clone(), 0..4), vec(op, 0..4)).prop_map(|(compare, success, failure)| Txn {
-        compare,
-        success,
-        failure,
-    })
+    (vec(compare(), 0..3), vec(op.clone(), 0..4), vec(op, 0..4)).prop_map(
+        |(compare, success, failure)| Txn {
+            compare,
+            success,
+            failure,
+        },
+    )
 }
 
 /// A Txn that writes nothing.
 pub fn read_txn() -> impl Strategy<Value = Txn> {
     let ranges = || vec(range().prop_map(Op::Range), 0..3);
-    (vec(compare(), 0..3), ranges(), ranges()).prop_map(|(compare, success, failure)| Txn { compare, success, failure })
+    (vec(compare(), 0..3), ranges(), ranges()).prop_map(|(compare, success, failure)| Txn {
+        compare,
+        success,
+        failure,
+    })
 }
 
 /// A command that passes `validate`, the check that an adapter makes before it proposes a command.
@@ -138,7 +188,9 @@ pub fn command() -> impl Strategy<Value = Command> {
         1 => (1..4i64).prop_map(|id| Command::KeepAlive { id }),
         1 => (1..4i64, 1..30u64).prop_map(|(lease, at)| Command::Expire { lease, renewed_at: Position(at) }),
     ];
-    command.prop_filter("a proposer refuses it", |command| validate(command, 128).is_ok())
+    command.prop_filter("a proposer refuses it", |command| {
+        validate(command, 128).is_ok()
+    })
 }
 
 fn name() -> impl Strategy<Value = String> {
@@ -151,8 +203,16 @@ pub fn caller() -> impl Strategy<Value = Caller> {
 }
 
 pub fn auth_command() -> impl Strategy<Value = AuthCommand> {
-    let access = prop_oneof![Just(Access::Read), Just(Access::Write), Just(Access::ReadWrite)];
-    let permission = (access, key(), end()).prop_map(|(access, key, range_end)| Permission { access, key, range_end });
+    let access = prop_oneof![
+        Just(Access::Read),
+        Just(Access::Write),
+        Just(Access::ReadWrite)
+    ];
+    let permission = (access, key(), end()).prop_map(|(access, key, range_end)| Permission {
+        access,
+        key,
+        range_end,
+    });
     let login = (name(), 1..20u64, 0..5u128, 0..20u64);
     prop_oneof![
         1 => Just(AuthCommand::Enable),
@@ -180,7 +240,11 @@ pub fn any_command() -> impl Strategy<Value = Command> {
     let action = prop_oneof![1 => Just(AlarmAction::Activate), 4 => Just(AlarmAction::Deactivate)];
     let urls = || vec("http://[ab]:1", 1..3);
     let rare = prop_oneof![
-        (action, 0..3u64, alarm).prop_map(|(action, member, kind)| Command::Alarm { action, member, kind }),
+        (action, 0..3u64, alarm).prop_map(|(action, member, kind)| Command::Alarm {
+            action,
+            member,
+            kind
+        }),
         (urls(), any::<bool>()).prop_map(|(peer_urls, learner)| Command::MemberAdd {
             peer_urls,
             learner,
@@ -189,9 +253,16 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         (0..4u64).prop_map(|id| Command::MemberRemove { id, node: None }),
         (0..4u64, urls()).prop_map(|(id, peer_urls)| Command::MemberUpdate { id, peer_urls }),
         (0..3u32).prop_map(|level| Command::RaiseLevel { level }),
-        proptest::option::of(Just("3.6.0".to_owned())).prop_map(|target| Command::Downgrade { target }),
-        NOTES.prop_map(|tag| Command::Note { tag, body: Bytes::from_static(b"later") }),
-        (1..20u64, 1..20u64).prop_map(|(p, e)| Command::Gone { producer: Position(p), last_entry: Position(e) }),
+        proptest::option::of(Just("3.6.0".to_owned()))
+            .prop_map(|target| Command::Downgrade { target }),
+        NOTES.prop_map(|tag| Command::Note {
+            tag,
+            body: Bytes::from_static(b"later")
+        }),
+        (1..20u64, 1..20u64).prop_map(|(p, e)| Command::Gone {
+            producer: Position(p),
+            last_entry: Position(e)
+        }),
     ];
     prop_oneof![
         12 => command(),

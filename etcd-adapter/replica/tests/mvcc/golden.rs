@@ -10,11 +10,20 @@ fn key(key: &'static str) -> Bytes {
 }
 
 fn put(name: &'static str, value: impl Into<Bytes>, lease: i64) -> Put {
-    Put { key: key(name), value: value.into(), lease, ..Put::default() }
+    Put {
+        key: key(name),
+        value: value.into(),
+        lease,
+        ..Put::default()
+    }
 }
 
 fn delete(from: &'static str, end: &'static str) -> DeleteRange {
-    DeleteRange { key: key(from), range_end: key(end), prev_kv: false }
+    DeleteRange {
+        key: key(from),
+        range_end: key(end),
+        prev_kv: false,
+    }
 }
 
 #[test]
@@ -46,10 +55,14 @@ fn hash_kv_is_etcds_own_value_before_and_after_compactions() {
     }
     replica.write();
 
-    let before =
-        [1084519789, 2587454935, 2496657716, 1988904912, 2807204372, 1299027416, 3193135544, 26642207, 2430455332];
+    let before = [
+        1084519789, 2587454935, 2496657716, 1988904912, 2807204372, 1299027416, 3193135544,
+        26642207, 2430455332,
+    ];
     let check = |replica: &Replica, from: i64, expected: &[u32]| {
-        let hashes: Vec<_> = (from..=9).map(|revision| replica.kv_hash(revision).hash).collect();
+        let hashes: Vec<_> = (from..=9)
+            .map(|revision| replica.kv_hash(revision).hash)
+            .collect();
         assert_eq!(hashes, expected);
     };
     check(&replica, 1, &before);
@@ -70,13 +83,16 @@ fn hash_kv_is_etcds_own_value_before_and_after_compactions() {
     }
 }
 
-/// A special case in etcd's `HashKV`: if no key is live, etcd hashes all rows that the compaction has left, including
-/// tombstones.
+/// A special case in etcd's `HashKV`: if no key is live, etcd hashes all rows that the compaction
+/// has left, including tombstones.
 #[test]
 fn hash_kv_of_an_emptied_store_covers_tombstones() {
     let (mut replica, _) = Replica::memory();
-    let commands =
-        vec![Command::Put(put("a", "1", 0)), Command::Put(put("b", "2", 0)), Command::DeleteRange(delete("a", "c"))];
+    let commands = vec![
+        Command::Put(put("a", "1", 0)),
+        Command::Put(put("b", "2", 0)),
+        Command::DeleteRange(delete("a", "c")),
+    ];
     let journal = entries([commands, vec![Command::Compact { revision: 3 }]]);
     for (position, body) in &journal {
         replica.apply(*position, body);

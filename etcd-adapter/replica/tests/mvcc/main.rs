@@ -1,5 +1,6 @@
-//! Compares `mvcc` and `store` with a simple reference model, and compares replicas (a state with its store) with each
-//! other. The results must not depend on batching, the storage engine, garbage collection or restarts.
+//! Compares `mvcc` and `store` with a simple reference model, and compares replicas (a state with
+//! its store) with each other. The results must not depend on batching, the storage engine, garbage
+//! collection or restarts.
 
 #![allow(clippy::unwrap_used)]
 #![warn(clippy::disallowed_methods)]

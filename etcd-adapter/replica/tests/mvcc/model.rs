@@ -17,13 +17,17 @@ pub struct Kv {
     pub lease: i64,
 }
 
-/// An answer as a client sees it. The state machine's own answers only refer to versions of keys; this one contains
-/// them.
+/// An answer as a client sees it. The state machine's own answers only refer to versions of keys;
+/// this one contains them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     Put(Option<Kv>),
     Delete(i64, Vec<Kv>),
-    Range { kvs: Vec<Kv>, more: bool, count: i64 },
+    Range {
+        kvs: Vec<Kv>,
+        more: bool,
+        count: i64,
+    },
     Txn(bool, Vec<(i64, Seen)>),
     Lease(i64, i64),
     Flag(bool),
@@ -66,17 +70,26 @@ impl Model {
     }
 
     pub fn apply(&mut self, position: Position, command: &Command) -> Result<Seen, Refusal> {
-        let mut work = Work { now: self.now().clone(), events: Vec::new() };
+        let mut work = Work {
+            now: self.now().clone(),
+            events: Vec::new(),
+        };
         let seen = self.run(position, command, &mut work)?;
         if !work.events.is_empty() {
             self.revision += 1;
-            self.events.extend(work.events.into_iter().map(|event| (self.revision, event)));
+            self.events
+                .extend(work.events.into_iter().map(|event| (self.revision, event)));
             self.history.insert(self.revision, work.now);
         }
         Ok(seen)
     }
 
-    fn run(&mut self, position: Position, command: &Command, work: &mut Work) -> Result<Seen, Refusal> {
+    fn run(
+        &mut self,
+        position: Position,
+        command: &Command,
+        work: &mut Work,
+    ) -> Result<Seen, Refusal> {
         match command {
             Command::Put(put) => {
                 self.check_lease(put.lease)?;
@@ -124,7 +137,10 @@ impl Model {
                 Ok(Seen::Lease(*id, ttl))
             }
             Command::Expire { lease, renewed_at } => {
-                let due = self.leases.get(lease).is_some_and(|(_, renewed)| renewed == renewed_at);
+                let due = self
+                    .leases
+                    .get(lease)
+                    .is_some_and(|(_, renewed)| renewed == renewed_at);
                 if due {
                     self.leases.remove(lease);
                     self.end_lease(*lease, work);
@@ -136,20 +152,29 @@ impl Model {
     }
 
     fn end_lease(&self, id: i64, work: &mut Work) {
-        let keys: Vec<_> = work.now.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
+        let keys: Vec<_> = work
+            .now
+            .values()
+            .filter(|kv| kv.lease == id)
+            .map(|kv| kv.key.clone())
+            .collect();
         for key in keys {
             self.remove(&key, work);
         }
     }
 
     fn check_lease(&self, lease: i64) -> Result<(), Refusal> {
-        if lease == 0 || self.leases.contains_key(&lease) { Ok(()) } else { Err(Refusal::LeaseNotFound) }
+        if lease == 0 || self.leases.contains_key(&lease) {
+            Ok(())
+        } else {
+            Err(Refusal::LeaseNotFound)
+        }
     }
 
     fn event(&self, key: &[u8], work: &mut Work) {
         let now = work.now.get(key).cloned();
-        // As in etcd, the creation of a key has no previous value, even if the key existed before this Txn and the Txn
-        // deleted it first.
+        // As in etcd, the creation of a key has no previous value, even if the key existed before
+        // this Txn and the Txn deleted it first.
         let is_creation = now.as_ref().is_some_and(|kv| kv.create > self.revision);
         let prev = self.now().get(key).filter(|_| !is_creation).cloned();
         work.events.push((key.to_vec(), now, prev));
@@ -169,11 +194,19 @@ impl Model {
         let modified = self.revision + 1;
         let kv = Kv {
             key: put.key.to_vec(),
-            value: if put.ignore_value { old.clone().unwrap().value } else { put.value.clone() },
+            value: if put.ignore_value {
+                old.clone().unwrap().value
+            } else {
+                put.value.clone()
+            },
             create: old.as_ref().map_or(modified, |old| old.create),
             modified,
             version: old.as_ref().map_or(1, |old| old.version + 1),
-            lease: if put.ignore_lease { old.clone().unwrap().lease } else { put.lease },
+            lease: if put.ignore_lease {
+                old.clone().unwrap().lease
+            } else {
+                put.lease
+            },
         };
         work.now.insert(kv.key.clone(), kv);
         self.event(&put.key, work);
@@ -182,29 +215,55 @@ impl Model {
 
     fn delete(&self, delete: &DeleteRange, work: &mut Work) -> Seen {
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
-        let keys: Vec<_> = work.now.keys().filter(|key| range.contains(key)).cloned().collect();
+        let keys: Vec<_> = work
+            .now
+            .keys()
+            .filter(|key| range.contains(key))
+            .cloned()
+            .collect();
         let gone: Vec<Kv> = keys.iter().map(|key| self.remove(key, work)).collect();
-        Seen::Delete(gone.len() as i64, if delete.prev_kv { gone } else { vec![] })
+        Seen::Delete(
+            gone.len() as i64,
+            if delete.prev_kv { gone } else { vec![] },
+        )
     }
 
     /// The answer to a range read of `content`.
     pub fn range(range: &Range, content: &Content) -> Seen {
         let keys = KeyRange::new(range.key.clone(), range.range_end.clone());
-        let mut kvs: Vec<Kv> = content.values().filter(|kv| keys.contains(&kv.key)).cloned().collect();
+        let mut kvs: Vec<Kv> = content
+            .values()
+            .filter(|kv| keys.contains(&kv.key))
+            .cloned()
+            .collect();
         let count = kvs.len() as i64;
         if range.count_only {
-            return Seen::Range { kvs: vec![], more: false, count };
+            return Seen::Range {
+                kvs: vec![],
+                more: false,
+                count,
+            };
         }
-        let limit = if range.limit > 0 { range.limit as usize } else { usize::MAX };
+        let limit = if range.limit > 0 {
+            range.limit as usize
+        } else {
+            usize::MAX
+        };
         let ordered = range.sort_order != SortOrder::None
             && (range.sort_order, range.sort_target) != (SortOrder::Ascend, SortTarget::Key);
         let within = |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
-        let filters =
-            [range.mod_revision_min, range.mod_revision_max, range.create_revision_min, range.create_revision_max];
+        let filters = [
+            range.mod_revision_min,
+            range.mod_revision_max,
+            range.create_revision_min,
+            range.create_revision_max,
+        ];
         if !ordered && filters == [0; 4] && limit < usize::MAX {
             kvs.truncate(limit + 1);
         }
-        kvs.retain(|kv| within(kv.modified, filters[0], filters[1]) && within(kv.create, filters[2], filters[3]));
+        kvs.retain(|kv| {
+            within(kv.modified, filters[0], filters[1]) && within(kv.create, filters[2], filters[3])
+        });
         let order = |a: &Kv, b: &Kv| match range.sort_target {
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create.cmp(&b.create),
@@ -252,12 +311,22 @@ impl Model {
                 CompareResult::Unknown => true,
             }
         };
-        let kvs: Vec<&Kv> = before.values().filter(|kv| range.contains(&kv.key)).collect();
-        if kvs.is_empty() { verdict(None) } else { kvs.into_iter().all(|kv| verdict(Some(kv))) }
+        let kvs: Vec<&Kv> = before
+            .values()
+            .filter(|kv| range.contains(&kv.key))
+            .collect();
+        if kvs.is_empty() {
+            verdict(None)
+        } else {
+            kvs.into_iter().all(|kv| verdict(Some(kv)))
+        }
     }
 
     fn branch<'t>(txn: &'t Txn, before: &Content) -> (bool, &'t [Op]) {
-        let holds = txn.compare.iter().all(|compare| Model::holds(compare, before));
+        let holds = txn
+            .compare
+            .iter()
+            .all(|compare| Model::holds(compare, before));
         (holds, if holds { &txn.success } else { &txn.failure })
     }
 
@@ -266,12 +335,17 @@ impl Model {
             match op {
                 Op::Put(put) => {
                     self.check_lease(put.lease)?;
-                    if (put.ignore_lease || put.ignore_value) && !before.contains_key(&put.key[..]) {
+                    if (put.ignore_lease || put.ignore_value) && !before.contains_key(&put.key[..])
+                    {
                         return Err(Refusal::KeyNotFound);
                     }
                 }
-                Op::Range(range) if range.revision > self.revision => return Err(Refusal::FutureRevision),
-                Op::Range(range) if range.revision != 0 && range.revision < self.compact_revision => {
+                Op::Range(range) if range.revision > self.revision => {
+                    return Err(Refusal::FutureRevision);
+                }
+                Op::Range(range)
+                    if range.revision != 0 && range.revision < self.compact_revision =>
+                {
                     return Err(Refusal::Compacted);
                 }
                 Op::Txn(txn) => self.check(txn, before)?,
@@ -286,7 +360,9 @@ impl Model {
         let mut seen = Vec::new();
         for op in ops {
             let answer = match op {
-                Op::Range(range) if range.revision > 0 => Model::range(range, &self.history[&range.revision]),
+                Op::Range(range) if range.revision > 0 => {
+                    Model::range(range, &self.history[&range.revision])
+                }
                 Op::Range(range) => Model::range(range, &work.now),
                 Op::Put(put) => self.put(put, work)?,
                 Op::DeleteRange(delete) => self.delete(delete, work),

@@ -14,21 +14,37 @@ fn url(host: u64) -> String {
     format!("https://host{host}:2380")
 }
 
-/// The `Hello` of an adapter on this host. Node 0 stands for a plain adapter. Founder n is on host n.
-fn hello(state: &mut State, name: &str, node: u64, host: u64, founders: &[u64]) -> Result<u64, Refusal> {
+/// The `Hello` of an adapter on this host. Node 0 stands for a plain adapter. Founder n is on host
+/// n.
+fn hello(
+    state: &mut State,
+    name: &str,
+    node: u64,
+    host: u64,
+    founders: &[u64],
+) -> Result<u64, Refusal> {
     let id = Some(NodeId(node)).filter(|_| node != 0);
     let hello = Hello {
         name: name.into(),
         peer_urls: vec![url(host)],
         client_urls: Vec::new(),
         nonce: state.applied().0,
-        replaces: state.member_of(name, id).and_then(|member| member.producer).unwrap_or(Position::NONE),
+        replaces: state
+            .member_of(name, id)
+            .and_then(|member| member.producer)
+            .unwrap_or(Position::NONE),
         level: 1,
-        node: id.map(|id| HelloNode { id, founders: founders.iter().map(|it| (NodeId(*it), url(*it))).collect() }),
+        node: id.map(|id| HelloNode {
+            id,
+            founders: founders.iter().map(|it| (NodeId(*it), url(*it))).collect(),
+        }),
     };
     let foreseen = state.member_for(&hello).map(|member| member.id);
     let answer = only(run(state, &EntryBody::hello(hello)));
-    assert_eq!(answer, foreseen.clone().map(|member| Answer::Hello { member }));
+    assert_eq!(
+        answer,
+        foreseen.clone().map(|member| Answer::Hello { member })
+    );
     foreseen
 }
 
@@ -40,11 +56,21 @@ fn propose(state: &mut State, command: Command) -> Result<Answer, Refusal> {
 }
 
 fn add(state: &mut State, host: u64) -> Result<Answer, Refusal> {
-    propose(state, Command::MemberAdd { peer_urls: vec![url(host)], learner: true, learners_max: 9 })
+    propose(
+        state,
+        Command::MemberAdd {
+            peer_urls: vec![url(host)],
+            learner: true,
+            learners_max: 9,
+        },
+    )
 }
 
 fn nodes(state: &State) -> BTreeSet<u64> {
-    state.members().filter_map(|member| Some(member.node?.0)).collect()
+    state
+        .members()
+        .filter_map(|member| Some(member.node?.0))
+        .collect()
 }
 
 #[test]
@@ -55,18 +81,33 @@ fn the_first_hello_lists_all_founders_and_names_are_labels() {
     let second = hello(&mut state, "a", 2, 2, &[]).unwrap();
     assert_ne!(first, second);
     assert_eq!(hello(&mut state, "b", 1, 5, &[]), Ok(first));
-    assert_eq!(state.member(first).unwrap().peer_urls, [url(1)], "only MemberUpdate moves a member");
+    assert_eq!(
+        state.member(first).unwrap().peer_urls,
+        [url(1)],
+        "only MemberUpdate moves a member"
+    );
 }
 
 #[test]
 fn a_node_needs_a_record_that_no_other_node_has() {
     let mut state = State::new(7);
     let first = hello(&mut state, "a", 1, 1, &[1]).unwrap();
-    assert_eq!(hello(&mut state, "b", 2, 2, &[1]), Err(Refusal::HelloNotAdded));
+    assert_eq!(
+        hello(&mut state, "b", 2, 2, &[1]),
+        Err(Refusal::HelloNotAdded)
+    );
     for node in [0, 2] {
-        assert_eq!(hello(&mut state, "a", node, 1, &[1]), Err(Refusal::HelloLostData(first)));
+        assert_eq!(
+            hello(&mut state, "a", node, 1, &[1]),
+            Err(Refusal::HelloLostData(first))
+        );
     }
-    let Ok(Answer::Members { added: Some(added), .. }) = add(&mut state, 2) else { panic!() };
+    let Ok(Answer::Members {
+        added: Some(added), ..
+    }) = add(&mut state, 2)
+    else {
+        panic!()
+    };
     assert_eq!(hello(&mut state, "b", 2, 2, &[1]), Ok(added.id));
     assert!(state.member(added.id).unwrap().learner);
 }
@@ -75,31 +116,69 @@ fn a_node_needs_a_record_that_no_other_node_has() {
 fn a_removal_must_name_the_node_and_bars_it() {
     let mut state = State::new(7);
     let id = hello(&mut state, "a", 1, 1, &[1, 2]).unwrap();
-    assert_eq!(propose(&mut state, Command::MemberRemove { id, node: None }), Err(Refusal::MemberHasNode));
-    propose(&mut state, Command::MemberRemove { id, node: Some(NodeId(1)) }).unwrap();
+    assert_eq!(
+        propose(&mut state, Command::MemberRemove { id, node: None }),
+        Err(Refusal::MemberHasNode)
+    );
+    propose(
+        &mut state,
+        Command::MemberRemove {
+            id,
+            node: Some(NodeId(1)),
+        },
+    )
+    .unwrap();
     add(&mut state, 1).unwrap();
-    assert_eq!(hello(&mut state, "a", 1, 1, &[1, 2]), Err(Refusal::HelloRemoved));
-    assert!(hello(&mut state, "a", 3, 1, &[1, 2]).is_ok(), "a stale list of founders must not take the new record");
+    assert_eq!(
+        hello(&mut state, "a", 1, 1, &[1, 2]),
+        Err(Refusal::HelloRemoved)
+    );
+    assert!(
+        hello(&mut state, "a", 3, 1, &[1, 2]).is_ok(),
+        "a stale list of founders must not take the new record"
+    );
     assert_eq!(nodes(&state), [2, 3].into());
 }
 
-/// This is `--force-new-cluster`: the journal is restored into a new node at the first member's address.
+/// This is `--force-new-cluster`: the journal is restored into a new node at the first member's
+/// address.
 #[test]
 fn after_a_restore_only_the_founders_stay_and_keep_their_ids() {
     let mut state = State::new(7);
     let id = hello(&mut state, "a", 1, 1, &[1, 2, 3]).unwrap();
     run(&mut state, &EntryBody::restored(1, 10));
-    let node = HelloNode { id: NodeId(8), founders: vec![(NodeId(8), url(1))] };
+    let node = HelloNode {
+        id: NodeId(8),
+        founders: vec![(NodeId(8), url(1))],
+    };
     let name = "a".into();
     let peer_urls = vec![url(1)];
     let replaces = Position::NONE;
-    let again = Hello { name, peer_urls, client_urls: Vec::new(), nonce: 99, replaces, level: 1, node: Some(node) };
-    assert_eq!(only(run(&mut state, &EntryBody::hello(again))), Ok(Answer::Hello { member: id }));
-    assert_eq!(state.members().map(|member| member.node).collect::<Vec<_>>(), [Some(NodeId(8))]);
+    let again = Hello {
+        name,
+        peer_urls,
+        client_urls: Vec::new(),
+        nonce: 99,
+        replaces,
+        level: 1,
+        node: Some(node),
+    };
+    assert_eq!(
+        only(run(&mut state, &EntryBody::hello(again))),
+        Ok(Answer::Hello { member: id })
+    );
+    assert_eq!(
+        state
+            .members()
+            .map(|member| member.node)
+            .collect::<Vec<_>>(),
+        [Some(NodeId(8))]
+    );
 }
 
 proptest! {
-    /// Also checks that the stored records give the same state hash, which apply has updated step by step.
+    /// Also checks that the stored records give the same state hash, which apply has updated step
+    /// by step.
     #[test]
     fn a_node_keeps_its_record_until_a_removal_names_it(
         steps in vec((0..4u8, 0..5u64, 1..5u64, vec(1..5u64, 0..3)), 0..30),

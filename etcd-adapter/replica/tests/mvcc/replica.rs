@@ -1,5 +1,5 @@
-//! A replica (state and store) for tests. Tests apply entries to it and write them one batch at a time, as the
-//! adapter's applier task does.
+//! A replica (state and store) for tests. Tests apply entries to it and write them one batch at a
+//! time, as the adapter's applier task does.
 
 use std::sync::Arc;
 
@@ -24,7 +24,12 @@ pub struct Replica {
 }
 
 pub fn origin(entry: Position) -> Origin {
-    Origin { journal: 1, entry, checksum: 0, dispute: None }
+    Origin {
+        journal: 1,
+        entry,
+        checksum: 0,
+        dispute: None,
+    }
 }
 
 /// The entries of one producer: its hello at position 1, then one entry for each list of commands.
@@ -41,7 +46,14 @@ pub fn entries(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<(Positio
     let mut entries = vec![(Position(1), EntryBody::hello(hello))];
     for (i, commands) in commands.into_iter().enumerate() {
         let seq = i as u64 + 1;
-        let body = EntryBody { producer: Position(1), seq, level: 1, status_report: None, commands, callers: vec![] };
+        let body = EntryBody {
+            producer: Position(1),
+            seq,
+            level: 1,
+            status_report: None,
+            commands,
+            callers: vec![],
+        };
         entries.push((Position(seq + 1), body));
     }
     entries
@@ -53,37 +65,57 @@ impl Replica {
         (Replica::open(Store::memory(memory.clone())), memory)
     }
 
-    /// Opens a store as a process does at startup: loads the flushed state, or begins with an empty state.
+    /// Opens a store as a process does at startup: loads the flushed state, or begins with an empty
+    /// state.
     pub fn open(store: Store) -> Replica {
-        let state = store.load().unwrap().map_or_else(|| State::new(CLUSTER), |(_, state)| state);
+        let state = store
+            .load()
+            .unwrap()
+            .map_or_else(|| State::new(CLUSTER), |(_, state)| state);
         let state = Arc::new(RwLock::new(state));
         store.attach(state.clone());
-        Replica { state, store, batch: Batch::default() }
+        Replica {
+            state,
+            store,
+            batch: Batch::default(),
+        }
     }
 
     pub fn apply(&mut self, position: Position, body: &EntryBody) -> Applied {
-        let values = Staged { store: &self.store, batch: &self.batch };
+        let values = Staged {
+            store: &self.store,
+            batch: &self.batch,
+        };
         let applied = apply(&mut self.state.write(), position, body, &values).unwrap();
         self.batch.add(applied.changes.clone(), &applied.dirty);
         applied
     }
 
-    /// Like `apply`, in steps of `keys` keys. Checks between the steps that the data visible to readers does not
-    /// change, and that a lease is visible either with all its keys or not at all.
+    /// Like `apply`, in steps of `keys` keys. Checks between the steps that the data visible to
+    /// readers does not change, and that a lease is visible either with all its keys or not at all.
     pub fn apply_in_steps(&mut self, position: Position, body: &EntryBody, keys: usize) -> Applied {
         let published = self.state.read().revision();
         self.state.write().set_published(published);
         let before = self.live(published);
-        let values = Staged { store: &self.store, batch: &self.batch };
+        let values = Staged {
+            store: &self.store,
+            batch: &self.batch,
+        };
         let mut entry = Application::begin(position, body);
         loop {
-            let step = entry.advance(&mut self.state.write(), &values, keys).unwrap();
+            let step = entry
+                .advance(&mut self.state.write(), &values, keys)
+                .unwrap();
             match step {
                 Step::Finish => break,
                 Step::Decide => entry.decide(&self.state.read(), &values).unwrap(),
                 Step::Advance => assert!(!self.state.read().is_whole()),
             }
-            assert_eq!(self.live(published), before, "readers see a partly applied entry");
+            assert_eq!(
+                self.live(published),
+                before,
+                "readers see a partly applied entry"
+            );
             self.check_leases();
         }
         self.check_leases();
@@ -98,19 +130,35 @@ impl Replica {
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         let bound = At::end_of(revision);
         let mut places = Vec::new();
-        state.index().walk(&everything, bound, None, usize::MAX, &mut |_, version| {
-            places.push(version.at);
-            true
-        });
-        assert_eq!(state.index().count_at(&everything, bound), Some(places.len() as u64));
+        state
+            .index()
+            .walk(&everything, bound, None, usize::MAX, &mut |_, version| {
+                places.push(version.at);
+                true
+            });
+        assert_eq!(
+            state.index().count_at(&everything, bound),
+            Some(places.len() as u64)
+        );
         places
     }
 
     fn check_leases(&self) {
         let state = self.state.read();
-        let attached = state.leases().iter().flat_map(|(id, lease)| lease.keys.iter().map(|key| (*id, key)));
-        let lives = |(id, key): (i64, &Key)| state.index().live_version(key).is_some_and(|(_, live)| live.lease == id);
-        assert!(!state.is_whole() || attached.into_iter().all(lives), "a lease has keys that are gone");
+        let attached = state
+            .leases()
+            .iter()
+            .flat_map(|(id, lease)| lease.keys.iter().map(|key| (*id, key)));
+        let lives = |(id, key): (i64, &Key)| {
+            state
+                .index()
+                .live_version(key)
+                .is_some_and(|(_, live)| live.lease == id)
+        };
+        assert!(
+            !state.is_whole() || attached.into_iter().all(lives),
+            "a lease has keys that are gone"
+        );
     }
 
     /// Writes everything applied since the last write.
@@ -122,9 +170,12 @@ impl Replica {
         self.store.write(&sealed).unwrap();
     }
 
-    /// Runs `steps` steps of garbage collection on the index. If that finishes the collection, also sweeps the store.
+    /// Runs `steps` steps of garbage collection on the index. If that finishes the collection, also
+    /// sweeps the store.
     pub fn forget(&mut self, steps: usize) {
-        let Some(flushed) = self.store.flushed().unwrap() else { return };
+        let Some(flushed) = self.store.flushed().unwrap() else {
+            return;
+        };
         let floor = flushed.compact_revision;
         if self.state.write().forget(floor, steps) < steps {
             while self.store.sweep(floor, Depth::Normal).unwrap() {}
@@ -133,7 +184,15 @@ impl Replica {
 
     pub fn kv_hash(&self, revision: Revision) -> KvHash {
         let state = self.state.read();
-        let rows = self.store.scan(At::default(), At::end_of(Revision::MAX), usize::MAX, usize::MAX).unwrap();
+        let rows = self
+            .store
+            .scan(
+                At::default(),
+                At::end_of(Revision::MAX),
+                usize::MAX,
+                usize::MAX,
+            )
+            .unwrap();
         HashKv::new(revision, state.compact_revision()).over(state.index(), &rows)
     }
 
@@ -146,7 +205,11 @@ impl Replica {
     /// Answers a read-only Txn from the view, without the journal.
     pub fn read_txn(&self, txn: &Txn) -> Result<Seen, Refusal> {
         let view = View::new(self.state.clone(), self.store.clone());
-        let TxnRead { revision, succeeded, pages } = match block_on(view.txn(txn, &mut Claim::unbounded())) {
+        let TxnRead {
+            revision,
+            succeeded,
+            pages,
+        } = match block_on(view.txn(txn, &mut Claim::unbounded())) {
             Ok(read) => read,
             Err(ReadError::Refused(refusal)) => return Err(refusal),
             Err(error) => panic!("{error}"),
@@ -160,7 +223,14 @@ impl Replica {
                 version: kv.version,
                 lease: kv.lease,
             });
-            (revision, Seen::Range { kvs: kvs.collect(), more: page.more, count: page.count })
+            (
+                revision,
+                Seen::Range {
+                    kvs: kvs.collect(),
+                    more: page.more,
+                    count: page.count,
+                },
+            )
         });
         Ok(Seen::Txn(succeeded, seen.collect()))
     }
@@ -170,15 +240,32 @@ impl Replica {
         let mut scan = RangeScan::new(request.clone(), bound);
         while !scan.step(state.index(), 2) {}
         let selection = scan.finish(&self.store).unwrap();
-        let whole = RangeScan::new(request.clone(), bound).run(state.index(), &self.store).unwrap();
-        assert_eq!(selection, whole, "a read in steps differs from a read at once");
+        let whole = RangeScan::new(request.clone(), bound)
+            .run(state.index(), &self.store)
+            .unwrap();
+        assert_eq!(
+            selection, whole,
+            "a read in steps differs from a read at once"
+        );
         let kvs = selection.found.iter().map(|found| {
             let kv = self.kv(found.version.at);
             assert_eq!(kv.key, found.key[..]);
-            let value = if request.keys_only { Bytes::new() } else { kv.value };
-            Kv { lease: found.version.lease, value, ..kv }
+            let value = if request.keys_only {
+                Bytes::new()
+            } else {
+                kv.value
+            };
+            Kv {
+                lease: found.version.lease,
+                value,
+                ..kv
+            }
         });
-        Seen::Range { kvs: kvs.collect(), more: selection.more, count: selection.count }
+        Seen::Range {
+            kvs: kvs.collect(),
+            more: selection.more,
+            count: selection.count,
+        }
     }
 
     fn kv(&self, at: At) -> Kv {
@@ -192,7 +279,9 @@ impl Replica {
                 Seen::Delete(*deleted, prev.iter().map(|at| self.kv(*at)).collect())
             }
             Answer::Txn(txn) => self.seen_txn(txn),
-            Answer::LeaseGrant { id, ttl } | Answer::KeepAlive { id, ttl } => Seen::Lease(*id, *ttl),
+            Answer::LeaseGrant { id, ttl } | Answer::KeepAlive { id, ttl } => {
+                Seen::Lease(*id, *ttl)
+            }
             Answer::Expire { expired } => Seen::Flag(*expired),
             _ => Seen::Nothing,
         }
@@ -214,12 +303,20 @@ impl Replica {
         Seen::Txn(txn.succeeded, ops.collect())
     }
 
-    /// The events that a watcher with `prev_kv` gets for these changes. The changes must be in the store already.
+    /// The events that a watcher with `prev_kv` gets for these changes. The changes must be in the
+    /// store already.
     pub fn events(&self, changes: &[Row]) -> Vec<(i64, Event)> {
         let view = View::new(self.state.clone(), self.store.clone());
         let event = |row: &Row| {
             let now = (!row.is_tombstone()).then(|| kv(row));
-            (row.at.main, (row.key.to_vec(), now, view.previous(row).unwrap().as_ref().map(kv)))
+            (
+                row.at.main,
+                (
+                    row.key.to_vec(),
+                    now,
+                    view.previous(row).unwrap().as_ref().map(kv),
+                ),
+            )
         };
         changes.iter().map(event).collect()
     }

@@ -1,4 +1,5 @@
-//! Sweeps that skip parts of the store: what they cost, what they free, and what a crash after them leaves.
+//! Sweeps that skip parts of the store: what they cost, what they free, and what a crash after them
+//! leaves.
 
 use std::path::Path;
 
@@ -12,11 +13,18 @@ use proto::Position;
 use crate::replica::{Replica, entries};
 
 fn put(key: String) -> Command {
-    Command::Put(Put { key: key.into(), value: vec![7; 100].into(), ..Default::default() })
+    Command::Put(Put {
+        key: key.into(),
+        value: vec![7; 100].into(),
+        ..Default::default()
+    })
 }
 
 fn delete(key: String) -> Command {
-    Command::DeleteRange(DeleteRange { key: key.into(), ..Default::default() })
+    Command::DeleteRange(DeleteRange {
+        key: key.into(),
+        ..Default::default()
+    })
 }
 
 fn rocks(dir: &Path) -> Replica {
@@ -38,7 +46,8 @@ fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) {
     replica.store.flush().unwrap();
 }
 
-/// Compacts at the present revision, and sweeps. Returns the number of rows that the store read for that.
+/// Compacts at the present revision, and sweeps. Returns the number of rows that the store read for
+/// that.
 fn sweep(replica: &mut Replica, depth: Depth) -> u64 {
     let revision = replica.state.read().revision();
     apply(replica, [Command::Compact { revision }]);
@@ -50,7 +59,15 @@ fn sweep(replica: &mut Replica, depth: Depth) -> u64 {
 }
 
 fn rows(replica: &Replica) -> Vec<Row> {
-    replica.store.scan(At::default(), At::end_of(Revision::MAX), usize::MAX, usize::MAX).unwrap()
+    replica
+        .store
+        .scan(
+            At::default(),
+            At::end_of(Revision::MAX),
+            usize::MAX,
+            usize::MAX,
+        )
+        .unwrap()
 }
 
 fn old(n: usize) -> String {
@@ -60,8 +77,15 @@ fn old(n: usize) -> String {
 /// Writes objects, and moves them to where the engine has no reason of its own to compact them.
 fn fill(replica: &mut Replica, objects: usize) {
     apply(replica, (0..objects).map(old).map(put));
-    replica.store.compact(At::default(), At::end_of(Revision::MAX)).unwrap();
-    assert_eq!(sweep(replica, Depth::Normal), 0, "a sweep without garbage reads nothing");
+    replica
+        .store
+        .compact(At::default(), At::end_of(Revision::MAX))
+        .unwrap();
+    assert_eq!(
+        sweep(replica, Depth::Normal),
+        0,
+        "a sweep without garbage reads nothing"
+    );
 }
 
 fn renewals() -> impl Iterator<Item = Command> {
@@ -96,7 +120,8 @@ fn a_restart_does_not_cause_a_sweep_of_everything() {
     assert_eq!(sweep(&mut replica, Depth::Normal), 0);
 }
 
-/// The deleted key's value lies in a part that the sweeps skip, and its tombstone in a part that they rewrite.
+/// The deleted key's value lies in a part that the sweeps skip, and its tombstone in a part that
+/// they rewrite.
 #[test]
 fn no_deleted_key_returns_after_partial_sweeps() {
     let dir = tempfile::tempdir().unwrap();
@@ -107,7 +132,12 @@ fn no_deleted_key_returns_after_partial_sweeps() {
         apply(&mut replica, renewals());
         sweep(&mut replica, Depth::Normal);
     }
-    let of_deleted = |replica: &Replica| rows(replica).iter().filter(|row| *row.key == *b"old7").count();
+    let of_deleted = |replica: &Replica| {
+        rows(replica)
+            .iter()
+            .filter(|row| *row.key == *b"old7")
+            .count()
+    };
     assert_eq!((of_deleted(&replica), replica.store.fully_swept()), (2, 0));
     assert!(rows(&replica).len() < 1050);
     let before = hashes(&replica);
@@ -138,7 +168,10 @@ fn old_garbage_and_tombstones_do_not_pile_up() {
     let before = replica.store.examined_rows();
     for round in 0..100 {
         let keys = (0..100).map(|n| format!("event{round}-{n}"));
-        apply(&mut replica, keys.flat_map(|key| [put(key.clone()), delete(key)]));
+        apply(
+            &mut replica,
+            keys.flat_map(|key| [put(key.clone()), delete(key)]),
+        );
         sweep(&mut replica, Depth::Normal);
         assert!(rows(&replica).len() <= 4 * OBJECTS, "round {round}");
     }
@@ -156,12 +189,20 @@ fn a_snapshot_stays_whole_while_sweeps_drop_its_rows() {
         let mut snapshot = replica.store.hold().unwrap();
         let mut read = snapshot.rows(10, usize::MAX).unwrap();
         for depth in [Depth::Shallow, Depth::Full, Depth::Full] {
-            apply(&mut replica, (0..500).map(old).map(delete).chain(renewals()));
+            apply(
+                &mut replica,
+                (0..500).map(old).map(delete).chain(renewals()),
+            );
             sweep(&mut replica, depth);
         }
         assert_eq!(rows(&replica).len(), 5);
         read.extend(snapshot.rows(usize::MAX, usize::MAX).unwrap());
-        assert_eq!(read.iter().map(ContentHash::of_row).fold(0, u128::wrapping_add), content_hash);
+        assert_eq!(
+            read.iter()
+                .map(ContentHash::of_row)
+                .fold(0, u128::wrapping_add),
+            content_hash
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! Makes checkpoints of an in-memory journal. The library's tests use this file too, and so does an example.
+//! Makes checkpoints of an in-memory journal. The library's tests use this file too, and so does an
+//! example.
 
 use bytes::Bytes;
 use etcd_replica::apply::Applier;
@@ -10,7 +11,8 @@ use etcd_state::mvcc::{ContentHash, MetaKey, State};
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Registered};
 use proto::Position;
 
-/// Applies a journal from its first entry on to a store of its own, and makes checkpoints from that store.
+/// Applies a journal from its first entry on to a store of its own, and makes checkpoints from that
+/// store.
 pub struct Checkpoints {
     journal: MemoryJournal,
     store: Store,
@@ -22,11 +24,21 @@ impl Checkpoints {
         let description = journal.describe().await.unwrap();
         let store = Store::memory(Memory::new().into());
         let state = State::new(cluster_id(&description));
-        let applier = Applier::new(state, store.clone(), journal_key(&description), Drive::Tasks);
-        Checkpoints { journal: journal.clone(), store, applier }
+        let applier = Applier::new(
+            state,
+            store.clone(),
+            journal_key(&description),
+            Drive::Tasks,
+        );
+        Checkpoints {
+            journal: journal.clone(),
+            store,
+            applier,
+        }
     }
 
-    /// Registers a checkpoint that covers all current entries of the journal. Returns the position of the last entry.
+    /// Registers a checkpoint that covers all current entries of the journal. Returns the position
+    /// of the last entry.
     pub async fn register(&mut self) -> Position {
         self.register_changed(|_| ()).await
     }
@@ -46,8 +58,9 @@ impl Checkpoints {
         let mut pieces = Vec::new();
         let mut held = self.store.hold().unwrap();
         for (key, record) in held.records().unwrap() {
-            // Skip the store's origin record, which says from which journal the store was filled. It is not part of the
-            // replicated state, so its key is the only one that is not a `MetaKey`.
+            // Skip the store's origin record, which says from which journal the store was filled.
+            // It is not part of the replicated state, so its key is the only one that is not a
+            // `MetaKey`.
             if let Ok(key) = MetaKey::from_bytes(&key) {
                 encoder.record(key, &record).unwrap();
             }
@@ -57,7 +70,10 @@ impl Checkpoints {
             if rows.is_empty() {
                 break;
             }
-            for row in rows.iter().filter(|row| state.index().knows(&row.key, row.at)) {
+            for row in rows
+                .iter()
+                .filter(|row| state.index().knows(&row.key, row.at))
+            {
                 encoder.row(row).unwrap();
                 pieces.extend(encoder.piece());
             }
@@ -84,8 +100,18 @@ impl Checkpoints {
         }
         let end = own.check_tail().await.unwrap().tail;
         let hash = journal_client::ContentHash(content_hash);
-        let registered = Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 };
-        self.journal.finish_checkpoint(id, registered).await.unwrap();
+        let registered = Registered {
+            position,
+            end,
+            bytes,
+            hash,
+            registered_ms: 0,
+            tail_bytes: 0,
+        };
+        self.journal
+            .finish_checkpoint(id, registered)
+            .await
+            .unwrap();
         position
     }
 }

@@ -1,5 +1,6 @@
-//! Metrics of gRPC calls: started and handled calls and their messages by method, under etcd's names. Also the
-//! number of KV calls that the service failed, from which the alerts and the dashboard compute the success rate.
+//! Metrics of gRPC calls: started and handled calls and their messages by method, under etcd's
+//! names. Also the number of KV calls that the service failed, from which the alerts and the
+//! dashboard compute the success rate.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -46,8 +47,8 @@ const CANCELED: usize = 1;
 const UNKNOWN: usize = 2;
 const DEADLINE_EXCEEDED: usize = 4;
 
-/// A call that its client cancels after this time counts as failed, because in an outage most clients give up before
-/// the adapter's timeout. A healthy cluster answers much sooner.
+/// A call that its client cancels after this time counts as failed, because in an outage most
+/// clients give up before the adapter's timeout. A healthy cluster answers much sooner.
 const CANCELED_LATE: Duration = Duration::from_secs(1);
 
 /// Every method, sorted by path.
@@ -109,8 +110,8 @@ const METHODS: [(&str, &str); 51] = [
 struct Counts {
     started: AtomicU64,
     handled: [AtomicU64; CODES.len()],
-    /// Messages of streams. The single request or response of other calls is derived from the counters above, so that
-    /// unary calls pay nothing for it.
+    /// Messages of streams. The single request or response of other calls is derived from the
+    /// counters above, so that unary calls pay nothing for it.
     received: AtomicU64,
     sent: AtomicU64,
 }
@@ -125,14 +126,15 @@ pub struct Calls {
     pub clients: Clients,
 }
 
-/// Maximum number of client versions that are counted separately. Limited because clients can send any text as their
-/// version.
+/// Maximum number of client versions that are counted separately. Limited because clients can send
+/// any text as their version.
 const VERSIONS_MAX: usize = 32;
-/// The slot that counts clients whose version is missing or invalid. Once `VERSIONS_MAX` slots are in use, this slot
-/// also counts all new versions.
+/// The slot that counts clients whose version is missing or invalid. Once `VERSIONS_MAX` slots are
+/// in use, this slot also counts all new versions.
 const NO_VERSION: usize = 0;
 
-/// Calls by client version, in the order in which the versions first appeared. No version is ever removed.
+/// Calls by client version, in the order in which the versions first appeared. No version is ever
+/// removed.
 pub struct Clients([OnceLock<Client>; VERSIONS_MAX]);
 
 struct Client {
@@ -143,7 +145,11 @@ struct Client {
 
 impl Client {
     fn new(version: &str) -> Client {
-        Client { version: version.to_owned(), unary: AtomicU64::new(0), streams: AtomicU64::new(0) }
+        Client {
+            version: version.to_owned(),
+            unary: AtomicU64::new(0),
+            streams: AtomicU64::new(0),
+        }
     }
 }
 
@@ -158,10 +164,16 @@ impl Clients {
     pub fn of(&self, version: Option<&[u8]>) -> usize {
         let readable = |byte: &u8| byte.is_ascii_alphanumeric() || b".-+_".contains(byte);
         let version = version.filter(|version| version.len() <= 64 && version.iter().all(readable));
-        let Some(version) = version.and_then(|version| std::str::from_utf8(version).ok()) else { return NO_VERSION };
-        // Find the slot that has this version, or fill the first free slot with it. If another thread fills that slot
-        // with a different version first, the comparison fails and the search continues.
-        let place = self.0.iter().position(|client| client.get_or_init(|| Client::new(version)).version == version);
+        let Some(version) = version.and_then(|version| std::str::from_utf8(version).ok()) else {
+            return NO_VERSION;
+        };
+        // Find the slot that has this version, or fill the first free slot with it. If another
+        // thread fills that slot with a different version first, the comparison fails and the
+        // search continues.
+        let place = self
+            .0
+            .iter()
+            .position(|client| client.get_or_init(|| Client::new(version)).version == version);
         place.unwrap_or(NO_VERSION)
     }
 
@@ -185,11 +197,21 @@ impl Clients {
 impl Calls {
     /// If `timed` is set, call durations are measured, too.
     pub fn new(timed: bool) -> Calls {
-        let times = timed.then(|| METHODS.iter().map(|_| Histogram::new(metrics::CALLS)).collect());
+        let times = timed.then(|| {
+            METHODS
+                .iter()
+                .map(|_| Histogram::new(metrics::CALLS))
+                .collect()
+        });
         let clients = Clients(std::array::from_fn(|_| OnceLock::new()));
         clients.0[NO_VERSION].get_or_init(|| Client::new("unknown"));
         let counts = METHODS.iter().map(|_| Counts::default()).collect();
-        Calls { counts, times, kv_failed: AtomicU64::new(0), clients }
+        Calls {
+            counts,
+            times,
+            kv_failed: AtomicU64::new(0),
+            clients,
+        }
     }
 
     /// Counts a call of this method by a client of this version.
@@ -202,51 +224,101 @@ impl Calls {
         }
     }
 
-    /// Counts the start of a call. `timeout` is the client's timeout. Calls to unknown methods are not counted.
+    /// Counts the start of a call. `timeout` is the client's timeout. Calls to unknown methods are
+    /// not counted.
     pub fn started(self: &Arc<Self>, path: &str, timeout: Option<Duration>) -> RunningCall {
         self.begun(method(path), timeout)
     }
 
     /// Like [`Calls::started`], with the index of the method.
-    pub fn begun(self: &Arc<Self>, method: Option<usize>, timeout: Option<Duration>) -> RunningCall {
+    pub fn begun(
+        self: &Arc<Self>,
+        method: Option<usize>,
+        timeout: Option<Duration>,
+    ) -> RunningCall {
         if let Some(method) = method {
             self.counts[method].started.fetch_add(1, Ordering::Relaxed);
         }
-        RunningCall { calls: self.clone(), method, code: None, began: Instant::now(), timeout }
+        RunningCall {
+            calls: self.clone(),
+            method,
+            code: None,
+            began: Instant::now(),
+            timeout,
+        }
     }
 
     /// Returns a function that counts a request of this method's stream if its argument is true.
     pub fn receiver(self: &Arc<Self>, path: &str) -> impl Fn(bool) + Send + use<> {
         let calls = self.clone();
         let method = method(path);
-        move |is_received| count(method.filter(|_| is_received).map(|method| &calls.counts[method].received))
+        move |is_received| {
+            count(
+                method
+                    .filter(|_| is_received)
+                    .map(|method| &calls.counts[method].received),
+            )
+        }
     }
 
-    /// Writes the counters. Every method and every code is included even if its count is 0, because Prometheus needs
-    /// the initial zero to compute a rate.
+    /// Writes the counters. Every method and every code is included even if its count is 0, because
+    /// Prometheus needs the initial zero to compute a rate.
     pub fn write(&self, page: &mut Page) {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let methods = METHODS.map(|(path, kind)| {
-            let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or((path, ""));
+            let (service, name) = path
+                .trim_start_matches('/')
+                .split_once('/')
+                .unwrap_or((path, ""));
             [name, service, kind]
         });
         let counts = || methods.into_iter().zip(&self.counts);
-        page.each(grpc_server_started_total, counts().map(|(method, counts)| (method, get(&counts.started))));
+        page.each(
+            grpc_server_started_total,
+            counts().map(|(method, counts)| (method, get(&counts.started))),
+        );
         let handled = counts().flat_map(|([name, service, kind], counts)| {
-            CODES.into_iter().zip(&counts.handled).map(move |(code, count)| ([code, name, service, kind], get(count)))
+            CODES
+                .into_iter()
+                .zip(&counts.handled)
+                .map(move |(code, count)| ([code, name, service, kind], get(count)))
         });
         page.each(grpc_server_handled_total, handled);
         page.one(adapter_kv_calls_failed_total, get(&self.kv_failed));
         let received = counts().map(|(method, counts)| {
-            (method, get(if method[2] == BIDI_STREAM { &counts.received } else { &counts.started }))
+            (
+                method,
+                get(if method[2] == BIDI_STREAM {
+                    &counts.received
+                } else {
+                    &counts.started
+                }),
+            )
         });
         page.each(grpc_server_msg_received_total, received);
-        let sent = counts()
-            .map(|(method, counts)| (method, get(if method[2] == UNARY { &counts.handled[OK] } else { &counts.sent })));
-        page.each(grpc_server_msg_sent_total, sent);
-        let by_version = self.clients.known().flat_map(|Client { version, unary, streams }| {
-            [(["unary", version.as_str()], get(unary)), (["stream", version.as_str()], get(streams))]
+        let sent = counts().map(|(method, counts)| {
+            (
+                method,
+                get(if method[2] == UNARY {
+                    &counts.handled[OK]
+                } else {
+                    &counts.sent
+                }),
+            )
         });
+        page.each(grpc_server_msg_sent_total, sent);
+        let by_version = self.clients.known().flat_map(
+            |Client {
+                 version,
+                 unary,
+                 streams,
+             }| {
+                [
+                    (["unary", version.as_str()], get(unary)),
+                    (["stream", version.as_str()], get(streams)),
+                ]
+            },
+        );
         page.each(etcd_server_client_requests_total, by_version);
         if let Some(times) = &self.times {
             page.each(grpc_server_handling_seconds, methods.into_iter().zip(times));
@@ -262,7 +334,11 @@ pub fn method(path: &str) -> Option<usize> {
 /// Parses the value of `grpc-timeout`: how long the client waits.
 pub fn timeout(value: &[u8]) -> Option<Duration> {
     let (unit, amount) = value.split_last()?;
-    let amount = std::str::from_utf8(amount).ok().filter(|digits| digits.len() <= 8)?.parse::<u32>().ok()?;
+    let amount = std::str::from_utf8(amount)
+        .ok()
+        .filter(|digits| digits.len() <= 8)?
+        .parse::<u32>()
+        .ok()?;
     let unit = match unit {
         b'H' => Duration::from_secs(3600),
         b'M' => Duration::from_secs(60),
@@ -285,10 +361,11 @@ pub struct RunningCall {
 }
 
 impl RunningCall {
-    /// The status code for a call that the client has abandoned. The client either cancelled the call, or its timeout
-    /// expired. The client's timer started before the server's, so when the timeout expires, the server has measured a
-    /// little less than the timeout. The call therefore counts as timed out once nine tenths of the timeout have
-    /// passed, and as cancelled before that.
+    /// The status code for a call that the client has abandoned. The client either cancelled the
+    /// call, or its timeout expired. The client's timer started before the server's, so when the
+    /// timeout expires, the server has measured a little less than the timeout. The call therefore
+    /// counts as timed out once nine tenths of the timeout have passed, and as cancelled before
+    /// that.
     fn abandoned(&self) -> usize {
         match self.timeout {
             Some(timeout) if self.began.elapsed() >= timeout * 9 / 10 => DEADLINE_EXCEEDED,
@@ -306,8 +383,8 @@ impl RunningCall {
         self.code = Some(code as usize);
     }
 
-    /// Wraps the response, so that the call is counted as handled once the response has been sent. The status code is
-    /// taken from the response's headers or trailers.
+    /// Wraps the response, so that the call is counted as handled once the response has been sent.
+    /// The status code is taken from the response's headers or trailers.
     pub fn handled(mut self, response: Response<Body>) -> Response<Body> {
         if self.method.is_none() {
             return response;
@@ -316,8 +393,16 @@ impl RunningCall {
             self.code = Some(code);
             return response;
         }
-        let deadline = self.deadline().map(|deadline| Box::pin(sleep_until(deadline)));
-        response.map(|body| Body::new(CountedBody { body, started: self, deadline }))
+        let deadline = self
+            .deadline()
+            .map(|deadline| Box::pin(sleep_until(deadline)));
+        response.map(|body| {
+            Body::new(CountedBody {
+                body,
+                started: self,
+                deadline,
+            })
+        })
     }
 }
 
@@ -341,11 +426,13 @@ fn is_unary_kv(method: usize) -> bool {
     kind == UNARY && path.starts_with("/etcdserverpb.KV/")
 }
 
-/// Whether the service failed a call that ended with this code. The other codes are correct answers, for example to an
-/// invalid request or to a read of a compacted revision. `Unknown` is the code of etcd's `too many requests`.
+/// Whether the service failed a call that ended with this code. The other codes are correct
+/// answers, for example to an invalid request or to a read of a compacted revision. `Unknown` is
+/// the code of etcd's `too many requests`.
 fn is_failure(code: usize, took: Duration) -> bool {
     match CODES[code] {
-        "Unavailable" | "DeadlineExceeded" | "ResourceExhausted" | "Internal" | "Unknown" | "DataLoss" => true,
+        "Unavailable" | "DeadlineExceeded" | "ResourceExhausted" | "Internal" | "Unknown"
+        | "DataLoss" => true,
         "Canceled" => took > CANCELED_LATE,
         _ => false,
     }
@@ -353,14 +440,21 @@ fn is_failure(code: usize, took: Duration) -> bool {
 
 fn code_of(headers: &HeaderMap) -> Option<usize> {
     let text = headers.get("grpc-status")?.to_str().ok()?;
-    Some(text.parse().ok().filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN))
+    Some(
+        text.parse()
+            .ok()
+            .filter(|code| *code < CODES.len())
+            .unwrap_or(UNKNOWN),
+    )
 }
 
 /// The number of messages in a chunk of a response. Each chunk consists of whole messages.
 fn messages_in(mut chunk: &[u8]) -> u64 {
     let mut messages = 0;
     while let Some(length) = chunk.get(1..).and_then(number) {
-        chunk = chunk.get(GRPC_PREFIX_BYTES + length as usize..).unwrap_or_default();
+        chunk = chunk
+            .get(GRPC_PREFIX_BYTES + length as usize..)
+            .unwrap_or_default();
         messages += 1;
     }
     messages
@@ -399,7 +493,9 @@ impl http_body::Body for CountedBody {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let (Some(data), Some(method)) = (frame.data_ref(), self.started.method)
         {
-            self.started.calls.counts[method].sent.fetch_add(messages_in(data), Ordering::Relaxed);
+            self.started.calls.counts[method]
+                .sent
+                .fetch_add(messages_in(data), Ordering::Relaxed);
         }
         polled
     }
@@ -420,7 +516,11 @@ mod tests {
     #[test]
     fn methods_are_sorted_so_that_each_is_found() {
         assert!(METHODS.is_sorted());
-        assert!(proto::schema::METHODS.iter().all(|known| method(known.path).is_some()));
+        assert!(
+            proto::schema::METHODS
+                .iter()
+                .all(|known| method(known.path).is_some())
+        );
     }
 
     #[test]
@@ -434,10 +534,21 @@ mod tests {
         calls.write(&mut page);
         let page = page.into_text();
         let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
-        assert!(page.contains(&format!("grpc_server_started_total{{{labels}}} 2\n")), "{page}");
+        assert!(
+            page.contains(&format!("grpc_server_started_total{{{labels}}} 2\n")),
+            "{page}"
+        );
         for code in ["NotFound", "Canceled"] {
-            assert!(page.contains(&format!("grpc_server_handling_seconds_count{{{labels}}} 2\n")), "{page}");
-            assert!(page.contains(&format!("{{grpc_code=\"{code}\",{labels}}} 1\n")), "{page}");
+            assert!(
+                page.contains(&format!(
+                    "grpc_server_handling_seconds_count{{{labels}}} 2\n"
+                )),
+                "{page}"
+            );
+            assert!(
+                page.contains(&format!("{{grpc_code=\"{code}\",{labels}}} 1\n")),
+                "{page}"
+            );
         }
     }
 
@@ -447,15 +558,30 @@ mod tests {
         let calls = Arc::new(Calls::new(false));
         let failed = || calls.kv_failed.load(Ordering::Relaxed);
         let put = || calls.started("/etcdserverpb.KV/Put", None);
-        for code in [Code::Ok, Code::InvalidArgument, Code::OutOfRange, Code::NotFound, Code::PermissionDenied] {
+        for code in [
+            Code::Ok,
+            Code::InvalidArgument,
+            Code::OutOfRange,
+            Code::NotFound,
+            Code::PermissionDenied,
+        ] {
             put().ended(code);
         }
         drop(put());
-        calls.started("/etcdserverpb.KV/RangeStream", None).ended(Code::Unavailable);
-        calls.started("/v3lockpb.Lock/Lock", None).ended(Code::DeadlineExceeded);
+        calls
+            .started("/etcdserverpb.KV/RangeStream", None)
+            .ended(Code::Unavailable);
+        calls
+            .started("/v3lockpb.Lock/Lock", None)
+            .ended(Code::DeadlineExceeded);
         assert_eq!(failed(), 0);
 
-        for code in [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Unknown] {
+        for code in [
+            Code::Unavailable,
+            Code::DeadlineExceeded,
+            Code::ResourceExhausted,
+            Code::Unknown,
+        ] {
             put().ended(code);
         }
         assert_eq!(failed(), 4);
@@ -468,8 +594,18 @@ mod tests {
 
     #[test]
     fn grpc_timeout_values_are_parsed_in_every_unit() {
-        for (value, millis) in [("5S", 5000), ("4999964u", 4999), ("250m", 250), ("2M", 120_000), ("1H", 3_600_000)] {
-            assert_eq!(timeout(value.as_bytes()).map(|timeout| timeout.as_millis()), Some(millis), "{value}");
+        for (value, millis) in [
+            ("5S", 5000),
+            ("4999964u", 4999),
+            ("250m", 250),
+            ("2M", 120_000),
+            ("1H", 3_600_000),
+        ] {
+            assert_eq!(
+                timeout(value.as_bytes()).map(|timeout| timeout.as_millis()),
+                Some(millis),
+                "{value}"
+            );
         }
         for value in ["", "S", "5", "5s", "-5S", "123456789S"] {
             assert_eq!(timeout(value.as_bytes()), None, "{value}");

@@ -1,5 +1,6 @@
-//! etcd's Cluster service, the membership API. The members are the adapters that have run at some time, plus those that
-//! an operator has added. [`etcd_replica::nodes`] explains the order of the changes for a member that has a node.
+//! etcd's Cluster service, the membership API. The members are the adapters that have run at some
+//! time, plus those that an operator has added. [`etcd_replica::nodes`] explains the order of the
+//! changes for a member that has a node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,40 +18,54 @@ use super::{Shared, answer_of, status, unexpected};
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Member as StateMember};
 
-/// A learner can be promoted only if its last status report is younger than this. A learner sends a report every
-/// second.
+/// A learner can be promoted only if its last status report is younger than this. A learner sends a
+/// report every second.
 const LIVE_WITHIN: Duration = Duration::from_secs(3);
-/// A learner can be promoted only if it lags by at most this many positions. A status report is itself a journal entry,
-/// and states how far its sender had applied the journal. The lag is the distance from that applied position to the
-/// report's own position. The limit is not 0, because some entries are in flight at any moment.
+/// A learner can be promoted only if it lags by at most this many positions. A status report is
+/// itself a journal entry, and states how far its sender had applied the journal. The lag is the
+/// distance from that applied position to the report's own position. The limit is not 0, because
+/// some entries are in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
-/// How long a call waits for the members' nodes. A promotion waits twice, and kubeadm allows a call 2 s.
+/// How long a call waits for the members' nodes. A promotion waits twice, and kubeadm allows a call
+/// 2 s.
 const NODE_WAIT_MAX: Duration = Duration::from_millis(900);
 
 /// The metric labels for refused promotions: the error texts that clients get, or `other`.
-pub const NOT_PROMOTED: [&str; 4] =
-    [status::LEARNER_NOT_READY.1, status::MEMBER_NOT_LEARNER.1, status::MEMBER_NOT_FOUND.1, "other"];
+pub const NOT_PROMOTED: [&str; 4] = [
+    status::LEARNER_NOT_READY.1,
+    status::MEMBER_NOT_LEARNER.1,
+    status::MEMBER_NOT_FOUND.1,
+    "other",
+];
 
 #[derive(Clone)]
 pub struct ClusterService(pub Arc<Shared>);
 
 impl Shared {
-    /// Peer URLs of the other running adapters of this journal that have a peer port. Any program could listen at the
-    /// URLs of the others. The URLs go into a report to the supervisor, which must not be delayed. So if apply has
-    /// locked the state, this returns `None` instead of waiting.
+    /// Peer URLs of the other running adapters of this journal that have a peer port. Any program
+    /// could listen at the URLs of the others. The URLs go into a report to the supervisor, which
+    /// must not be delayed. So if apply has locked the state, this returns `None` instead of
+    /// waiting.
     pub fn others(&self) -> Option<Vec<String>> {
         let own = self.replica.member_id.get().copied();
         self.replica.view.try_with_state(|state| {
             let report = |member: &StateMember| state.producer(member.producer?)?.status_report;
-            let listens = |member: &StateMember| report(member).is_some_and(|report| report.listens);
-            let others = state.members().filter(|member| Some(member.id) != own && listens(member));
-            others.flat_map(|member| member.peer_urls.iter().cloned()).collect()
+            let listens =
+                |member: &StateMember| report(member).is_some_and(|report| report.listens);
+            let others = state
+                .members()
+                .filter(|member| Some(member.id) != own && listens(member));
+            others
+                .flat_map(|member| member.peer_urls.iter().cloned())
+                .collect()
         })
     }
 
     /// Whether authentication is enabled. Like [`Shared::others`], this does not wait.
     pub fn has_users(&self) -> Option<bool> {
-        self.replica.view.try_with_state(|state| state.auth().is_enabled())
+        self.replica
+            .view
+            .try_with_state(|state| state.auth().is_enabled())
     }
 }
 
@@ -70,17 +85,29 @@ fn members(members: Vec<StateMember>) -> Vec<Member> {
 }
 
 impl ClusterService {
-    /// The response header without a revision, as in etcd's Cluster service. A forwarded client gets no member id,
-    /// because scripts take that id for the one of the member that they asked.
+    /// The response header without a revision, as in etcd's Cluster service. A forwarded client
+    /// gets no member id, because scripts take that id for the one of the member that they asked.
     fn header(&self, client: &Credentials) -> Option<ResponseHeader> {
         let header = self.0.header(0);
-        Some(ResponseHeader { member_id: if client.forwarded.is_some() { 0 } else { header.member_id }, ..header })
+        Some(ResponseHeader {
+            member_id: if client.forwarded.is_some() {
+                0
+            } else {
+                header.member_id
+            },
+            ..header
+        })
     }
 
-    /// Refuses a peer URL that the members' nodes could not connect to. This member's settings stand for those of all.
+    /// Refuses a peer URL that the members' nodes could not connect to. This member's settings
+    /// stand for those of all.
     async fn check_can_reach(&self, client: &Credentials, urls: &[String]) -> Result<(), Status> {
-        let Shared { replica, config, .. } = &*self.0;
-        let has_peers = replica.view.with_state(|state| state.members().filter(|it| it.node.is_some()).count() > 1);
+        let Shared {
+            replica, config, ..
+        } = &*self.0;
+        let has_peers = replica
+            .view
+            .with_state(|state| state.members().filter(|it| it.node.is_some()).count() > 1);
         let needs_tls = urls.first().is_some_and(|url| url.starts_with("https://"));
         if needs_tls && has_peers && replica.has_node() && config.peers.tls.is_none() {
             self.0.check_root(client).await?;
@@ -92,18 +119,20 @@ impl ClusterService {
         Ok(())
     }
 
-    /// Whether member `id` is the only running adapter, apart from learners. Removing that member would leave no
-    /// adapter to serve clients.
+    /// Whether member `id` is the only running adapter, apart from learners. Removing that member
+    /// would leave no adapter to serve clients.
     fn is_the_last(&self, id: u64) -> bool {
         let runs = |member: &StateMember| !member.learner && member.producer.is_some();
         self.0.replica.view.with_state(|state| {
-            state.member(id).is_some_and(runs) && !state.members().any(|other| other.id != id && runs(other))
+            state.member(id).is_some_and(runs)
+                && !state.members().any(|other| other.id != id && runs(other))
         })
     }
 
-    /// etcd's rule for adding a voter: the voters that have started must still be a majority after the new voter is
-    /// added. As an exception, a second member may always join the first. Adapters need no majority, because they do
-    /// not vote. Adapters still enforce the rule, because it prevents a long list of members that never start.
+    /// etcd's rule for adding a voter: the voters that have started must still be a majority after
+    /// the new voter is added. As an exception, a second member may always join the first. Adapters
+    /// need no majority, because they do not vote. Adapters still enforce the rule, because it
+    /// prevents a long list of members that never start.
     fn may_add_a_voter(&self) -> bool {
         self.0.replica.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);
@@ -113,22 +142,32 @@ impl ClusterService {
         })
     }
 
-    /// Whether a learner is running and has applied nearly all entries, according to its status reports. Also returns
-    /// true if `id` is not a learner, because apply then refuses the promotion with its own error.
+    /// Whether a learner is running and has applied nearly all entries, according to its status
+    /// reports. Also returns true if `id` is not a learner, because apply then refuses the
+    /// promotion with its own error.
     fn may_be_promoted(&self, id: u64) -> bool {
         let status_report = self.0.replica.view.with_state(|state| {
             let member = state.member(id).filter(|member| member.learner)?;
             let id = member.producer.unwrap_or(Position::NONE);
-            let last_report =
-                state.producer(id).and_then(|producer| Some((producer.last_entry, producer.status_report?)));
-            Some((id, last_report.filter(|(_, status_report)| status_report.ready)))
+            let last_report = state
+                .producer(id)
+                .and_then(|producer| Some((producer.last_entry, producer.status_report?)));
+            Some((
+                id,
+                last_report.filter(|(_, status_report)| status_report.ready),
+            ))
         });
         match status_report {
             None => true,
             Some((_, None)) => false,
             Some((producer, Some((at, status_report)))) => {
-                let is_live =
-                    self.0.replica.leases.lock().silent_for(producer).is_some_and(|silent| silent < LIVE_WITHIN);
+                let is_live = self
+                    .0
+                    .replica
+                    .leases
+                    .lock()
+                    .silent_for(producer)
+                    .is_some_and(|silent| silent < LIVE_WITHIN);
                 is_live && at.0.saturating_sub(status_report.applied.0) <= BEHIND_MAX
             }
         }
@@ -140,14 +179,20 @@ impl ClusterService {
         if !self.may_be_promoted(id) {
             return Err(status::LEARNER_NOT_READY.into());
         }
-        let node = self.0.replica.view.with_state(|state| state.member(id).filter(|member| member.learner)?.node);
+        let node = self
+            .0
+            .replica
+            .view
+            .with_state(|state| state.member(id).filter(|member| member.learner)?.node);
         let node = node.zip(self.0.replica.nodes.as_ref());
         if let Some((node, nodes)) = node
             && timeout(NODE_WAIT_MAX, nodes.has_caught_up(node)).await != Ok(true)
         {
             return Err(status::LEARNER_NOT_READY.into());
         }
-        let (_, members) = self.change(client, Command::MemberPromote { id }, 0).await?;
+        let (_, members) = self
+            .change(client, Command::MemberPromote { id }, 0)
+            .await?;
         if let Some((node, nodes)) = node {
             // The member promotes its node by itself, also after this wait.
             let _ = timeout(NODE_WAIT_MAX, nodes.wait_for_vote(node)).await;
@@ -155,14 +200,23 @@ impl ClusterService {
         Ok(members)
     }
 
-    /// Takes the member's node out of the journal, and returns it. Returns `None` for a member without a node.
+    /// Takes the member's node out of the journal, and returns it. Returns `None` for a member
+    /// without a node.
     async fn remove_node(&self, id: u64) -> Result<Option<NodeId>, Status> {
         let replica = &self.0.replica;
-        let (member, any_node) = replica
-            .view
-            .with_state(|state| (state.member(id).cloned(), state.members().any(|member| member.node.is_some())));
-        let (Some(member), Some(nodes), true) = (member, &replica.nodes, any_node) else { return Ok(None) };
-        let Err(error) = nodes.remove(&member, self.0.config.limits.request_timeout()).await else {
+        let (member, any_node) = replica.view.with_state(|state| {
+            (
+                state.member(id).cloned(),
+                state.members().any(|member| member.node.is_some()),
+            )
+        });
+        let (Some(member), Some(nodes), true) = (member, &replica.nodes, any_node) else {
+            return Ok(None);
+        };
+        let Err(error) = nodes
+            .remove(&member, self.0.config.limits.request_timeout())
+            .await
+        else {
             return Ok(member.node);
         };
         tracing::warn!(member = %format_args!("{id:x}"), "the member is not removed: {error}");
@@ -180,7 +234,13 @@ impl ClusterService {
         bytes: usize,
     ) -> Result<(Option<Member>, Vec<Member>), Status> {
         match answer_of(self.0.propose(client, command, bytes).await?)? {
-            (_, Answer::Members { added, members: known }) => Ok((added.map(member), members(known))),
+            (
+                _,
+                Answer::Members {
+                    added,
+                    members: known,
+                },
+            ) => Ok((added.map(member), members(known))),
             (_, other) => Err(unexpected(&other)),
         }
     }
@@ -188,20 +248,32 @@ impl ClusterService {
 
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     let good = |url: &String| match url.split_once("://") {
-        Some(("http" | "https", address)) => journal_client::transport::check_address(address).is_ok(),
+        Some(("http" | "https", address)) => {
+            journal_client::transport::check_address(address).is_ok()
+        }
         Some((scheme, _)) => matches!(scheme, "unix" | "unixs"),
         None => false,
     };
-    if !urls.is_empty() && urls.iter().all(good) { Ok(()) } else { Err(status::BAD_MEMBER_URLS.into()) }
+    if !urls.is_empty() && urls.iter().all(good) {
+        Ok(())
+    } else {
+        Err(status::BAD_MEMBER_URLS.into())
+    }
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
+    async fn member_add(
+        &self,
+        request: Request<MemberAddRequest>,
+    ) -> Result<Response<MemberAddResponse>, Status> {
         let client = Credentials::of(&request);
         let request = request.into_inner();
         let bytes = request.encoded_len();
-        let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request;
+        let MemberAddRequest {
+            peer_ur_ls: peer_urls,
+            is_learner: learner,
+        } = request;
         check_urls(&peer_urls)?;
         self.0.check_root(&client).await?;
         if self.0.config.limits.strict_members {
@@ -216,9 +288,17 @@ impl Cluster for ClusterService {
             }
         }
         let learners_max = u32::try_from(self.0.config.limits.learners).unwrap_or(u32::MAX);
-        let command = Command::MemberAdd { peer_urls, learner, learners_max };
+        let command = Command::MemberAdd {
+            peer_urls,
+            learner,
+            learners_max,
+        };
         let (member, members) = self.change(&client, command, bytes).await?;
-        Ok(Response::new(MemberAddResponse { header: self.header(&client), member, members }))
+        Ok(Response::new(MemberAddResponse {
+            header: self.header(&client),
+            member,
+            members,
+        }))
     }
 
     async fn member_remove(
@@ -233,8 +313,13 @@ impl Cluster for ClusterService {
             return Err(status::NOT_ENOUGH_STARTED.into());
         }
         let node = self.remove_node(id).await?;
-        let (_, members) = self.change(&client, Command::MemberRemove { id, node }, 0).await?;
-        Ok(Response::new(MemberRemoveResponse { header: self.header(&client), members }))
+        let (_, members) = self
+            .change(&client, Command::MemberRemove { id, node }, 0)
+            .await?;
+        Ok(Response::new(MemberRemoveResponse {
+            header: self.header(&client),
+            members,
+        }))
     }
 
     async fn member_update(
@@ -244,20 +329,39 @@ impl Cluster for ClusterService {
         let client = Credentials::of(&request);
         let request = request.into_inner();
         let bytes = request.encoded_len();
-        let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request;
+        let MemberUpdateRequest {
+            id,
+            peer_ur_ls: peer_urls,
+        } = request;
         self.check_can_reach(&client, &peer_urls).await?;
-        let (_, members) = self.change(&client, Command::MemberUpdate { id, peer_urls }, bytes).await?;
-        Ok(Response::new(MemberUpdateResponse { header: self.header(&client), members }))
+        let (_, members) = self
+            .change(&client, Command::MemberUpdate { id, peer_urls }, bytes)
+            .await?;
+        Ok(Response::new(MemberUpdateResponse {
+            header: self.header(&client),
+            members,
+        }))
     }
 
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
+    async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> Result<Response<MemberListResponse>, Status> {
         let client = Credentials::of(&request);
         if request.into_inner().linearizable {
             self.0.confirm().await?;
         }
         self.0.check_known(&client).await?;
-        let state_members = self.0.replica.view.published(|state| state.members().cloned().collect()).await;
-        Ok(Response::new(MemberListResponse { header: self.header(&client), members: members(state_members) }))
+        let state_members = self
+            .0
+            .replica
+            .view
+            .published(|state| state.members().cloned().collect())
+            .await;
+        Ok(Response::new(MemberListResponse {
+            header: self.header(&client),
+            members: members(state_members),
+        }))
     }
 
     async fn member_promote(
@@ -275,6 +379,9 @@ impl Cluster for ClusterService {
             }
         }
         let members = promoted?;
-        Ok(Response::new(MemberPromoteResponse { header: self.header(&client), members }))
+        Ok(Response::new(MemberPromoteResponse {
+            header: self.header(&client),
+            members,
+        }))
     }
 }

@@ -1,5 +1,6 @@
-//! etcd's Election service: leader election for clients. Candidates queue as keys under the election's name. The
-//! candidate whose key was created first is the leader. That key holds the value that the leader has proclaimed.
+//! etcd's Election service: leader election for clients. Candidates queue as keys under the
+//! election's name. The candidate whose key was created first is the leader. That key holds the
+//! value that the leader has proclaimed.
 
 use std::sync::Arc;
 
@@ -17,18 +18,20 @@ use tonic::{Request, Response, Status};
 
 use super::leadership::require_leader;
 use super::lock::Contender;
-use super::session::{contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier, watch_for};
+use super::session::{
+    contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier, watch_for,
+};
 use super::{BuiltResponse, Shared, drain_of, status};
 
-/// An observer is charged this many times the size of its largest response, until its stream ends. One response may be
-/// queued while the next one waits, and tonic keeps the buffer of the largest.
+/// An observer is charged this many times the size of its largest response, until its stream ends.
+/// One response may be queued while the next one waits, and tonic keeps the buffer of the largest.
 const OBSERVED_COPIES: usize = 4;
 
 #[derive(Clone)]
 pub struct ElectionService(pub Arc<Shared>);
 
-/// A Txn that runs `then` only if the candidate's key still exists with the creation revision in `leader`. A leader
-/// leads for as long as that is so.
+/// A Txn that runs `then` only if the candidate's key still exists with the creation revision in
+/// `leader`. A leader leads for as long as that is so.
 fn while_leading(leader: &LeaderKey, then: Op) -> TxnRequest {
     let leads = Compare {
         target: compare::CompareTarget::Create.into(),
@@ -36,13 +39,26 @@ fn while_leading(leader: &LeaderKey, then: Op) -> TxnRequest {
         target_union: Some(compare::TargetUnion::CreateRevision(leader.rev)),
         ..Default::default()
     };
-    TxnRequest { compare: vec![leads], success: vec![RequestOp { request: Some(then) }], failure: Vec::new() }
+    TxnRequest {
+        compare: vec![leads],
+        success: vec![RequestOp {
+            request: Some(then),
+        }],
+        failure: Vec::new(),
+    }
 }
 
 impl ElectionService {
-    async fn current(&self, client: &Credentials, prefix: &[u8]) -> Result<BuiltResponse<LeaderResponse>, Status> {
+    async fn current(
+        &self,
+        client: &Credentials,
+        prefix: &[u8],
+    ) -> Result<BuiltResponse<LeaderResponse>, Status> {
         let response = self.0.range(client, first_created(prefix)).await?;
-        Ok(response.map(|mut range| LeaderResponse { header: range.header, kv: range.kvs.pop() }))
+        Ok(response.map(|mut range| LeaderResponse {
+            header: range.header,
+            kv: range.kvs.pop(),
+        }))
     }
 
     async fn propose_while_leading(
@@ -51,8 +67,16 @@ impl ElectionService {
         leader: &LeaderKey,
         put: PutRequest,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let response = self.0.txn(client, while_leading(leader, Op::RequestPut(put))).await?.message;
-        if response.succeeded { Ok(response.header) } else { Err(status::ELECTION_NOT_LEADER.into()) }
+        let response = self
+            .0
+            .txn(client, while_leading(leader, Op::RequestPut(put)))
+            .await?
+            .message;
+        if response.succeeded {
+            Ok(response.header)
+        } else {
+            Err(status::ELECTION_NOT_LEADER.into())
+        }
     }
 
     async fn delete_leader_key(
@@ -60,8 +84,18 @@ impl ElectionService {
         client: &Credentials,
         leader: &LeaderKey,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let delete = DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
-        let response = self.0.txn(client, while_leading(leader, Op::RequestDeleteRange(delete))).await?.message;
+        let delete = DeleteRangeRequest {
+            key: leader.key.clone(),
+            ..Default::default()
+        };
+        let response = self
+            .0
+            .txn(
+                client,
+                while_leading(leader, Op::RequestDeleteRange(delete)),
+            )
+            .await?
+            .message;
         Ok(response.header)
     }
 
@@ -75,29 +109,52 @@ impl ElectionService {
     ) -> Result<(), Status> {
         let prefix = prefix_of(&name);
         drop(name);
-        let mut charge = |kv: &KeyValue| hold.set(hold.bytes().max(OBSERVED_COPIES * (kv.key.len() + kv.value.len())));
+        let mut charge = |kv: &KeyValue| {
+            hold.set(
+                hold.bytes()
+                    .max(OBSERVED_COPIES * (kv.key.len() + kv.value.len())),
+            )
+        };
         let end = end_of(&prefix);
         let caller = self
             .0
-            .permitted_after_catch_up(client, |state, caller| state.auth().check_read(caller, &prefix, &end))
+            .permitted_after_catch_up(client, |state, caller| {
+                state.auth().check_read(caller, &prefix, &end)
+            })
             .await?;
         let (mut session, _tenant) = watch_for(&self.0, &caller);
-        let keys = Keys::of_request(prefix.clone().into(), end).expect("a prefix is a valid key range");
-        session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
+        let keys =
+            Keys::of_request(prefix.clone().into(), end).expect("a prefix is a valid key range");
+        session.create(
+            0,
+            WatchOptions {
+                newest_only: true,
+                ..WatchOptions::plain(keys)
+            },
+        );
         // The key of the leader.
         let mut leader: Option<bytes::Bytes> = None;
-        // The revision at which the leader was last read. Events up to it are skipped, because that read already
-        // reflects them.
+        // The revision at which the leader was last read. Events up to it are skipped, because that
+        // read already reflects them.
         let mut seen = 0;
         loop {
-            // No change after this read can go unnoticed, because the watch was created before the read.
+            // No change after this read can go unnoticed, because the watch was created before the
+            // read.
             if leader.is_none() {
-                let LeaderResponse { header, kv: now } = self.current(client, &prefix).await?.message;
+                let LeaderResponse { header, kv: now } =
+                    self.current(client, &prefix).await?.message;
                 seen = header.as_ref().map_or(seen, |header| header.revision);
                 if let Some(kv) = now {
                     charge(&kv)?;
                     leader = Some(kv.key.clone());
-                    if responses.send(Ok(LeaderResponse { header, kv: Some(kv) })).await.is_err() {
+                    if responses
+                        .send(Ok(LeaderResponse {
+                            header,
+                            kv: Some(kv),
+                        }))
+                        .await
+                        .is_err()
+                    {
                         return Ok(());
                     }
                 }
@@ -111,7 +168,9 @@ impl ElectionService {
                 Item::Events { events, .. } => events,
                 _ => Vec::new(),
             }) {
-                let of_leader = leader.as_ref().is_some_and(|leader| leader[..] == event.row.key[..]);
+                let of_leader = leader
+                    .as_ref()
+                    .is_some_and(|leader| leader[..] == event.row.key[..]);
                 if !of_leader || event.row.at.main <= seen {
                     continue;
                 }
@@ -122,7 +181,14 @@ impl ElectionService {
                 let kv = key_value(&event.row);
                 let header = Some(self.0.header(event.row.at.main));
                 charge(&kv)?;
-                if responses.send(Ok(LeaderResponse { header, kv: Some(kv) })).await.is_err() {
+                if responses
+                    .send(Ok(LeaderResponse {
+                        header,
+                        kv: Some(kv),
+                    }))
+                    .await
+                    .is_err()
+                {
                     return Ok(());
                 }
             }
@@ -132,7 +198,10 @@ impl ElectionService {
 
 #[tonic::async_trait]
 impl Election for ElectionService {
-    async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
+    async fn campaign(
+        &self,
+        request: Request<CampaignRequest>,
+    ) -> Result<Response<CampaignResponse>, Status> {
         let client = Credentials::of(&request);
         let drain = drain_of(&request);
         let charge = Charge::of(request.extensions());
@@ -141,13 +210,24 @@ impl Election for ElectionService {
         let lease = lease_or_own(shared, &client, lease).await?;
         let key = key_of(&name, lease);
         let prefix = prefix_of(&name);
-        let (response, new, own) = contend(shared, &client, &key, value.clone(), lease, &prefix).await?;
-        let leader = LeaderKey { name, key: key.clone(), rev: own.create_revision, lease };
+        let (response, new, own) =
+            contend(shared, &client, &key, value.clone(), lease, &prefix).await?;
+        let leader = LeaderKey {
+            name,
+            key: key.clone(),
+            rev: own.create_revision,
+            lease,
+        };
         if !new && own.value != value {
-            let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+            let put = PutRequest {
+                key: key.clone(),
+                value,
+                lease,
+                ..Default::default()
+            };
             if let Err(status) = self.propose_while_leading(&client, &leader, put).await {
-                // The new value could not be written. Delete the candidate's key, because the candidate could otherwise
-                // win the election with its old value.
+                // The new value could not be written. Delete the candidate's key, because the
+                // candidate could otherwise win the election with its old value.
                 let _ = self.delete_leader_key(&client, &leader).await;
                 return Err(status);
             }
@@ -157,24 +237,41 @@ impl Election for ElectionService {
         let header = response.header;
         drop((response, own));
         let waited = wait_for_earlier(shared, &client, &drain, &charge, &prefix, leader.rev).await;
-        // As in etcd, keep the key even if the wait failed, because the client reuses the key when it retries.
+        // As in etcd, keep the key even if the wait failed, because the client reuses the key when
+        // it retries.
         contender.keep();
         waited?;
-        Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
+        Ok(Response::new(CampaignResponse {
+            header,
+            leader: Some(leader),
+        }))
     }
 
-    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
+    async fn proclaim(
+        &self,
+        request: Request<ProclaimRequest>,
+    ) -> Result<Response<ProclaimResponse>, Status> {
         let client = Credentials::of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or(status::LEADER_KEY_MISSING)?;
-        let put = PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..Default::default() };
+        let put = PutRequest {
+            key: leader.key.clone(),
+            value,
+            lease: leader.lease,
+            ..Default::default()
+        };
         let header = self.propose_while_leading(&client, &leader, put).await?;
         Ok(Response::new(ProclaimResponse { header }))
     }
 
-    async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
+    async fn leader(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Response<LeaderResponse>, Status> {
         let client = Credentials::of(&request);
-        let response = self.current(&client, &prefix_of(&request.into_inner().name)).await?;
+        let response = self
+            .current(&client, &prefix_of(&request.into_inner().name))
+            .await?;
         if response.message.kv.is_some() {
             Ok(response.into_response())
         } else {
@@ -184,7 +281,10 @@ impl Election for ElectionService {
 
     type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
 
-    async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
+    async fn observe(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
         let leader_required = require_leader(&request);
         let drain = drain_of(&request);
         let client = Credentials::of(&request);
@@ -207,9 +307,15 @@ impl Election for ElectionService {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
+    async fn resign(
+        &self,
+        request: Request<ResignRequest>,
+    ) -> Result<Response<ResignResponse>, Status> {
         let client = Credentials::of(&request);
-        let leader = request.into_inner().leader.ok_or(status::LEADER_KEY_MISSING)?;
+        let leader = request
+            .into_inner()
+            .leader
+            .ok_or(status::LEADER_KEY_MISSING)?;
         let header = self.delete_leader_key(&client, &leader).await?;
         Ok(Response::new(ResignResponse { header }))
     }

@@ -13,16 +13,24 @@ pub struct HealthService;
 
 #[tonic::async_trait]
 impl Health for HealthService {
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
         match request.into_inner().service.as_str() {
-            "" => Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving.into() })),
+            "" => Ok(Response::new(HealthCheckResponse {
+                status: ServingStatus::Serving.into(),
+            })),
             _ => Err(Status::not_found("unknown service")),
         }
     }
 
     type WatchStream = ReceiverStream<Result<HealthCheckResponse, Status>>;
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let drain = drain_of(&request);
         let status = match request.into_inner().service.as_str() {
             "" => ServingStatus::Serving,
@@ -30,7 +38,11 @@ impl Health for HealthService {
         };
         let (responses, stream) = tokio::sync::mpsc::channel(1);
         tokio::spawn(async move {
-            let _ = responses.send(Ok(HealthCheckResponse { status: status.into() })).await;
+            let _ = responses
+                .send(Ok(HealthCheckResponse {
+                    status: status.into(),
+                }))
+                .await;
             tokio::select! {
                 biased;
                 () = responses.closed() => {}

@@ -22,34 +22,41 @@ use tokio::sync::mpsc;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, status_of_read, unexpected,
+    Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, status_of_read,
+    unexpected,
 };
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
 
-/// Number of keys in the first piece of a streamed range. Later pieces grow until they fill a message.
+/// Number of keys in the first piece of a streamed range. Later pieces grow until they fill a
+/// message.
 const STREAM_KEYS: i64 = 10;
 
 #[derive(Clone)]
 pub struct KvService(pub Arc<Shared>);
 
-/// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
-/// returns the keys that this cache watches. That read has a limit of 1, and asks for a single key that never exists:
-/// the resource's prefix, such as `/registry/pods`. Since Kubernetes 1.37 the prefix ends with a slash; in earlier
-/// versions it does not.
+/// Detects the read that a Kubernetes API server sends before it serves a consistent list from its
+/// watch cache, and returns the keys that this cache watches. That read has a limit of 1, and asks
+/// for a single key that never exists: the resource's prefix, such as `/registry/pods`. Since
+/// Kubernetes 1.37 the prefix ends with a slash; in earlier versions it does not.
 fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
-    if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
+    if !range.range_end.is_empty()
+        || range.limit != 1
+        || range.revision != 0
+        || !page.kvs.is_empty()
+    {
         return None;
     }
     let folder = range.key.strip_suffix(b"/").unwrap_or(&range.key);
-    // `0` is the byte after `/` in ASCII, so this range covers exactly the keys that begin with `folder/`.
+    // `0` is the byte after `/` in ASCII, so this range covers exactly the keys that begin with
+    // `folder/`.
     let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
     Keys::of_request(start, end)
 }
 
 impl Shared {
-    /// Answers a range request. The read is linearizable unless the request says otherwise, and a learner refuses
-    /// linearizable reads.
+    /// Answers a range request. The read is linearizable unless the request says otherwise, and a
+    /// learner refuses linearizable reads.
     pub async fn range(
         &self,
         client: &Credentials,
@@ -63,7 +70,8 @@ impl Shared {
         let answer = self.range_unmeasured(client, request).await;
         self.metrics.ranges.add(1);
         let took = began.elapsed();
-        self.metrics.request(Kind::Range, answer.is_ok(), took, &key);
+        self.metrics
+            .request(Kind::Range, answer.is_ok(), took, &key);
         match &answer {
             Ok(_) => self.metrics.ranges_done.observe(took),
             Err(_) => self.metrics.ranges_failed.observe(took),
@@ -83,7 +91,12 @@ impl Shared {
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
-            let page = self.replica.view.range(&range, attempt.claim()).await.map_err(status_of_read)?;
+            let page = self
+                .replica
+                .view
+                .range(&range, attempt.claim())
+                .await
+                .map_err(status_of_read)?;
             if let Some(response) = attempt.finish(page).await? {
                 break response;
             }
@@ -99,27 +112,52 @@ impl Shared {
         Ok(response.map(|page| self.range_response(page)))
     }
 
-    /// Waits until this adapter has the state that a read must show. A serializable read may show an older state, but
-    /// none older than the clients have seen during a failover.
+    /// Waits until this adapter has the state that a read must show. A serializable read may show
+    /// an older state, but none older than the clients have seen during a failover.
     async fn before_read(&self, client: &Credentials, serializable: bool) -> Result<(), Status> {
         let is_behind = || match &client.forwarded {
             Some(seen) => seen.is_above(self.replica.view.applied()),
             None => self.replica.is_behind_its_clients(),
         };
-        if serializable && !is_behind() { Ok(()) } else { self.confirm().await }
+        if serializable && !is_behind() {
+            Ok(())
+        } else {
+            self.confirm().await
+        }
     }
 
-    async fn may_read(&self, client: &Credentials, range: &command::Range) -> Result<Caller, Status> {
-        self.permitted(client, |state, caller| state.auth().check_read(caller, &range.key, &range.range_end)).await
+    async fn may_read(
+        &self,
+        client: &Credentials,
+        range: &command::Range,
+    ) -> Result<Caller, Status> {
+        self.permitted(client, |state, caller| {
+            state
+                .auth()
+                .check_read(caller, &range.key, &range.range_end)
+        })
+        .await
     }
 
     fn range_response(&self, page: Page) -> RangeResponse {
-        RangeResponse { header: Some(self.header(page.revision)), kvs: page.kvs, more: page.more, count: page.count }
+        RangeResponse {
+            header: Some(self.header(page.revision)),
+            kvs: page.kvs,
+            more: page.more,
+            count: page.count,
+        }
     }
 
-    pub async fn put(&self, client: &Credentials, request: PutRequest) -> Result<BuiltResponse<PutResponse>, Status> {
+    pub async fn put(
+        &self,
+        client: &Credentials,
+        request: PutRequest,
+    ) -> Result<BuiltResponse<PutResponse>, Status> {
         let bytes = request.encoded_len();
-        match answer_of(self.propose(client, Command::Put(convert::put(request)), bytes).await?)? {
+        match answer_of(
+            self.propose(client, Command::Put(convert::put(request)), bytes)
+                .await?,
+        )? {
             (revision, Answer::Put { prev }) => {
                 let header = Some(self.header(revision));
                 let mut attempt = self.attempt_after_apply();
@@ -152,9 +190,20 @@ impl Shared {
                 let header = Some(self.header(revision));
                 let mut attempt = self.attempt_after_apply();
                 loop {
-                    let prev_kvs =
-                        self.replica.view.replaced(&prev, revision, attempt.claim()).await.map_err(status_of_read)?;
-                    if let Some(response) = attempt.finish(DeleteRangeResponse { header, deleted, prev_kvs }).await? {
+                    let prev_kvs = self
+                        .replica
+                        .view
+                        .replaced(&prev, revision, attempt.claim())
+                        .await
+                        .map_err(status_of_read)?;
+                    if let Some(response) = attempt
+                        .finish(DeleteRangeResponse {
+                            header,
+                            deleted,
+                            prev_kvs,
+                        })
+                        .await?
+                    {
                         return Ok(response);
                     }
                 }
@@ -163,7 +212,11 @@ impl Shared {
         }
     }
 
-    pub async fn txn(&self, client: &Credentials, request: TxnRequest) -> Result<BuiltResponse<TxnResponse>, Status> {
+    pub async fn txn(
+        &self,
+        client: &Credentials,
+        request: TxnRequest,
+    ) -> Result<BuiltResponse<TxnResponse>, Status> {
         let bytes = request.encoded_len();
         let serializable = is_serializable(&request);
         let txn = convert::txn(request);
@@ -172,7 +225,9 @@ impl Shared {
                 (revision, Answer::Txn(answer)) => {
                     let mut attempt = self.attempt_after_apply();
                     loop {
-                        let response = self.txn_response(revision, &answer, attempt.claim()).await?;
+                        let response = self
+                            .txn_response(revision, &answer, attempt.claim())
+                            .await?;
                         if let Some(response) = attempt.finish(response).await? {
                             return Ok(response);
                         }
@@ -184,10 +239,13 @@ impl Shared {
         let command = Command::Txn(txn);
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         let key = slow_requests::key(&command);
-        let Command::Txn(txn) = command else { unreachable!("the command was built from a Txn above") };
+        let Command::Txn(txn) = command else {
+            unreachable!("the command was built from a Txn above")
+        };
         let began = tokio::time::Instant::now();
         let answer = self.read_txn(client, &txn, serializable).await;
-        self.metrics.request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);
+        self.metrics
+            .request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);
         answer
     }
 
@@ -198,41 +256,64 @@ impl Shared {
         serializable: bool,
     ) -> Result<BuiltResponse<TxnResponse>, Status> {
         self.before_read(client, serializable).await?;
-        let caller = self.permitted(client, |state, caller| state.check_txn(caller, txn)).await?;
+        let caller = self
+            .permitted(client, |state, caller| state.check_txn(caller, txn))
+            .await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
-            let read = self.replica.view.txn(txn, attempt.claim()).await.map_err(status_of_read)?;
+            let read = self
+                .replica
+                .view
+                .txn(txn, attempt.claim())
+                .await
+                .map_err(status_of_read)?;
             if let Some(response) = attempt.finish(read).await? {
                 break response;
             }
         };
         self.check_unchanged(&caller)?;
-        Ok(response.map(|TxnRead { revision, succeeded, pages }| TxnResponse {
-            header: Some(self.header(revision)),
-            succeeded,
-            responses: pages.into_iter().map(|page| range_op_response(revision, page)).collect(),
-        }))
+        Ok(response.map(
+            |TxnRead {
+                 revision,
+                 succeeded,
+                 pages,
+             }| TxnResponse {
+                header: Some(self.header(revision)),
+                succeeded,
+                responses: pages
+                    .into_iter()
+                    .map(|page| range_op_response(revision, page))
+                    .collect(),
+            },
+        ))
     }
 
-    /// Compacts. After the response, no revision below this one is readable; its disk space is reclaimed later.
+    /// Compacts. After the response, no revision below this one is readable; its disk space is
+    /// reclaimed later.
     pub async fn compact(
         &self,
         client: &Credentials,
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
         let CompactionRequest { revision, .. } = request;
-        // A client without permission must get the permission error even if an alarm is active. So check the permission
-        // here, because `propose_as` checks for alarms first.
+        // A client without permission must get the permission error even if an alarm is active. So
+        // check the permission here, because `propose_as` checks for alarms first.
         self.check_root(client).await?;
-        match answer_of(self.propose_as(client, Command::Compact { revision }).await?)? {
-            (revision, Answer::Compact) => Ok(CompactionResponse { header: Some(self.header(revision)) }),
+        match answer_of(
+            self.propose_as(client, Command::Compact { revision })
+                .await?,
+        )? {
+            (revision, Answer::Compact) => Ok(CompactionResponse {
+                header: Some(self.header(revision)),
+            }),
             (_, other) => Err(unexpected(&other)),
         }
     }
 
-    /// Starts building the response to an applied command. If the wait for memory times out, the client gets `TIMEOUT`,
-    /// which means that the outcome is unknown. Reads return `TOO_MANY_REQUESTS` instead, but here that error would
-    /// wrongly say that the command had no effect.
+    /// Starts building the response to an applied command. If the wait for memory times out, the
+    /// client gets `TIMEOUT`, which means that the outcome is unknown. Reads return
+    /// `TOO_MANY_REQUESTS` instead, but here that error would wrongly say that the command had no
+    /// effect.
     fn attempt_after_apply(&self) -> Attempt {
         self.attempt(self.memory.answers.claim(), status::TIMEOUT)
     }
@@ -243,15 +324,27 @@ impl Shared {
         answer: &TxnAnswer,
         claim: &mut Claim,
     ) -> Result<TxnResponse, Status> {
-        Ok(TxnResponse { header: Some(self.header(revision)), ..self.txn_body(revision, answer, claim).await? })
+        Ok(TxnResponse {
+            header: Some(self.header(revision)),
+            ..self.txn_body(revision, answer, claim).await?
+        })
     }
 
-    async fn txn_body(&self, revision: Revision, answer: &TxnAnswer, claim: &mut Claim) -> Result<TxnResponse, Status> {
+    async fn txn_body(
+        &self,
+        revision: Revision,
+        answer: &TxnAnswer,
+        claim: &mut Claim,
+    ) -> Result<TxnResponse, Status> {
         let mut responses = Vec::with_capacity(answer.ops.len());
         for op in &answer.ops {
             responses.push(self.op_response(revision, op, claim).await?);
         }
-        Ok(TxnResponse { header: None, succeeded: answer.succeeded, responses })
+        Ok(TxnResponse {
+            header: None,
+            succeeded: answer.succeeded,
+            responses,
+        })
     }
 
     /// The response of a nested Txn. Boxed because it is recursive.
@@ -264,29 +357,50 @@ impl Shared {
         self.txn_body(revision, answer, claim).boxed()
     }
 
-    /// The response of one operation in a Txn. As in etcd, the response's header contains only a revision. If the
-    /// operation is a nested Txn, the header is empty.
+    /// The response of one operation in a Txn. As in etcd, the response's header contains only a
+    /// revision. If the operation is a nested Txn, the header is empty.
     async fn op_response(
         &self,
         revision: Revision,
         answer: &OpAnswer,
         claim: &mut Claim,
     ) -> Result<ResponseOp, Status> {
-        let header = Some(ResponseHeader { revision: answer.revision, ..Default::default() });
+        let header = Some(ResponseHeader {
+            revision: answer.revision,
+            ..Default::default()
+        });
         let response = match &answer.result {
             OpResult::Range { request, bound } => {
-                let page =
-                    self.replica.view.range_in_txn(request.clone(), *bound, claim).await.map_err(status_of_read)?;
+                let page = self
+                    .replica
+                    .view
+                    .range_in_txn(request.clone(), *bound, claim)
+                    .await
+                    .map_err(status_of_read)?;
                 return Ok(range_op_response(answer.revision, page));
             }
             OpResult::Put { prev } => {
-                let prev_kv =
-                    self.replica.view.replaced(prev.as_slice(), revision, claim).await.map_err(status_of_read)?.pop();
+                let prev_kv = self
+                    .replica
+                    .view
+                    .replaced(prev.as_slice(), revision, claim)
+                    .await
+                    .map_err(status_of_read)?
+                    .pop();
                 OpResponse::ResponsePut(PutResponse { header, prev_kv })
             }
             OpResult::DeleteRange { deleted, prev } => {
-                let prev_kvs = self.replica.view.replaced(prev, revision, claim).await.map_err(status_of_read)?;
-                OpResponse::ResponseDeleteRange(DeleteRangeResponse { header, deleted: *deleted, prev_kvs })
+                let prev_kvs = self
+                    .replica
+                    .view
+                    .replaced(prev, revision, claim)
+                    .await
+                    .map_err(status_of_read)?;
+                OpResponse::ResponseDeleteRange(DeleteRangeResponse {
+                    header,
+                    deleted: *deleted,
+                    prev_kvs,
+                })
             }
             OpResult::Txn(nested) => {
                 let header = Some(ResponseHeader::default());
@@ -295,23 +409,43 @@ impl Shared {
             }
             OpResult::Empty => return Ok(ResponseOp { response: None }),
         };
-        Ok(ResponseOp { response: Some(response) })
+        Ok(ResponseOp {
+            response: Some(response),
+        })
     }
 }
 
 /// The response of a range in a Txn.
-fn range_op_response(revision: Revision, Page { kvs, more, count, .. }: Page) -> ResponseOp {
-    let header = Some(ResponseHeader { revision, ..Default::default() });
-    ResponseOp { response: Some(OpResponse::ResponseRange(RangeResponse { header, kvs, more, count })) }
+fn range_op_response(
+    revision: Revision,
+    Page {
+        kvs, more, count, ..
+    }: Page,
+) -> ResponseOp {
+    let header = Some(ResponseHeader {
+        revision,
+        ..Default::default()
+    });
+    ResponseOp {
+        response: Some(OpResponse::ResponseRange(RangeResponse {
+            header,
+            kvs,
+            more,
+            count,
+        })),
+    }
 }
 
 /// Whether a Txn can be answered without a journal entry, because it consists of ranges only.
 fn is_read_only(txn: &Txn) -> bool {
-    txn.success.iter().chain(&txn.failure).all(|op| matches!(op, Op::Range(_)))
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .all(|op| matches!(op, Op::Range(_)))
 }
 
-/// Whether all ranges of a Txn are serializable, so that it may read stale data. A Txn with only comparisons is
-/// linearizable, because it has no range that asks for a serializable read.
+/// Whether all ranges of a Txn are serializable, so that it may read stale data. A Txn with only
+/// comparisons is linearizable, because it has no range that asks for a serializable read.
 fn is_serializable(request: &TxnRequest) -> bool {
     use proto::etcd::request_op::Request;
     let mut ops = request.success.iter().chain(&request.failure).peekable();
@@ -324,13 +458,22 @@ fn is_serializable(request: &TxnRequest) -> bool {
 
 #[tonic::async_trait]
 impl Kv for KvService {
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        self.0.range(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+    async fn range(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<RangeResponse>, Status> {
+        self.0
+            .range(&Credentials::of(&request), request.into_inner())
+            .await
+            .map(BuiltResponse::into_response)
     }
 
     type RangeStreamStream = Pieces;
 
-    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let shared = self.0.clone();
         let client = Credentials::of(&request);
         let request = request.into_inner();
@@ -349,7 +492,9 @@ impl Kv for KvService {
         let (sender, pieces) = mpsc::channel(2);
         let sending = Arc::<Sending>::default();
         let mut response = Response::new(Pieces { pieces, held: None });
-        response.extensions_mut().insert(ResponseMemory::by_pieces(&sending));
+        response
+            .extensions_mut()
+            .insert(ResponseMemory::by_pieces(&sending));
         tokio::spawn(with_current_payer(async move {
             let served = tokio::select! {
                 biased;
@@ -365,30 +510,46 @@ impl Kv for KvService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.0.put(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+        self.0
+            .put(&Credentials::of(&request), request.into_inner())
+            .await
+            .map(BuiltResponse::into_response)
     }
 
     async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.0.delete_range(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+        self.0
+            .delete_range(&Credentials::of(&request), request.into_inner())
+            .await
+            .map(BuiltResponse::into_response)
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        self.0.txn(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+        self.0
+            .txn(&Credentials::of(&request), request.into_inner())
+            .await
+            .map(BuiltResponse::into_response)
     }
 
-    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        self.0.compact(&Credentials::of(&request), request.into_inner()).await.map(Response::new)
+    async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
+        self.0
+            .compact(&Credentials::of(&request), request.into_inner())
+            .await
+            .map(Response::new)
     }
 }
 
 /// A piece of a streamed range, and the memory that it holds until it is sent.
 type Piece = (RangeStreamResponse, Option<ResponseMemory>);
 
-/// The stream of pieces to the client. The next piece is taken from the channel only when the previous one is
-/// completely or nearly sent. The channel is bounded, so a slow client slows down the task that reads the range.
+/// The stream of pieces to the client. The next piece is taken from the channel only when the
+/// previous one is completely or nearly sent. The channel is bounded, so a slow client slows down
+/// the task that reads the range.
 pub struct Pieces {
     pieces: mpsc::Receiver<Result<Piece, Status>>,
     held: Option<ResponseMemory>,
@@ -418,34 +579,62 @@ async fn stream_range(
     pieces: &mpsc::Sender<Result<Piece, Status>>,
 ) -> Result<(), Status> {
     if range.count_only {
-        let response = shared
-            .range_response(shared.replica.view.range(&range, &mut Claim::unbounded()).await.map_err(status_of_read)?);
+        let response = shared.range_response(
+            shared
+                .replica
+                .view
+                .range(&range, &mut Claim::unbounded())
+                .await
+                .map_err(status_of_read)?,
+        );
         shared.check_unchanged(caller)?;
-        let _ = pieces.send(Ok((RangeStreamResponse { range_response: Some(response) }, None))).await;
+        let _ = pieces
+            .send(Ok((
+                RangeStreamResponse {
+                    range_response: Some(response),
+                },
+                None,
+            )))
+            .await;
         return Ok(());
     }
     let limit = range.limit;
     let mut total = None;
     let mut sent = 0;
-    // A request can name a sort target other than the key, as long as it names no sort order. etcd then sorts each
-    // piece by that target, and begins the next piece after the key that was sorted last. That key need not be the
-    // piece's highest, so keys may be skipped or repeated. This function does the same.
+    // A request can name a sort target other than the key, as long as it names no sort order. etcd
+    // then sorts each piece by that target, and begins the next piece after the key that was sorted
+    // last. That key need not be the piece's highest, so keys may be skipped or repeated. This
+    // function does the same.
     let sorted = range.sort_target != SortTarget::Key;
-    let mut keys = if sorted && limit < 0 { i64::MAX } else { STREAM_KEYS };
+    let mut keys = if sorted && limit < 0 {
+        i64::MAX
+    } else {
+        STREAM_KEYS
+    };
     loop {
         let left = if limit > 0 { limit - sent } else { i64::MAX };
         range.limit = keys.min(left);
-        let mut attempt = shared.attempt(shared.memory.answers.claim_of(sending), status::TOO_MANY_REQUESTS);
+        let mut attempt = shared.attempt(
+            shared.memory.answers.claim_of(sending),
+            status::TOO_MANY_REQUESTS,
+        );
         let response = loop {
-            let page = shared.replica.view.range(&range, attempt.claim()).await.map_err(status_of_read)?;
+            let page = shared
+                .replica
+                .view
+                .range(&range, attempt.claim())
+                .await
+                .map_err(status_of_read)?;
             if let Some(response) = attempt.finish(page).await.transpose() {
                 break response;
             }
         };
         let response = match response {
-            // The piece is too large for a response, because its keys and values are much larger than those of the
-            // previous piece. Try again with half as many keys.
-            Err(status) if status.code() == Code::ResourceExhausted && range.limit > 1 && !sorted => {
+            // The piece is too large for a response, because its keys and values are much larger
+            // than those of the previous piece. Try again with half as many keys.
+            Err(status)
+                if status.code() == Code::ResourceExhausted && range.limit > 1 && !sorted =>
+            {
                 keys = range.limit / 2;
                 continue;
             }
@@ -463,13 +652,26 @@ async fn stream_range(
         if let Some(key) = page.kvs.last().map(|kv| &kv.key) {
             range.key = [&key[..], &[0]].concat().into();
         }
-        let mut response = RangeResponse { kvs: page.kvs, ..Default::default() };
+        let mut response = RangeResponse {
+            kvs: page.kvs,
+            ..Default::default()
+        };
         let bytes = response.encoded_len();
         if last {
             response.header = Some(shared.header(revision));
             response.count = if sorted && page.more {
-                let rest = command::Range { count_only: true, limit: 0, ..range.clone() };
-                sent + shared.replica.view.range(&rest, &mut Claim::unbounded()).await.map_err(status_of_read)?.count
+                let rest = command::Range {
+                    count_only: true,
+                    limit: 0,
+                    ..range.clone()
+                };
+                sent + shared
+                    .replica
+                    .view
+                    .range(&rest, &mut Claim::unbounded())
+                    .await
+                    .map_err(status_of_read)?
+                    .count
             } else if sorted {
                 sent
             } else {
@@ -477,7 +679,9 @@ async fn stream_range(
             };
             response.more = page.more;
         }
-        let piece = RangeStreamResponse { range_response: Some(response) };
+        let piece = RangeStreamResponse {
+            range_response: Some(response),
+        };
         if pieces.send(Ok((piece, memory))).await.is_err() || last {
             return Ok(());
         }

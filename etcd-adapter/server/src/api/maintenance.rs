@@ -24,7 +24,8 @@ use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 /// Maximum number of rows, and of bytes, that are hashed before the task yields.
 const HASH_ROWS: usize = 1000;
 const HASH_BYTES: usize = 4 << 20;
-/// Longest wait of Defragment for its sweep, because the sweep may fail, and the call may have no deadline.
+/// Longest wait of Defragment for its sweep, because the sweep may fail, and the call may have no
+/// deadline.
 const DEFRAGMENT_MAX: Duration = Duration::from_secs(900);
 /// Interval at which Defragment checks whether its sweep has ended.
 const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
@@ -37,26 +38,34 @@ impl MaintenanceService {
         Some(self.0.header(self.0.replica.view.revision()))
     }
 
-    /// An alarm of the type `NONE`, unless the member that the client asked is known to have the vote that it needs.
-    /// `etcdctl endpoint health` only reads a key and lists the alarms, so nothing else can fail it while the member
-    /// serves. The alarm is not in the replicated state, and refuses no call.
+    /// An alarm of the type `NONE`, unless the member that the client asked is known to have the
+    /// vote that it needs. `etcdctl endpoint health` only reads a key and lists the alarms, so
+    /// nothing else can fail it while the member serves. The alarm is not in the replicated state,
+    /// and refuses no call.
     fn vote_alarm(&self, client: &Credentials) -> Option<AlarmMember> {
         let replica = &self.0.replica;
         let member_id = if client.forwarded.is_some() {
-            // The member's id is unknown here. With 0, etcd's client would repeat `alarm disarm` without end.
+            // The member's id is unknown here. With 0, etcd's client would repeat `alarm disarm`
+            // without end.
             replica.has_node().then_some(u64::MAX)?
         } else {
-            replica.missing_vote().and(replica.member_id.get().copied())?
+            replica
+                .missing_vote()
+                .and(replica.member_id.get().copied())?
         };
-        Some(AlarmMember { member_id, alarm: AlarmType::None.into() })
+        Some(AlarmMember {
+            member_id,
+            alarm: AlarmType::None.into(),
+        })
     }
 
-    /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded memory.
+    /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded
+    /// memory.
     async fn hash_kv(&self, requested: Revision) -> Result<KvHash, Status> {
         let view = &self.0.replica.view;
         loop {
-            // Read the compacted revision first. In the other order, a compaction between the two reads could leave
-            // `compacted` above `current`.
+            // Read the compacted revision first. In the other order, a compaction between the two
+            // reads could leave `compacted` above `current`.
             let compacted = view.compact_revision();
             let current = view.revision();
             let revision = if requested == 0 { current } else { requested };
@@ -75,15 +84,23 @@ impl MaintenanceService {
             loop {
                 let rows = view
                     .record_failure(
-                        view.store().scan(from, At::end_of(revision), HASH_ROWS, HASH_BYTES).map_err(ReadError::from),
+                        view.store()
+                            .scan(from, At::end_of(revision), HASH_ROWS, HASH_BYTES)
+                            .map_err(ReadError::from),
                     )
                     .map_err(status_of_read)?;
-                let Some(last) = rows.last().map(|row| row.at) else { break };
+                let Some(last) = rows.last().map(|row| row.at) else {
+                    break;
+                };
                 view.with_state(|state| rows.iter().for_each(|row| hash.row(state.index(), row)));
-                from = At { main: last.main, sub: last.sub + 1 };
+                from = At {
+                    main: last.main,
+                    sub: last.sub + 1,
+                };
                 tokio::task::yield_now().await;
             }
-            // A concurrent compaction changes which rows the hash covers, so the hash must then be computed again.
+            // A concurrent compaction changes which rows the hash covers, so the hash must then be
+            // computed again.
             if view.compact_revision() == compacted {
                 return Ok(hash.finish());
             }
@@ -101,7 +118,10 @@ fn kinds(wire: i32) -> Result<Option<AlarmKind>, Status> {
 }
 
 fn alarm_member(alarm: Alarm) -> AlarmMember {
-    AlarmMember { member_id: alarm.member, alarm: alarm_kind(alarm.kind).into() }
+    AlarmMember {
+        member_id: alarm.member,
+        alarm: alarm_kind(alarm.kind).into(),
+    }
 }
 
 /// Formats an alarm as etcd's Go code prints the protobuf message. Go omits fields that are 0.
@@ -116,10 +136,14 @@ fn alarm_text(alarm: &Alarm) -> String {
 /// The current errors of this member, in etcd's order.
 fn errors(has_leader: bool, alarms: &[Alarm]) -> Vec<String> {
     let no_leader = (!has_leader).then(|| status::NO_LEADER.1.to_owned());
-    no_leader.into_iter().chain(alarms.iter().map(alarm_text)).collect()
+    no_leader
+        .into_iter()
+        .chain(alarms.iter().map(alarm_text))
+        .collect()
 }
 
-/// The major and minor number of a version such as `3.6` or `3.6.0`. `None` if the text is no version.
+/// The major and minor number of a version such as `3.6` or `3.6.0`. `None` if the text is no
+/// version.
 fn minor_of(version: &str) -> Option<(u64, u64)> {
     let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
     let major = parts.next()??;
@@ -129,9 +153,16 @@ fn minor_of(version: &str) -> Option<(u64, u64)> {
 
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
+    async fn alarm(
+        &self,
+        request: Request<AlarmRequest>,
+    ) -> Result<Response<AlarmResponse>, Status> {
         let client = Credentials::of(&request);
-        let AlarmRequest { action, member_id, alarm } = request.into_inner();
+        let AlarmRequest {
+            action,
+            member_id,
+            alarm,
+        } = request.into_inner();
         if action == WireAction::Get as i32 {
             self.0.check_known(&client).await?
         } else {
@@ -142,21 +173,42 @@ impl Maintenance for MaintenanceService {
             Ok(WireAction::Get) => None,
             Ok(WireAction::Activate) => Some(AlarmAction::Activate),
             Ok(WireAction::Deactivate) => Some(AlarmAction::Deactivate),
-            Err(_) => return Ok(Response::new(AlarmResponse { header: self.header(), alarms: Vec::new() })),
+            Err(_) => {
+                return Ok(Response::new(AlarmResponse {
+                    header: self.header(),
+                    alarms: Vec::new(),
+                }));
+            }
         };
         let alarms = match (action, kind) {
             (None, _) => {
                 self.0.confirm().await?;
                 let own = self.0.replica.journal_alarm();
-                let all: Vec<_> = self.0.replica.view.published(|state| state.alarms().chain(own).collect()).await;
-                // As in etcd, the request's member id is ignored: the response lists the alarms of all members.
+                let all: Vec<_> = self
+                    .0
+                    .replica
+                    .view
+                    .published(|state| state.alarms().chain(own).collect())
+                    .await;
+                // As in etcd, the request's member id is ignored: the response lists the alarms of
+                // all members.
                 let is_requested = |alarm: &Alarm| kind.is_none_or(|kind| alarm.kind == kind);
                 all.into_iter().filter(is_requested).collect()
             }
             (Some(_), None) => Vec::new(),
             (Some(action), Some(kind)) => {
-                match answer_of(self.0.propose_as(&client, Command::Alarm { action, member: member_id, kind }).await?)?
-                {
+                match answer_of(
+                    self.0
+                        .propose_as(
+                            &client,
+                            Command::Alarm {
+                                action,
+                                member: member_id,
+                                kind,
+                            },
+                        )
+                        .await?,
+                )? {
                     (_, Answer::Alarms(alarms)) => alarms,
                     (_, other) => return Err(unexpected(&other)),
                 }
@@ -166,10 +218,16 @@ impl Maintenance for MaintenanceService {
         if action.is_none() && kind.is_none() {
             alarms.extend(self.vote_alarm(&client));
         }
-        Ok(Response::new(AlarmResponse { header: self.header(), alarms }))
+        Ok(Response::new(AlarmResponse {
+            header: self.header(),
+            alarms,
+        }))
     }
 
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
         let shared = &self.0;
         let client = Credentials::of(&request);
         if !shared.is_local_root(&client) {
@@ -180,14 +238,28 @@ impl Maintenance for MaintenanceService {
             let alarms: Vec<_> = state.alarms().chain(own_alarm).collect();
             // Never 0, because etcdctl divides by it.
             let size = state.logical_bytes().max(1) as i64;
-            (state.leader(), size, state.downgrade().map(str::to_owned), alarms)
+            (
+                state.leader(),
+                size,
+                state.downgrade().map(str::to_owned),
+                alarms,
+            )
         });
         let (leader, size, target, alarms) = read.await;
         let has_leader = shared.replica.has_leader();
         let applied = shared.replica.view.applied();
-        let tail = shared.replica.reads.last_answer().map_or(applied, |answer| answer.tail.max(applied));
+        let tail = shared
+            .replica
+            .reads
+            .last_answer()
+            .map_or(applied, |answer| answer.tail.max(applied));
         let mut errors = errors(has_leader, &alarms);
-        errors.extend(shared.replica.missing_vote().map(|missing| missing.to_string()));
+        errors.extend(
+            shared
+                .replica
+                .missing_vote()
+                .map(|missing| missing.to_string()),
+        );
         Ok(Response::new(StatusResponse {
             header: self.header(),
             version: VERSION.into(),
@@ -208,8 +280,12 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    /// Asks for a full sweep, and answers when it has ended. The sweep goes on if the call ends earlier.
-    async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
+    /// Asks for a full sweep, and answers when it has ended. The sweep goes on if the call ends
+    /// earlier.
+    async fn defragment(
+        &self,
+        request: Request<DefragmentRequest>,
+    ) -> Result<Response<DefragmentResponse>, Status> {
         self.0.check_root(&Credentials::of(&request)).await?;
         let replica = &self.0.replica;
         let drain = drain_of(&request);
@@ -217,9 +293,15 @@ impl Maintenance for MaintenanceService {
         let store = replica.view.store();
         let revision = replica.view.compact_revision();
         store.request_full_sweep(revision);
-        // No full sweep begins beside an open snapshot, and a checkpoint keeps one open for minutes. Then wait only for
-        // a shallow sweep, after which Status shows the same size.
-        let swept = || if replica.snapshots.any_open() { store.swept() } else { store.fully_swept() };
+        // No full sweep begins beside an open snapshot, and a checkpoint keeps one open for
+        // minutes. Then wait only for a shallow sweep, after which Status shows the same size.
+        let swept = || {
+            if replica.snapshots.any_open() {
+                store.swept()
+            } else {
+                store.fully_swept()
+            }
+        };
         while swept() < revision {
             if drain.leaving().is_cancelled() {
                 return Err(status::STOPPED.into());
@@ -237,10 +319,16 @@ impl Maintenance for MaintenanceService {
         let began = Instant::now();
         let hash = self.hash_kv(0).await?;
         self.0.metrics.hash.observe(began.elapsed());
-        Ok(Response::new(HashResponse { header: self.header(), hash: hash.hash }))
+        Ok(Response::new(HashResponse {
+            header: self.header(),
+            hash: hash.hash,
+        }))
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
+    async fn hash_kv(
+        &self,
+        request: Request<HashKvRequest>,
+    ) -> Result<Response<HashKvResponse>, Status> {
         self.0.check_root(&Credentials::of(&request)).await?;
         let began = Instant::now();
         let hash = self.hash_kv(request.into_inner().revision).await?;
@@ -255,16 +343,31 @@ impl Maintenance for MaintenanceService {
 
     type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.0.check_root_locally(&Credentials::of(&request)).await?;
+    async fn snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.0
+            .check_root_locally(&Credentials::of(&request))
+            .await?;
         if request.metadata().contains_key(SUMMARY_METADATA) {
             return snapshot::summary(&self.0);
         }
         let wants_crc = request.metadata().contains_key(CRC_METADATA);
-        Ok(snapshot::stream(self.0.clone(), if wants_crc { Checksum::crc32c() } else { Checksum::sha256() }))
+        Ok(snapshot::stream(
+            self.0.clone(),
+            if wants_crc {
+                Checksum::crc32c()
+            } else {
+                Checksum::sha256()
+            },
+        ))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
+    async fn move_leader(
+        &self,
+        request: Request<MoveLeaderRequest>,
+    ) -> Result<Response<MoveLeaderResponse>, Status> {
         let client = Credentials::of(&request);
         let target = request.into_inner().target_id;
         self.0.check_root(&client).await?;
@@ -273,21 +376,35 @@ impl Maintenance for MaintenanceService {
         if !self.0.replica.leads() {
             return Err(status::NOT_LEADER.into());
         }
-        match answer_of(self.0.propose_as(&client, Command::MoveLeader { target, term }).await?)? {
+        match answer_of(
+            self.0
+                .propose_as(&client, Command::MoveLeader { target, term })
+                .await?,
+        )? {
             (_, Answer::MoveLeader) => Ok(Response::new(MoveLeaderResponse { header: None })),
             (_, other) => Err(unexpected(&other)),
         }
     }
 
-    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
+    async fn downgrade(
+        &self,
+        request: Request<DowngradeRequest>,
+    ) -> Result<Response<DowngradeResponse>, Status> {
         let client = Credentials::of(&request);
         let DowngradeRequest { action, version } = request.into_inner();
         self.0.check_root(&client).await?;
         let cluster = "3.7";
-        let answer = |this: &Self| DowngradeResponse { header: this.header(), version: cluster.into() };
+        let answer = |this: &Self| DowngradeResponse {
+            header: this.header(),
+            version: cluster.into(),
+        };
         let action = DowngradeAction::try_from(action);
         if action == Ok(DowngradeAction::Cancel) {
-            answer_of(self.0.propose_as(&client, Command::Downgrade { target: None }).await?)?;
+            answer_of(
+                self.0
+                    .propose_as(&client, Command::Downgrade { target: None })
+                    .await?,
+            )?;
             return Ok(Response::new(answer(self)));
         }
         let Some((major, minor)) = minor_of(&version) else {
@@ -297,16 +414,27 @@ impl Maintenance for MaintenanceService {
             return Err(status::INVALID_DOWNGRADE_TARGET.into());
         }
         self.0.confirm().await?;
-        if self.0.replica.view.with_state(|state| state.downgrade().is_some()) {
+        if self
+            .0
+            .replica
+            .view
+            .with_state(|state| state.downgrade().is_some())
+        {
             return Err(status::DOWNGRADE_IN_PROGRESS.into());
         }
         match action {
             Ok(DowngradeAction::Validate) => {}
             Ok(DowngradeAction::Enable) => {
                 let target = Some(format!("{major}.{minor}.0"));
-                answer_of(self.0.propose_as(&client, Command::Downgrade { target }).await?)?;
+                answer_of(
+                    self.0
+                        .propose_as(&client, Command::Downgrade { target })
+                        .await?,
+                )?;
             }
-            Ok(DowngradeAction::Cancel) | Err(_) => return Err(Status::unknown("etcdserver: unknown method")),
+            Ok(DowngradeAction::Cancel) | Err(_) => {
+                return Err(Status::unknown("etcdserver: unknown method"));
+            }
         }
         Ok(Response::new(answer(self)))
     }
@@ -318,14 +446,28 @@ mod tests {
 
     #[test]
     fn an_alarm_is_printed_as_go_prints_it() {
-        let text = |member| alarm_text(&Alarm { member, kind: AlarmKind::NoSpace });
-        assert_eq!((text(0).as_str(), text(7).as_str()), ("alarm:NOSPACE", "memberID:7 alarm:NOSPACE"));
+        let text = |member| {
+            alarm_text(&Alarm {
+                member,
+                kind: AlarmKind::NoSpace,
+            })
+        };
+        assert_eq!(
+            (text(0).as_str(), text(7).as_str()),
+            ("alarm:NOSPACE", "memberID:7 alarm:NOSPACE")
+        );
     }
 
     #[test]
     fn a_missing_leader_is_reported_before_alarms() {
-        let alarm = Alarm { member: 0, kind: AlarmKind::Corrupt };
-        assert_eq!(errors(false, &[alarm]), ["etcdserver: no leader", "alarm:CORRUPT"]);
+        let alarm = Alarm {
+            member: 0,
+            kind: AlarmKind::Corrupt,
+        };
+        assert_eq!(
+            errors(false, &[alarm]),
+            ["etcdserver: no leader", "alarm:CORRUPT"]
+        );
         assert!(errors(true, &[]).is_empty());
     }
 

@@ -1,7 +1,8 @@
-//! etcd's gRPC services. They translate requests into commands and reads, and results back into etcd's messages. The
-//! semantics of requests are implemented in the replicated state, not here.
+//! etcd's gRPC services. They translate requests into commands and reads, and results back into
+//! etcd's messages. The semantics of requests are implemented in the replicated state, not here.
 //!
-//! Wire types stay within this module. Errors get etcd's codes and messages in one place, [`status`].
+//! Wire types stay within this module. Errors get etcd's codes and messages in one place,
+//! [`status`].
 
 mod auth;
 pub(crate) mod calls;
@@ -91,7 +92,11 @@ impl Shared {
             refusals: Refusals::new(memory.connections.bytes_max()),
             memory,
             metrics,
-            tokens: Tokens::new(config.auth.tokens.clone(), env.random.clone(), env.wall_clock.clone()),
+            tokens: Tokens::new(
+                config.auth.tokens.clone(),
+                env.random.clone(),
+                env.wall_clock.clone(),
+            ),
             local_tokens: auth::LocalTokens::new(&env.random),
             passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
             drive: env.drive,
@@ -120,9 +125,14 @@ impl Shared {
 
     /// Proposes a client's command. `bytes` is the length of the request.
     ///
-    /// Only checks of the request itself may come before the permission check, because any other refusal tells the
-    /// client something about the store.
-    pub async fn propose(&self, client: &Credentials, command: Command, bytes: usize) -> Result<Reply, Status> {
+    /// Only checks of the request itself may come before the permission check, because any other
+    /// refusal tells the client something about the store.
+    pub async fn propose(
+        &self,
+        client: &Credentials,
+        command: Command,
+        bytes: usize,
+    ) -> Result<Reply, Status> {
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         if bytes > self.config.limits.request_bytes {
             return Err(status::REQUEST_TOO_LARGE.into());
@@ -130,15 +140,23 @@ impl Shared {
         let in_force = self.replica.partitions.in_force();
         let in_force = in_force.as_deref();
         let partition = in_force.map(|in_force| in_force.of_command(&command));
-        let caller = self.admit(client, &command, bytes, in_force.zip(partition)).await?;
-        // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
-        // journal, and would take space there until it is trimmed.
+        let caller = self
+            .admit(client, &command, bytes, in_force.zip(partition))
+            .await?;
+        // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the
+        // Txn would be in the journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command
             && txn.has_variable_cost()
         {
-            self.replica.view.with_state(|state| state.check_budget(Some(&caller), txn)).map_err(status_of_refusal)?;
+            self.replica
+                .view
+                .with_state(|state| state.check_budget(Some(&caller), txn))
+                .map_err(status_of_refusal)?;
         }
-        let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
+        let is_write = matches!(
+            Kind::of(&command),
+            Some(Kind::Put | Kind::DeleteRange | Kind::Txn)
+        );
         let user = caller.user.clone();
         let reply = self.submit_in(partition, command, Some(caller)).await?;
         if is_write && reply.result.is_ok() {
@@ -150,9 +168,13 @@ impl Shared {
         Ok(reply)
     }
 
-    /// Like [`Shared::propose`], but without the checks of quota, validity and size. Permissions and alarms are still
-    /// checked.
-    pub async fn propose_as(&self, client: &Credentials, command: Command) -> Result<Reply, Status> {
+    /// Like [`Shared::propose`], but without the checks of quota, validity and size. Permissions
+    /// and alarms are still checked.
+    pub async fn propose_as(
+        &self,
+        client: &Credentials,
+        command: Command,
+    ) -> Result<Reply, Status> {
         let caller = self.may_propose(client, &command, false).await?;
         self.submit(command, Some(caller)).await
     }
@@ -160,11 +182,14 @@ impl Shared {
     /// Proposes a command and translates a failure into etcd's error.
     async fn submit(&self, command: Command, caller: Option<Caller>) -> Result<Reply, Status> {
         let in_force = self.replica.partitions.in_force();
-        let partition = in_force.as_deref().map(|in_force| in_force.of_command(&command));
+        let partition = in_force
+            .as_deref()
+            .map(|in_force| in_force.of_command(&command));
         self.submit_in(partition, command, caller).await
     }
 
-    /// Like [`Shared::submit`], for a command whose partition is known. `None` if there are no partitions.
+    /// Like [`Shared::submit`], for a command whose partition is known. `None` if there are no
+    /// partitions.
     async fn submit_in(
         &self,
         partition: Option<&Partition>,
@@ -176,20 +201,34 @@ impl Shared {
         let began = Instant::now();
         let is_renewal = matches!(command, Command::KeepAlive { .. });
         let is_limited = caller.as_ref().is_some_and(|caller| self.is_tenant(caller));
-        let is_of_lease = is_renewal || matches!(command, Command::LeaseGrant { .. } | Command::LeaseRevoke { .. });
+        let is_of_lease = is_renewal
+            || matches!(
+                command,
+                Command::LeaseGrant { .. } | Command::LeaseRevoke { .. }
+            );
         let share = partition.map(|partition| match &caller {
-            // These need no permission on a key, so each tenant has an ordinary share of its own for them.
-            Some(caller) if is_limited && is_of_lease => {
-                Share { name: format!("{}/{}", partition.name, caller.user).into(), is_essential: false }
-            }
-            _ => Share { name: partition.name.clone(), is_essential: partition.is_essential },
+            // These need no permission on a key, so each tenant has an ordinary share of its own
+            // for them.
+            Some(caller) if is_limited && is_of_lease => Share {
+                name: format!("{}/{}", partition.name, caller.user).into(),
+                is_essential: false,
+            },
+            _ => Share {
+                name: partition.name.clone(),
+                is_essential: partition.is_essential,
+            },
         });
-        let outcome = self.replica.proposer.propose_for(command, caller, is_limited, share).await;
+        let outcome = self
+            .replica
+            .proposer
+            .propose_for(command, caller, is_limited, share)
+            .await;
         if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {
             partition.count_overload();
         }
         if let Some(kind) = kind {
-            self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
+            self.metrics
+                .request(kind, outcome.is_ok(), began.elapsed(), &key);
         }
         outcome.map_err(|failed| match failed {
             // As in etcd, where a renewal waits for a leader instead of being proposed.
@@ -204,26 +243,36 @@ impl Shared {
         })
     }
 
-    /// Linearizable read barrier (ReadIndex): waits until everything that was acknowledged before the call is visible
-    /// here.
+    /// Linearizable read barrier (ReadIndex): waits until everything that was acknowledged before
+    /// the call is visible here.
     pub async fn confirm(&self) -> Result<(), Status> {
-        self.replica.reads.confirm().await.map_err(|unconfirmed| match unconfirmed {
-            Unconfirmed::Timeout => status::TIMEOUT.into(),
-            Unconfirmed::TooMany => status::TOO_MANY_REQUESTS.into(),
-            Unconfirmed::Stopped => status::STOPPED.into(),
-            Unconfirmed::FailedOver => status::elsewhere(),
-        })
+        self.replica
+            .reads
+            .confirm()
+            .await
+            .map_err(|unconfirmed| match unconfirmed {
+                Unconfirmed::Timeout => status::TIMEOUT.into(),
+                Unconfirmed::TooMany => status::TOO_MANY_REQUESTS.into(),
+                Unconfirmed::Stopped => status::STOPPED.into(),
+                Unconfirmed::FailedOver => status::elsewhere(),
+            })
     }
 
-    /// Starts building a response. `otherwise` is the error to return if the wait for memory times out.
+    /// Starts building a response. `otherwise` is the error to return if the wait for memory times
+    /// out.
     fn attempt(&self, claim: Claim, otherwise: status::Known) -> Attempt {
-        Attempt { claim, otherwise, timeout: self.config.limits.request_timeout(), until: None }
+        Attempt {
+            claim,
+            otherwise,
+            timeout: self.config.limits.request_timeout(),
+            until: None,
+        }
     }
 }
 
-/// Builds a response within the memory budget. The caller loops: it builds the response with [`Attempt::claim`], and
-/// passes it to [`Attempt::finish`]. If the budget was exhausted, `finish` drops the partial response and waits for
-/// memory, and the caller builds the response again.
+/// Builds a response within the memory budget. The caller loops: it builds the response with
+/// [`Attempt::claim`], and passes it to [`Attempt::finish`]. If the budget was exhausted, `finish`
+/// drops the partial response and waits for memory, and the caller builds the response again.
 struct Attempt {
     claim: Claim,
     otherwise: status::Known,
@@ -239,21 +288,28 @@ impl Attempt {
         &mut self.claim
     }
 
-    /// Completes the response. If the claim was refused, waits until the memory is available and returns `None`. The
-    /// caller must then build the response again.
+    /// Completes the response. If the claim was refused, waits until the memory is available and
+    /// returns `None`. The caller must then build the response again.
     async fn finish<T>(&mut self, message: T) -> Result<Option<BuiltResponse<T>>, Status> {
         if !self.claim.is_refused() {
             let claim = std::mem::replace(&mut self.claim, Claim::unbounded());
             return Ok(Some(BuiltResponse { message, claim }));
         }
         drop(message);
-        let until = *self.until.get_or_insert_with(|| Instant::now() + self.timeout);
-        self.claim.wait(until).await.map_err(|no_memory| match no_memory {
-            NoMemory::Timeout => Status::from(self.otherwise),
-            // Halve both numbers, because they are sizes of claims, and the error must state lengths of responses. A
-            // response claims twice its length while it is built.
-            NoMemory::TooLarge { bytes, bytes_max } => status::answer_too_large(bytes / 2, bytes_max / 2),
-        })?;
+        let until = *self
+            .until
+            .get_or_insert_with(|| Instant::now() + self.timeout);
+        self.claim
+            .wait(until)
+            .await
+            .map_err(|no_memory| match no_memory {
+                NoMemory::Timeout => Status::from(self.otherwise),
+                // Halve both numbers, because they are sizes of claims, and the error must state
+                // lengths of responses. A response claims twice its length while it is built.
+                NoMemory::TooLarge { bytes, bytes_max } => {
+                    status::answer_too_large(bytes / 2, bytes_max / 2)
+                }
+            })?;
         Ok(None)
     }
 }
@@ -267,11 +323,17 @@ pub struct BuiltResponse<T> {
 impl<T> BuiltResponse<T> {
     /// A message that is too short to be charged to the memory budget.
     fn free(message: T) -> BuiltResponse<T> {
-        BuiltResponse { message, claim: Claim::unbounded() }
+        BuiltResponse {
+            message,
+            claim: Claim::unbounded(),
+        }
     }
 
     fn map<U>(self, change: impl FnOnce(T) -> U) -> BuiltResponse<U> {
-        BuiltResponse { message: change(self.message), claim: self.claim }
+        BuiltResponse {
+            message: change(self.message),
+            claim: self.claim,
+        }
     }
 
     /// The response for tonic. It holds the claimed memory until it is sent.
@@ -284,7 +346,8 @@ impl<T> BuiltResponse<T> {
     }
 }
 
-/// The drain of the request's connection. It tells a long-running call when to end because of a shutdown or a failover.
+/// The drain of the request's connection. It tells a long-running call when to end because of a
+/// shutdown or a failover.
 fn drain_of<T>(request: &tonic::Request<T>) -> Drain {
     request.extensions().get().cloned().unwrap_or_default()
 }

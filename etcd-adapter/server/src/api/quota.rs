@@ -1,5 +1,6 @@
-//! Admission: refuses writes when a quota is reached or the store is short of disk space, and guards the partition
-//! table. Without partitions there is one quota, which raises the NOSPACE alarm. A partition's quota raises none.
+//! Admission: refuses writes when a quota is reached or the store is short of disk space, and
+//! guards the partition table. Without partitions there is one quota, which raises the NOSPACE
+//! alarm. A partition's quota raises none.
 
 use etcd_replica::auth::Credentials;
 use etcd_replica::partitions::{self, DELETED_KEYS_MAX, InForce, Partition, Source, TableWrites};
@@ -9,9 +10,9 @@ use super::{Shared, status};
 use etcd_state::command::{self, Caller, Command};
 
 impl Shared {
-    /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the command is to be
-    /// proposed, with the mark of an essential command. `bytes` is the length of the request. `in_force` is the table,
-    /// with the command's partition.
+    /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the
+    /// command is to be proposed, with the mark of an essential command. `bytes` is the length of
+    /// the request. `in_force` is the table, with the command's partition.
     pub(super) async fn admit(
         &self,
         client: &Credentials,
@@ -20,16 +21,21 @@ impl Shared {
         in_force: Option<(&InForce, &Partition)>,
     ) -> Result<Caller, Status> {
         let table = TableWrites::of(command);
-        let is_tenants_grant =
-            matches!(command, Command::LeaseGrant { .. }) && self.is_tenant(&self.caller(client).await?);
+        let is_tenants_grant = matches!(command, Command::LeaseGrant { .. })
+            && self.is_tenant(&self.caller(client).await?);
         let is_essential = match in_force {
             Some((_, partition)) => partition.is_essential && !is_tenants_grant,
-            // A store that is full must take its first table, because a table is a way to raise the quota.
+            // A store that is full must take its first table, because a table is a way to raise the
+            // quota.
             None => !table.puts.is_empty() && !table.has_others,
         };
         let caller = self.may_propose(client, command, is_essential).await?;
         self.check_table(client, &table).await?;
-        if !self.replica.quotas.may_queue(in_force.map(|(in_force, _)| in_force), command, &caller) {
+        if !self
+            .replica
+            .quotas
+            .may_queue(in_force.map(|(in_force, _)| in_force), command, &caller)
+        {
             if !is_essential {
                 self.refusals.wait_for_turn(bytes).await;
             }
@@ -47,14 +53,19 @@ impl Shared {
         Ok(caller)
     }
 
-    /// Only root may change the table, whatever the permissions on its key, because it holds all users' quotas.
-    async fn check_table(&self, client: &Credentials, table: &TableWrites<'_>) -> Result<(), Status> {
+    /// Only root may change the table, whatever the permissions on its key, because it holds all
+    /// users' quotas.
+    async fn check_table(
+        &self,
+        client: &Credentials,
+        table: &TableWrites<'_>,
+    ) -> Result<(), Status> {
         let view = &self.replica.view;
         if !table.puts.is_empty() {
             self.check_root(client).await?;
         } else if table.deletes && view.has_auth() {
-            // Without a table, a range that covers its key is an ordinary one. Catch up first, because another adapter
-            // may just have set the table.
+            // Without a table, a range that covers its key is an ordinary one. Catch up first,
+            // because another adapter may just have set the table.
             self.confirm().await?;
             if matches!(partitions::source(view), Source::Key(_)) {
                 self.check_root(client).await?;
@@ -65,13 +76,22 @@ impl Shared {
 
     fn check_deleted_keys(&self, command: &Command) -> Result<(), Status> {
         let view = &self.replica.view;
-        let keys =
-            partitions::deleted_keys(command, |range| view.with_state(|state| state.index().live_in(range).keys));
-        if keys > DELETED_KEYS_MAX { Err(status::too_many_deleted(keys, DELETED_KEYS_MAX)) } else { Ok(()) }
+        let keys = partitions::deleted_keys(command, |range| {
+            view.with_state(|state| state.index().live_in(range).keys)
+        });
+        if keys > DELETED_KEYS_MAX {
+            Err(status::too_many_deleted(keys, DELETED_KEYS_MAX))
+        } else {
+            Ok(())
+        }
     }
 
     fn check_quota(&self, command: &Command) -> Result<(), Status> {
         let cost = command::quota_cost(command);
-        if cost > 0 && !self.replica.enforce_quota(cost) { Err(status::NO_SPACE.into()) } else { Ok(()) }
+        if cost > 0 && !self.replica.enforce_quota(cost) {
+            Err(status::NO_SPACE.into())
+        } else {
+            Ok(())
+        }
     }
 }

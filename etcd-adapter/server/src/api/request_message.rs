@@ -1,8 +1,10 @@
-//! Reads the request messages of every call that does not take the fast path: finds each message in the body, checks
-//! its length, inflates it, and charges it to the memory budget before it is decoded.
+//! Reads the request messages of every call that does not take the fast path: finds each message in
+//! the body, checks its length, inflates it, and charges it to the memory budget before it is
+//! decoded.
 //!
-//! tonic gets only messages that passed here. Its own reader allocates the announced length at once, inflates without
-//! asking the budget, and keeps its largest buffer for the life of a stream. Its error texts differ from etcd's, too.
+//! tonic gets only messages that passed here. Its own reader allocates the announced length at
+//! once, inflates without asking the budget, and keeps its largest buffer for the life of a stream.
+//! Its error texts differ from etcd's, too.
 
 use std::io::Read;
 
@@ -41,23 +43,42 @@ pub struct RequestMessages {
 pub fn take_encoding(headers: &mut HeaderMap) -> Result<bool, Status> {
     match headers.remove("grpc-encoding") {
         Some(name) if name == "gzip" => Ok(true),
-        Some(name) if name != "identity" => {
-            Err(Status::unimplemented(format!("grpc: Decompressor is not installed for grpc-encoding {name:?}")))
-        }
+        Some(name) if name != "identity" => Err(Status::unimplemented(format!(
+            "grpc: Decompressor is not installed for grpc-encoding {name:?}"
+        ))),
         _ => Ok(false),
     }
 }
 
 impl RequestMessages {
-    pub fn new(body: Body, method: &'static Method, bytes_max: usize, is_gzip: bool, charge: Charge) -> Self {
+    pub fn new(
+        body: Body,
+        method: &'static Method,
+        bytes_max: usize,
+        is_gzip: bool,
+        charge: Charge,
+    ) -> Self {
         let buffered = charge.buffer();
-        RequestMessages { body, method, bytes_max, is_gzip, charge, unread: Bytes::new(), chunk_bytes: 0, buffered }
+        RequestMessages {
+            body,
+            method,
+            bytes_max,
+            is_gzip,
+            charge,
+            unread: Bytes::new(),
+            chunk_bytes: 0,
+            buffered,
+        }
     }
 
-    /// The message of a call that takes only one, uncompressed and with gRPC's prefix. Waits for the end of the body.
+    /// The message of a call that takes only one, uncompressed and with gRPC's prefix. Waits for
+    /// the end of the body.
     pub async fn only(&mut self) -> Result<Bytes, Status> {
         let read = async {
-            let message = self.message().await?.ok_or_else(|| Status::unknown("EOF"))?;
+            let message = self
+                .message()
+                .await?
+                .ok_or_else(|| Status::unknown("EOF"))?;
             loop {
                 self.unread = Bytes::new();
                 if !self.read().await? {
@@ -65,7 +86,9 @@ impl RequestMessages {
                 }
             }
         };
-        let message = timeout(ARRIVAL_TIMEOUT, read).await.map_err(|_| status::request_late())??;
+        let message = timeout(ARRIVAL_TIMEOUT, read)
+            .await
+            .map_err(|_| status::request_late())??;
         self.body = Body::empty();
         self.charge.arrived();
         Ok(message)
@@ -77,29 +100,39 @@ impl RequestMessages {
         self.count(0)
     }
 
-    /// The decoded messages of a call that streams its requests. Each stays charged until the stream is polled again,
-    /// or until the caller releases the call's charge.
-    pub fn each<T: prost::Message + Default + 'static>(self) -> BoxStream<'static, Result<T, Status>> {
+    /// The decoded messages of a call that streams its requests. Each stays charged until the
+    /// stream is polled again, or until the caller releases the call's charge.
+    pub fn each<T: prost::Message + Default + 'static>(
+        self,
+    ) -> BoxStream<'static, Result<T, Status>> {
         let next = |mut messages: RequestMessages| async move {
-            let Some(message) = messages.next().await? else { return Ok::<_, Status>(None) };
-            Ok(Some((codec::decode_etcd::<T>(message.slice(GRPC_PREFIX_BYTES..))?, messages)))
+            let Some(message) = messages.next().await? else {
+                return Ok::<_, Status>(None);
+            };
+            Ok(Some((
+                codec::decode_etcd::<T>(message.slice(GRPC_PREFIX_BYTES..))?,
+                messages,
+            )))
         };
         futures::stream::try_unfold(self, next).boxed()
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.release()?;
-        // A stream may be silent for any time, so the deadline begins with the first chunk of a message. The JSON
-        // gateway sends an empty chunk when the text of a message begins.
+        // A stream may be silent for any time, so the deadline begins with the first chunk of a
+        // message. The JSON gateway sends an empty chunk when the text of a message begins.
         if self.unread.is_empty() && !self.read().await? {
             return Ok(None);
         }
-        let message = timeout(ARRIVAL_TIMEOUT, self.message()).await.map_err(|_| status::request_late())??;
+        let message = timeout(ARRIVAL_TIMEOUT, self.message())
+            .await
+            .map_err(|_| status::request_late())??;
         self.charge.arrived();
         Ok(message)
     }
 
-    /// Reads a message, and charges all memory that it takes once it is decoded. `None` at the end of the body.
+    /// Reads a message, and charges all memory that it takes once it is decoded. `None` at the end
+    /// of the body.
     async fn message(&mut self) -> Result<Option<Bytes>, Status> {
         while self.unread.is_empty() {
             if !self.read().await? {
@@ -115,14 +148,28 @@ impl RequestMessages {
         let is_compressed = match message[0] {
             0 => false,
             1 if self.is_gzip => true,
-            1 => return Err(Status::internal("grpc: compressed flag set with identity or empty encoding")),
-            flag => return Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
+            1 => {
+                return Err(Status::internal(
+                    "grpc: compressed flag set with identity or empty encoding",
+                ));
+            }
+            flag => {
+                return Err(Status::internal(format!(
+                    "grpc: received unexpected payload format {flag}"
+                )));
+            }
         };
-        self.fill(&mut message, GRPC_PREFIX_BYTES + length.min(SMALL_BYTES)).await?;
+        self.fill(&mut message, GRPC_PREFIX_BYTES + length.min(SMALL_BYTES))
+            .await?;
         if length > SMALL_BYTES {
             // The inflated length stands at the end of a compressed message, so assume the largest.
-            let length_max = if is_compressed { self.bytes_max } else { length };
-            self.reserve(COPIES * (GRPC_PREFIX_BYTES + length_max), message.len()).await?;
+            let length_max = if is_compressed {
+                self.bytes_max
+            } else {
+                length
+            };
+            self.reserve(COPIES * (GRPC_PREFIX_BYTES + length_max), message.len())
+                .await?;
             message.reserve_exact(length - SMALL_BYTES);
             self.fill(&mut message, GRPC_PREFIX_BYTES + length).await?;
         }
@@ -132,7 +179,11 @@ impl RequestMessages {
         let elements = codec::elements(self.method.request, &message[GRPC_PREFIX_BYTES..]);
         if elements > TXN_OPERATIONS_MAX {
             let is_txn = self.method.path == codec::TXN;
-            return Err(Status::from(if is_txn { status::TOO_MANY_OPS } else { status::REQUEST_TOO_LARGE }));
+            return Err(Status::from(if is_txn {
+                status::TOO_MANY_OPS
+            } else {
+                status::REQUEST_TOO_LARGE
+            }));
         }
         let bytes = COPIES * message.len() + elements * ELEMENT_BYTES;
         if bytes > COPIES * SMALL_BYTES {
@@ -142,18 +193,23 @@ impl RequestMessages {
         Ok(Some(message.into()))
     }
 
-    /// Inflates a message. gzip's trailer states the inflated length, and no more than that is inflated.
+    /// Inflates a message. gzip's trailer states the inflated length, and no more than that is
+    /// inflated.
     async fn inflate(&mut self, message: Vec<u8>) -> Result<Vec<u8>, Status> {
-        let broken = |why: &str| Status::internal(format!("grpc: failed to read decompressed data: {why}"));
+        let broken =
+            |why: &str| Status::internal(format!("grpc: failed to read decompressed data: {why}"));
         let compressed = &message[GRPC_PREFIX_BYTES..];
-        let stated = compressed.last_chunk().map(|length| u32::from_le_bytes(*length));
+        let stated = compressed
+            .last_chunk()
+            .map(|length| u32::from_le_bytes(*length));
         let stated = stated.ok_or_else(|| broken("unexpected EOF"))?;
         let length = stated as usize;
         if length > self.bytes_max {
             return Err(request_too_large(length, self.bytes_max));
         }
         if length > SMALL_BYTES {
-            self.reserve(COPIES * (GRPC_PREFIX_BYTES + length), message.len()).await?;
+            self.reserve(COPIES * (GRPC_PREFIX_BYTES + length), message.len())
+                .await?;
         }
         let mut inflated = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
         inflated.push(0);
@@ -166,7 +222,8 @@ impl RequestMessages {
         }
     }
 
-    /// Makes sure that this many bytes are reserved. `buffered` is the bytes of the message that are held meanwhile.
+    /// Makes sure that this many bytes are reserved. `buffered` is the bytes of the message that
+    /// are held meanwhile.
     async fn reserve(&mut self, bytes: usize, buffered: usize) -> Result<(), Status> {
         if self.charge.is_reserved() {
             return Ok(self.charge.grow(bytes)?);
@@ -176,10 +233,19 @@ impl RequestMessages {
         Ok(())
     }
 
-    /// Charges the current chunk, and this many bytes of a message unless a reservation covers them.
+    /// Charges the current chunk, and this many bytes of a message unless a reservation covers
+    /// them.
     fn count(&mut self, message_bytes: usize) -> Result<(), Status> {
-        let chunk_bytes = if self.unread.is_empty() { 0 } else { self.chunk_bytes };
-        let message_bytes = if self.charge.is_reserved() { 0 } else { message_bytes };
+        let chunk_bytes = if self.unread.is_empty() {
+            0
+        } else {
+            self.chunk_bytes
+        };
+        let message_bytes = if self.charge.is_reserved() {
+            0
+        } else {
+            message_bytes
+        };
         Ok(self.buffered.set(chunk_bytes + message_bytes)?)
     }
 
@@ -203,7 +269,8 @@ impl RequestMessages {
         }
     }
 
-    /// Reads the next chunk. Returns false at the end of the body, and if the client has disconnected.
+    /// Reads the next chunk. Returns false at the end of the body, and if the client has
+    /// disconnected.
     async fn read(&mut self) -> Result<bool, Status> {
         match self.body.frame().await {
             None => Ok(false),
@@ -243,13 +310,26 @@ mod tests {
 
     /// The messages of a body that consists of `bytes`. If `ends` is false, the body then stalls.
     fn messages(path: &str, bytes: &[u8], ends: bool) -> (RequestMessages, Arc<Pool>) {
-        let chunks: Vec<_> =
-            bytes.chunks(1000).map(|chunk| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(chunk)))).collect();
+        let chunks: Vec<_> = bytes
+            .chunks(1000)
+            .map(|chunk| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(chunk))))
+            .collect();
         let stall = futures::stream::pending().take(usize::from(!ends));
         let body = Body::new(StreamBody::new(futures::stream::iter(chunks).chain(stall)));
         let pool = Pool::new(256 * MIB);
-        let charge = Account::new(pool.clone()).charges.begin(Waker::noop().clone());
-        (RequestMessages::new(body, proto::schema::method(path).unwrap(), 2 * MIB, true, charge), pool)
+        let charge = Account::new(pool.clone())
+            .charges
+            .begin(Waker::noop().clone());
+        (
+            RequestMessages::new(
+                body,
+                proto::schema::method(path).unwrap(),
+                2 * MIB,
+                true,
+                charge,
+            ),
+            pool,
+        )
     }
 
     fn compressed(message: &[u8]) -> Vec<u8> {
@@ -265,7 +345,13 @@ mod tests {
         let mut padding = Vec::new();
         prost::encoding::bytes::encode(99, &vec![0; MIB], &mut padding);
         let empty_operations = b"\x12\x00".repeat(10_000);
-        for (message, bytes) in [(padding, MIB), (empty_operations, 10_000 * size_of::<proto::etcd::RequestOp>())] {
+        for (message, bytes) in [
+            (padding, MIB),
+            (
+                empty_operations,
+                10_000 * size_of::<proto::etcd::RequestOp>(),
+            ),
+        ] {
             let (mut messages, pool) = messages(codec::TXN, &compressed(&message), true);
             assert!(messages.only().await.unwrap() == enveloped(&message));
             assert!(pool.held() >= bytes, "{} of {bytes}", pool.held());
@@ -277,11 +363,24 @@ mod tests {
     #[tokio::test]
     async fn a_message_is_not_inflated_beyond_its_stated_length() {
         let mut message = compressed(&vec![0; 3 * MIB]);
-        let refused = messages(codec::TXN, &message, true).0.only().await.unwrap_err();
+        let refused = messages(codec::TXN, &message, true)
+            .0
+            .only()
+            .await
+            .unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted);
         *message.last_chunk_mut().unwrap() = 100_u32.to_le_bytes();
-        let refused = messages(codec::TXN, &message, true).0.only().await.unwrap_err();
-        assert!(refused.message().ends_with("the length differs from the trailer"), "{refused}");
+        let refused = messages(codec::TXN, &message, true)
+            .0
+            .only()
+            .await
+            .unwrap_err();
+        assert!(
+            refused
+                .message()
+                .ends_with("the length differs from the trailer"),
+            "{refused}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -291,9 +390,17 @@ mod tests {
         assert!(silent.next().await.unwrap().is_ok());
         assert!(timeout(10 * ARRIVAL_TIMEOUT, silent.next()).await.is_err());
         let began = Instant::now();
-        let half = messages(WATCH, &whole[..6], false).0.each::<WatchRequest>().next().await.unwrap();
+        let half = messages(WATCH, &whole[..6], false)
+            .0
+            .each::<WatchRequest>()
+            .next()
+            .await
+            .unwrap();
         let nothing = messages(codec::TXN, b"", false).0.only().await;
-        assert_eq!([half.unwrap_err().code(), nothing.unwrap_err().code()], [Code::Unavailable; 2]);
+        assert_eq!(
+            [half.unwrap_err().code(), nothing.unwrap_err().code()],
+            [Code::Unavailable; 2]
+        );
         assert_eq!(began.elapsed().as_secs(), 2 * ARRIVAL_TIMEOUT.as_secs());
     }
 }

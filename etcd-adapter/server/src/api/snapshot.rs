@@ -1,12 +1,13 @@
-//! The Snapshot RPC: streams the whole state as an etcd database, split into messages as etcd splits it.
+//! The Snapshot RPC: streams the whole state as an etcd database, split into messages as etcd
+//! splits it.
 //!
-//! The file is generated from a snapshot of the store while it is sent, so there is no second copy of the data. The
-//! memory for generating the file is claimed once and charged to the client's connection. A slow client loses its
-//! stream when other clients need the memory, or when the store needs the disk space that the snapshot pins. A slow
-//! client therefore never delays writes.
+//! The file is generated from a snapshot of the store while it is sent, so there is no second copy
+//! of the data. The memory for generating the file is claimed once and charged to the client's
+//! connection. A slow client loses its stream when other clients need the memory, or when the store
+//! needs the disk space that the snapshot pins. A slow client therefore never delays writes.
 //!
-//! As in etcd, the file holds the state of one member, which may be behind. The file is sent even if there is no
-//! leader, because a backup may be needed most at such a time.
+//! As in etcd, the file holds the state of one member, which may be behind. The file is sent even
+//! if there is no leader, because a backup may be needed most at such a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,11 +31,11 @@ use etcd_state::mvcc::{MetaKey, Restore};
 
 /// Bytes of the file in one message, as in etcd.
 const BLOB_BYTES: u64 = 32 << 10;
-/// The snapshot's rows are read in pieces. This many pieces are in memory at once: one as rows, one as pages of the
-/// file, and one that is being sent.
+/// The snapshot's rows are read in pieces. This many pieces are in memory at once: one as rows, one
+/// as pages of the file, and one that is being sent.
 const PIECES: usize = 3;
-/// A client that reads nothing for this long loses its stream, because the stream's open snapshot keeps the store from
-/// dropping old rows.
+/// A client that reads nothing for this long loses its stream, because the stream's open snapshot
+/// keeps the store from dropping old rows.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Message = Result<SnapshotResponse, Status>;
@@ -43,7 +44,9 @@ pub fn stream(shared: Arc<Shared>, checksum: Checksum) -> Response<ReceiverStrea
     let (sender, messages) = mpsc::channel(2);
     let sending = Arc::<Sending>::default();
     let mut response = Response::new(ReceiverStream::new(messages));
-    response.extensions_mut().insert(ResponseMemory::by_pieces(&sending));
+    response
+        .extensions_mut()
+        .insert(ResponseMemory::by_pieces(&sending));
     tokio::spawn(with_current_payer(async move {
         let sent = tokio::select! {
             biased;
@@ -65,10 +68,15 @@ pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Sta
         .view
         .record_failure(shared.replica.summary().map_err(ReadError::from))
         .map_err(status_of_read)?;
-    let blob = serde_json::to_vec(&summary).map_err(|error| Status::internal(error.to_string()))?.into();
+    let blob = serde_json::to_vec(&summary)
+        .map_err(|error| Status::internal(error.to_string()))?
+        .into();
     let (sender, messages) = mpsc::channel(1);
     // This cannot fail, because the channel is empty and open.
-    let _ = sender.try_send(Ok(SnapshotResponse { blob, ..SnapshotResponse::default() }));
+    let _ = sender.try_send(Ok(SnapshotResponse {
+        blob,
+        ..SnapshotResponse::default()
+    }));
     Ok(Response::new(ReceiverStream::new(messages)))
 }
 
@@ -80,7 +88,12 @@ async fn send(
 ) -> Result<(), Status> {
     let began = Instant::now();
     let claim = claim(shared, sending).await?;
-    let snapshot = shared.replica.snapshots.open().await.map_err(|closed| status_of(shared, closed))?;
+    let snapshot = shared
+        .replica
+        .snapshots
+        .open()
+        .await
+        .map_err(|closed| status_of(shared, closed))?;
     let mut file = {
         let term = shared.raft_term();
         run_blocking(shared, move || File::begin(snapshot, term, checksum))
@@ -88,8 +101,9 @@ async fn send(
     .await?;
     let bytes = file.bytes;
     let mut left = bytes;
-    // Finishing the claim marks its memory as held by a response that is being sent. If the client stops reading while
-    // other clients wait for memory, the adapter ends this stream to free that memory.
+    // Finishing the claim marks its memory as held by a response that is being sent. If the client
+    // stops reading while other clients wait for memory, the adapter ends this stream to free that
+    // memory.
     let _held = claim.finish(usize::MAX);
     loop {
         let mut written = Bytes::from(std::mem::take(&mut file.written));
@@ -111,31 +125,52 @@ async fn send(
         file = run_blocking(shared, || file.write_next_piece()).await?;
     }
     shared.metrics.snapshots.observe(began.elapsed());
-    tracing::info!("a client has saved a snapshot of {bytes} bytes within {:.1} s", began.elapsed().as_secs_f64());
+    tracing::info!(
+        "a client has saved a snapshot of {bytes} bytes within {:.1} s",
+        began.elapsed().as_secs_f64()
+    );
     Ok(())
 }
 
-/// Splits the next message off `written`. Returns `None` if `written` is too short for a message. `left` is the number
-/// of bytes of the file that have not been sent.
+/// Splits the next message off `written`. Returns `None` if `written` is too short for a message.
+/// `left` is the number of bytes of the file that have not been sent.
 fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse> {
-    // Once `left` is 0, only the file's checksum remains in `written`. It is sent in a message of its own.
-    let length = if *left > 0 { BLOB_BYTES.min(*left) as usize } else { written.len() };
+    // Once `left` is 0, only the file's checksum remains in `written`. It is sent in a message of
+    // its own.
+    let length = if *left > 0 {
+        BLOB_BYTES.min(*left) as usize
+    } else {
+        written.len()
+    };
     if length == 0 || written.len() < length {
         return None;
     }
     *left = left.saturating_sub(length as u64);
     let blob = written.split_to(length);
     let version = STORAGE_VERSION.into();
-    Some(SnapshotResponse { header: None, remaining_bytes: *left, blob, version })
+    Some(SnapshotResponse {
+        header: None,
+        remaining_bytes: *left,
+        blob,
+        version,
+    })
 }
 
 /// Claims the memory that is needed to send a snapshot.
 async fn claim(shared: &Shared, sending: &Arc<Sending>) -> Result<Claim, Status> {
-    let versions = shared.replica.view.with_state(|state| state.index().versions()) as usize;
+    let versions = shared
+        .replica
+        .view
+        .with_state(|state| state.index().versions()) as usize;
     let piece = PIECE_BYTES + shared.message_bytes_max();
-    let mut attempt = shared.attempt(shared.memory.answers.claim_of(sending), status::TOO_MANY_REQUESTS);
+    let mut attempt = shared.attempt(
+        shared.memory.answers.claim_of(sending),
+        status::TOO_MANY_REQUESTS,
+    );
     loop {
-        attempt.claim().grow(versions * size_of::<Place>() + PIECES * piece);
+        attempt
+            .claim()
+            .grow(versions * size_of::<Place>() + PIECES * piece);
         if let Some(built) = attempt.finish(()).await? {
             return Ok(built.claim);
         }
@@ -147,7 +182,12 @@ async fn run_blocking<T: Send + 'static>(
     shared: &Shared,
     work: impl FnOnce() -> Result<T, Closed> + Send + 'static,
 ) -> Result<T, Status> {
-    shared.drive.run(work).await.unwrap_or(Err(Closed::Stopped)).map_err(|closed| status_of(shared, closed))
+    shared
+        .drive
+        .run(work)
+        .await
+        .unwrap_or(Err(Closed::Stopped))
+        .map_err(|closed| status_of(shared, closed))
 }
 
 fn status_of(shared: &Shared, closed: Closed) -> Status {
@@ -156,7 +196,11 @@ fn status_of(shared: &Shared, closed: Closed) -> Status {
             "etcdserver: the snapshot was closed, because this member needs its space: save it faster, or from another member",
         ),
         Closed::Stopped => status::STOPPED.into(),
-        Closed::Store(error) => match shared.replica.view.record_failure::<()>(Err(ReadError::Store(error))) {
+        Closed::Store(error) => match shared
+            .replica
+            .view
+            .record_failure::<()>(Err(ReadError::Store(error)))
+        {
             Err(error) => status_of_read(error),
             Ok(()) => status::STOPPED.into(),
         },
@@ -179,12 +223,14 @@ impl File {
         let records = snapshot.records()?;
         let origin = origin_among(&records);
         for (key, record) in records {
-            // The only key that is not a `MetaKey` is that of the store's own bookkeeping record. Skip that record,
-            // because it is not part of the replicated state.
-            let Ok(key) = MetaKey::from_bytes(&key) else { continue };
+            // The only key that is not a `MetaKey` is that of the store's own bookkeeping record.
+            // Skip that record, because it is not part of the replicated state.
+            let Ok(key) = MetaKey::from_bytes(&key) else {
+                continue;
+            };
             match key {
-                // Every kind is listed explicitly, so that the compiler forces a decision on whether a new kind is
-                // backed up.
+                // Every kind is listed explicitly, so that the compiler forces a decision on
+                // whether a new kind is backed up.
                 MetaKey::Scalars
                 | MetaKey::Lease(_)
                 | MetaKey::Producer(_)
@@ -193,7 +239,8 @@ impl File {
                 | MetaKey::Auth => {
                     restore.record(key, record).map_err(StoreError::from)?;
                 }
-                // Logins are not backed up, because they are valid only in the cluster that issued them.
+                // Logins are not backed up, because they are valid only in the cluster that issued
+                // them.
                 MetaKey::Token(_) => {}
             }
         }
@@ -206,8 +253,20 @@ impl File {
             position: snapshot.position.0,
             revision: snapshot.revision,
         });
-        let writer = Writer::new(&state, term, stamp, snapshot.lengths(), checksum, &mut written);
-        Ok(File { snapshot, bytes: writer.bytes(), writer: Some(writer), written })
+        let writer = Writer::new(
+            &state,
+            term,
+            stamp,
+            snapshot.lengths(),
+            checksum,
+            &mut written,
+        );
+        Ok(File {
+            snapshot,
+            bytes: writer.bytes(),
+            writer: Some(writer),
+            written,
+        })
     }
 
     /// Writes the next piece.
@@ -215,7 +274,11 @@ impl File {
         let rows = self.snapshot.rows()?;
         match self.writer.take() {
             Some(writer) if rows.is_empty() => {
-                let damaged = |_| StoreError::Damaged("the lengths of the stored rows differ from the index".into());
+                let damaged = |_| {
+                    StoreError::Damaged(
+                        "the lengths of the stored rows differ from the index".into(),
+                    )
+                };
                 writer.finish(&mut self.written).map_err(damaged)?;
             }
             Some(mut writer) => {

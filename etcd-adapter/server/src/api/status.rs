@@ -91,13 +91,18 @@ known! {
     SESSION_EXPIRED = Unknown, "mutex: session is expired";
 }
 
-/// The error for a Txn whose ranges cover too many keys. It is left out of [`ALL`], which lists only etcd's own errors.
-/// etcd has no such limit, so its client does not know this text.
-pub const TOO_MANY_KEYS: Known = Known(Code::InvalidArgument, "etcdserver: too many keys in the ranges of txn request");
+/// The error for a Txn whose ranges cover too many keys. It is left out of [`ALL`], which lists
+/// only etcd's own errors. etcd has no such limit, so its client does not know this text.
+pub const TOO_MANY_KEYS: Known = Known(
+    Code::InvalidArgument,
+    "etcdserver: too many keys in the ranges of txn request",
+);
 
 /// The error for a range delete that would stall all partitions. etcd has no such limit.
 pub fn too_many_deleted(keys: u64, most: u64) -> Status {
-    Status::invalid_argument(format!("etcdserver: too many keys in the range to delete ({keys} vs. {most})"))
+    Status::invalid_argument(format!(
+        "etcdserver: too many keys in the range to delete ({keys} vs. {most})"
+    ))
 }
 
 /// The error for a write of the partition table that admission refuses.
@@ -105,22 +110,25 @@ pub fn invalid_table(why: &str) -> Status {
     Status::invalid_argument(format!("etcdserver: {why}"))
 }
 
-/// The error for a call that had no effect and that another adapter can serve. The client sees a refused HTTP/2 stream,
-/// and therefore retries automatically.
+/// The error for a call that had no effect and that another adapter can serve. The client sees a
+/// refused HTTP/2 stream, and therefore retries automatically.
 pub fn elsewhere() -> Status {
     let mut status = Status::from(STOPPED);
     status.set_source(Arc::new(Untouched));
     status
 }
 
-/// The error for a forwarded call that only the client's own adapter can answer. etcd's client repeats the call.
+/// The error for a forwarded call that only the client's own adapter can answer. etcd's client
+/// repeats the call.
 pub fn failed_over() -> Status {
-    Status::unavailable("failed-over: another member serves this address until its own adapter is ready: ask again")
+    Status::unavailable(
+        "failed-over: another member serves this address until its own adapter is ready: ask again",
+    )
 }
 
-/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. After an error, etcd's
-/// client goes on renewing the lease only if the code is `Unavailable` and the text is not one of etcd's known errors.
-/// This error meets both conditions.
+/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. After
+/// an error, etcd's client goes on renewing the lease only if the code is `Unavailable` and the
+/// text is not one of etcd's known errors. This error meets both conditions.
 pub fn too_many_renewals() -> Status {
     Status::unavailable("etcdserver: too many renewals wait")
 }
@@ -135,20 +143,24 @@ pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The error for a bug, such as a panic while the state machine evaluates a command. Every adapter panics at the same
-/// command, and the command then has no effect on any adapter.
+/// The error for a bug, such as a panic while the state machine evaluates a command. Every adapter
+/// panics at the same command, and the command then has no effect on any adapter.
 pub fn internal(what: &str) -> Status {
     Status::internal(format!("etcdserver: internal error: {what}"))
 }
 
 /// gRPC's own error for a request that is too long.
 pub fn request_too_large(bytes: usize, most: usize) -> Status {
-    Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {most})"))
+    Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({bytes} vs. {most})"
+    ))
 }
 
 /// gRPC's own error for a response that is too long to be sent.
 pub fn answer_too_large(bytes: usize, most: usize) -> Status {
-    Status::resource_exhausted(format!("grpc: trying to send message larger than max ({bytes} vs. {most})"))
+    Status::resource_exhausted(format!(
+        "grpc: trying to send message larger than max ({bytes} vs. {most})"
+    ))
 }
 
 pub(super) fn status_of_invalid(invalid: command::Invalid) -> Status {
@@ -203,8 +215,9 @@ pub fn status_of_read(error: ReadError) -> Status {
     match error {
         ReadError::Refused(refusal) => status_of_refusal(refusal),
         ReadError::Late => TIMEOUT.into(),
-        // An unreadable store ends this process. The code `Unavailable` tells the client that the outcome is
-        // unknown: a write may have been applied before the read for its response failed.
+        // An unreadable store ends this process. The code `Unavailable` tells the client that the
+        // outcome is unknown: a write may have been applied before the read for its response
+        // failed.
         error @ (ReadError::Store(_) | ReadError::Lost(_)) => {
             tracing::error!("the store cannot be read: {error}");
             Status::unavailable("the store cannot be read, so this adapter is exiting")
@@ -234,12 +247,18 @@ fn known_of_auth(refusal: AuthRefusal) -> Known {
 /// Splits a reply into revision and answer, or translates its refusal into etcd's error.
 pub(super) fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
     let revision = reply.revision;
-    reply.result.map(|answer| (revision, answer)).map_err(status_of_refusal)
+    reply
+        .result
+        .map(|answer| (revision, answer))
+        .map_err(status_of_refusal)
 }
 
-/// The error for an answer whose kind does not match the command. Apply never returns such an answer.
+/// The error for an answer whose kind does not match the command. Apply never returns such an
+/// answer.
 pub(super) fn unexpected(answer: &Answer) -> Status {
-    internal(&format!("the answer does not match the command: {answer:?}"))
+    internal(&format!(
+        "the answer does not match the command: {answer:?}"
+    ))
 }
 
 #[cfg(test)]
@@ -248,7 +267,8 @@ mod tests {
 
     #[test]
     fn no_text_makes_a_client_repeat_a_write() {
-        // etcd's client mistakes an error with either of these texts for one of its own, and repeats the write.
+        // etcd's client mistakes an error with either of these texts for one of its own, and
+        // repeats the write.
         for (name, Known(_, text)) in ALL {
             assert!(!text.contains("there is no address available"), "{name}");
             assert!(!text.contains("there is no connection available"), "{name}");

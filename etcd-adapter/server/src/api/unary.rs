@@ -1,8 +1,8 @@
-//! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request bytes into the
-//! response bytes without creating a task or a body.
+//! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request
+//! bytes into the response bytes without creating a task or a body.
 //!
-//! [`Services::call`] is the general path, and handles every call that the fast path declines. Both paths have the same
-//! semantics, metrics and errors.
+//! [`Services::call`] is the general path, and handles every call that the fast path declines. Both
+//! paths have the same semantics, metrics and errors.
 
 use std::future::Future;
 use std::pin::pin;
@@ -20,8 +20,8 @@ use tonic::{Code, Status};
 
 use super::{BuiltResponse, Services, Shared, calls, headers, status};
 
-/// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and does not charge it
-/// to the memory budget, so the copy must be small.
+/// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and
+/// does not charge it to the memory budget, so the copy must be small.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 
 /// A unary call, as parsed from its headers.
@@ -40,11 +40,20 @@ pub struct Unary {
 }
 
 impl Unary {
-    /// Bytes of memory that decoding the message takes, in addition to the message itself. Of the fast path's requests,
-    /// only a Txn has repeated fields. A Txn with too many operations is not decoded.
+    /// Bytes of memory that decoding the message takes, in addition to the message itself. Of the
+    /// fast path's requests, only a Txn has repeated fields. A Txn with too many operations is not
+    /// decoded.
     pub fn decoded_bytes(&self, message: &[u8]) -> usize {
-        let operations = if matches!(self.method, Method::Txn) { codec::operations(message) } else { 0 };
-        if operations > TXN_OPERATIONS_MAX { 0 } else { operations * ELEMENT_BYTES }
+        let operations = if matches!(self.method, Method::Txn) {
+            codec::operations(message)
+        } else {
+            0
+        };
+        if operations > TXN_OPERATIONS_MAX {
+            0
+        } else {
+            operations * ELEMENT_BYTES
+        }
     }
 }
 
@@ -77,8 +86,9 @@ fn method(path: &str) -> Option<Method> {
 }
 
 impl Services {
-    /// Parses the headers of a unary call. Returns `None`, which leaves the call to [`Services::call`], if the fast
-    /// path does not handle the method, or if a header is malformed or needs special handling, such as compression.
+    /// Parses the headers of a unary call. Returns `None`, which leaves the call to
+    /// [`Services::call`], if the fast path does not handle the method, or if a header is malformed
+    /// or needs special handling, such as compression.
     pub fn unary(&self, request: &http::Request<()>) -> Option<Unary> {
         let path = request.uri().path();
         let method = method(path)?;
@@ -95,7 +105,11 @@ impl Services {
             match name.as_str().as_bytes() {
                 b"content-type" => is_grpc = headers::is_grpc(value),
                 b"grpc-encoding" if value != b"identity" => return None,
-                b"client-api-version" if !value.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) => return None,
+                b"client-api-version"
+                    if !value.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) =>
+                {
+                    return None;
+                }
                 b"client-api-version" => version = Some(value),
                 b"grpc-timeout" => timeout = Some(calls::timeout(value)?),
                 name if headers::is_malformed_binary(name, value) => return None,
@@ -110,15 +124,22 @@ impl Services {
             return None;
         }
         let client = self.shared.calls.clients.of(version);
-        Some(Unary { method, metrics: calls::method(path), leader_required, client, timeout, token })
+        Some(Unary {
+            method,
+            metrics: calls::method(path),
+            leader_required,
+            client,
+            timeout,
+            token,
+        })
     }
 
     pub fn message_bytes_max(&self) -> usize {
         self.shared.message_bytes_max()
     }
 
-    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response includes the
-    /// prefix.
+    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the
+    /// response includes the prefix.
     pub fn answer(
         &self,
         mut call: Unary,
@@ -126,35 +147,60 @@ impl Services {
         message: Bytes,
     ) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>> {
         let shared = self.shared.clone();
-        let client = Credentials { token: call.token.take(), ..connection };
+        let client = Credentials {
+            token: call.token.take(),
+            ..connection
+        };
         match call.method {
-            Method::Range => {
-                respond(shared, call, message, async move |shared, request| shared.range(&client, request).await)
-            }
-            Method::Put => {
-                respond(shared, call, message, async move |shared, request| shared.put(&client, request).await)
-            }
-            Method::DeleteRange => {
-                respond(shared, call, message, async move |shared, request| shared.delete_range(&client, request).await)
-            }
-            Method::Txn => {
-                respond(shared, call, message, async move |shared, request| shared.txn(&client, request).await)
-            }
+            Method::Range => respond(shared, call, message, async move |shared, request| {
+                shared.range(&client, request).await
+            }),
+            Method::Put => respond(shared, call, message, async move |shared, request| {
+                shared.put(&client, request).await
+            }),
+            Method::DeleteRange => respond(shared, call, message, async move |shared, request| {
+                shared.delete_range(&client, request).await
+            }),
+            Method::Txn => respond(shared, call, message, async move |shared, request| {
+                shared.txn(&client, request).await
+            }),
             Method::Compact => respond(shared, call, message, async move |shared, request| {
-                shared.compact(&client, request).await.map(BuiltResponse::free)
+                shared
+                    .compact(&client, request)
+                    .await
+                    .map(BuiltResponse::free)
             }),
-            Method::Grant => respond(shared, call, message, async move |shared, request: LeaseGrantRequest| {
-                shared.grant(&client, request.id, request.ttl).await.map(BuiltResponse::free)
+            Method::Grant => respond(
+                shared,
+                call,
+                message,
+                async move |shared, request: LeaseGrantRequest| {
+                    shared
+                        .grant(&client, request.id, request.ttl)
+                        .await
+                        .map(BuiltResponse::free)
+                },
+            ),
+            Method::Revoke => respond(
+                shared,
+                call,
+                message,
+                async move |shared, request: LeaseRevokeRequest| {
+                    shared
+                        .revoke(&client, request.id)
+                        .await
+                        .map(BuiltResponse::free)
+                },
+            ),
+            Method::TimeToLive => respond(shared, call, message, async move |shared, request| {
+                shared.time_to_live(&client, request).await
             }),
-            Method::Revoke => respond(shared, call, message, async move |shared, request: LeaseRevokeRequest| {
-                shared.revoke(&client, request.id).await.map(BuiltResponse::free)
-            }),
-            Method::TimeToLive => {
-                respond(shared, call, message, async move |shared, request| shared.time_to_live(&client, request).await)
-            }
-            Method::Leases => respond(shared, call, message, async move |shared, _: LeaseLeasesRequest| {
-                shared.all_leases(&client).await
-            }),
+            Method::Leases => respond(
+                shared,
+                call,
+                message,
+                async move |shared, _: LeaseLeasesRequest| shared.all_leases(&client).await,
+            ),
         }
     }
 }
@@ -175,9 +221,11 @@ where
         shared.calls.clients.unary(call.client);
         let deadline = started.deadline();
         let answer = match decode(&shared, call, message) {
-            // The future is large, so pin it here and pass only a reference. If `within` took the future by value, it
-            // would hold and move three copies.
-            Ok(request) => within(deadline, pin!(run(shared, request))).await.and_then(encode),
+            // The future is large, so pin it here and pass only a reference. If `within` took the
+            // future by value, it would hold and move three copies.
+            Ok(request) => within(deadline, pin!(run(shared, request)))
+                .await
+                .and_then(encode),
             Err(status) => Err(status),
         };
         started.ended(answer.as_ref().map_or_else(Status::code, |_| Code::Ok));
@@ -185,13 +233,18 @@ where
     })
 }
 
-/// Enforces the client's deadline, and does not start a call whose deadline has passed. A write that times out may
-/// still take effect.
-async fn within<T>(deadline: Option<Instant>, running: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+/// Enforces the client's deadline, and does not start a call whose deadline has passed. A write
+/// that times out may still take effect.
+async fn within<T>(
+    deadline: Option<Instant>,
+    running: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     match deadline {
         None => running.await,
         Some(deadline) if deadline <= Instant::now() => Err(status::deadline_exceeded()),
-        Some(deadline) => timeout_at(deadline, running).await.unwrap_or_else(|_| Err(status::deadline_exceeded())),
+        Some(deadline) => timeout_at(deadline, running)
+            .await
+            .unwrap_or_else(|_| Err(status::deadline_exceeded())),
     }
 }
 
@@ -210,11 +263,16 @@ fn decode<Request: Message + Default + 'static>(
 }
 
 /// Encodes a response, and keeps only the memory that the encoded message needs.
-fn encode(BuiltResponse { message, claim }: BuiltResponse<impl Message>) -> Result<etcd_http2::Answer, Status> {
+fn encode(
+    BuiltResponse { message, claim }: BuiltResponse<impl Message>,
+) -> Result<etcd_http2::Answer, Status> {
     let mut bytes = Vec::new();
     write_message(&message, &mut bytes)?;
     drop(message);
-    Ok(etcd_http2::Answer { held: claim.finish(bytes.len()), message: bytes.into() })
+    Ok(etcd_http2::Answer {
+        held: claim.finish(bytes.len()),
+        message: bytes.into(),
+    })
 }
 
 /// Appends a message with gRPC's prefix: the compression flag (off), then the length.

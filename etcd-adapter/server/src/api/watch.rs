@@ -1,14 +1,15 @@
-//! etcd's Watch service. Each stream has one task, which handles the client's requests and sends the events and
-//! notifications that are queued in the stream's [`Session`].
+//! etcd's Watch service. Each stream has one task, which handles the client's requests and sends
+//! the events and notifications that are queued in the stream's [`Session`].
 //!
-//! Events are grouped into responses as in etcd. Live events, which are queued as they are applied, get one response
-//! per revision. Past events, which a watcher needs in order to catch up, are sent with up to 1,000 revisions per
-//! response. A revision is never split across responses. If a watcher asks for fragments, a response may have any
-//! length and is sent in several messages, called fragments. For other watchers, a response takes no further revision
-//! once it has reached [`EVENTS_BYTES_MAX`].
+//! Events are grouped into responses as in etcd. Live events, which are queued as they are applied,
+//! get one response per revision. Past events, which a watcher needs in order to catch up, are sent
+//! with up to 1,000 revisions per response. A revision is never split across responses. If a
+//! watcher asks for fragments, a response may have any length and is sent in several messages,
+//! called fragments. For other watchers, a response takes no further revision once it has reached
+//! [`EVENTS_BYTES_MAX`].
 //!
-//! Backpressure: a client that stops reading gets no further responses, and loses its stream if other watches need the
-//! memory.
+//! Backpressure: a client that stops reading gets no further responses, and loses its stream if
+//! other watches need the memory.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -43,23 +44,24 @@ use etcd_state::mvcc::{Revision, State};
 pub const PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Maximum number of queued responses that the client has not read.
 const OUTBOUND_MAX: usize = 16;
-/// Maximum total size of the queued responses, in bytes. A single response above this size is queued only when the
-/// queue is empty.
+/// Maximum total size of the queued responses, in bytes. A single response above this size is
+/// queued only when the queue is empty.
 const OUTBOUND_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of revisions in one response, as in etcd.
 const REVISIONS_MAX: usize = 1000;
-/// Size in bytes after which no further revision is added to an unfragmented response, because many clients reject
-/// messages above 4 MiB.
+/// Size in bytes after which no further revision is added to an unfragmented response, because many
+/// clients reject messages above 4 MiB.
 const EVENTS_BYTES_MAX: usize = 512 << 10;
-/// While a watcher has at most this many revisions of live events to send, each revision gets its own response. With
-/// more, the stream is falling behind. It then puts several revisions into one response, because sending another
-/// response costs more than adding events to one.
+/// While a watcher has at most this many revisions of live events to send, each revision gets its
+/// own response. With more, the stream is falling behind. It then puts several revisions into one
+/// response, because sending another response costs more than adding events to one.
 const LIVE_MAX: usize = 4;
 /// Maximum number of requests that are handled in a row before events are sent again.
 const REQUESTS_MAX: usize = 64;
 /// Memory overhead of a watcher in bytes, in addition to its keys.
 const WATCHER_BYTES: usize = 512;
-/// Memory in bytes that the watchers of a stream, or of a tenant, may always use, even if the budget is exhausted.
+/// Memory in bytes that the watchers of a stream, or of a tenant, may always use, even if the
+/// budget is exhausted.
 const FEW_WATCHERS_BYTES: usize = 4 << 10;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -87,7 +89,8 @@ impl WatchService {
         let charges = shared.memory.watch_copies.charges(client.address.clone());
         let stream = Stream {
             session: Session::open(&shared.replica.hub),
-            watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
+            watchers_memory: [&shared.memory.watchers, &shared.memory.watches]
+                .map(|pool| pool.count(0)),
             user_memory: None,
             shared,
             outbound,
@@ -102,14 +105,19 @@ impl WatchService {
         };
         tokio::spawn(stream.run(request.into_inner()));
         let mut response = Response::new(watch_body::body(responses, charges, sending.clone()));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        response.extensions_mut().insert(ResponseMemory::uncounted(&sending));
+        response.headers_mut().insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/grpc"),
+        );
+        response
+            .extensions_mut()
+            .insert(ResponseMemory::uncounted(&sending));
         Ok(response)
     }
 }
 
-/// A queued response, with its share of the queue's byte limit and its share of the memory budget. Both shares are held
-/// until the client reads the response.
+/// A queued response, with its share of the queue's byte limit and its share of the memory budget.
+/// Both shares are held until the client reads the response.
 type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, Counted);
 
 /// The bounded queue of responses to the client.
@@ -130,36 +138,67 @@ impl Outbound {
     fn new(memory: Arc<Pool>, sending: Arc<Sending>) -> (Outbound, Responses) {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
         let byte_permits = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
-        let responses = ReceiverStream::new(queued).map(|(response, _, counted): QueuedResponse| (response, counted));
+        let responses = ReceiverStream::new(queued)
+            .map(|(response, _, counted): QueuedResponse| (response, counted));
         let tenant = Default::default();
         let queued = Default::default();
-        (Outbound { queue, byte_permits, memory, tenant, sending, queued }, responses.boxed())
+        (
+            Outbound {
+                queue,
+                byte_permits,
+                memory,
+                tenant,
+                sending,
+                queued,
+            },
+            responses.boxed(),
+        )
     }
 
     /// Queues a response. Waits until the queue has space for it.
     async fn send(&self, response: Result<Frame, Status>) -> Result<(), End> {
-        let bytes = response.as_ref().map_or(0, |frame| frame.encoded_len()).min(OUTBOUND_BYTES_MAX);
+        let bytes = response
+            .as_ref()
+            .map_or(0, |frame| frame.encoded_len())
+            .min(OUTBOUND_BYTES_MAX);
         let bytes = u32::try_from(bytes).expect("at most OUTBOUND_BYTES_MAX");
-        let byte_permits =
-            self.byte_permits.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
-        let of_tenant = self.tenant.get().map(|tenant| tenant.events.count(bytes as usize));
+        let byte_permits = self
+            .byte_permits
+            .clone()
+            .acquire_many_owned(bytes)
+            .await
+            .expect("the semaphore is never closed");
+        let of_tenant = self
+            .tenant
+            .get()
+            .map(|tenant| tenant.events.count(bytes as usize));
         let counted = (self.memory.count(bytes as usize), of_tenant);
-        self.queue.send((response, byte_permits, counted)).await.map_err(|_| End::Gone)?;
+        self.queue
+            .send((response, byte_permits, counted))
+            .await
+            .map_err(|_| End::Gone)?;
         self.queued.notify_one();
         Ok(())
     }
 
-    /// Returns once three conditions hold: responses are queued, the client has read nothing for [`READ_TIMEOUT`], and
-    /// the memory pool of all watches, or of the stream's tenant, is full. The stream must then end, even if it has no
-    /// further response to queue, because its queued responses hold memory that other watches wait for. The client
-    /// loses no events, because it can watch again from the revision at which it stopped reading.
+    /// Returns once three conditions hold: responses are queued, the client has read nothing for
+    /// [`READ_TIMEOUT`], and the memory pool of all watches, or of the stream's tenant, is full.
+    /// The stream must then end, even if it has no further response to queue, because its queued
+    /// responses hold memory that other watches wait for. The client loses no events, because it
+    /// can watch again from the revision at which it stopped reading.
     async fn stuck(&self) {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
-        let is_full = || self.memory.is_full() || self.tenant.get().is_some_and(|tenant| tenant.events.share() == 0);
+        let is_full = || {
+            self.memory.is_full()
+                || self
+                    .tenant
+                    .get()
+                    .is_some_and(|tenant| tenant.events.share() == 0)
+        };
         loop {
             self.queued.notified().await;
-            // Check once per `READ_TIMEOUT`, and only while responses are queued, so that an idle stream needs no
-            // timer.
+            // Check once per `READ_TIMEOUT`, and only while responses are queued, so that an idle
+            // stream needs no timer.
             loop {
                 let taken = self.sending.taken();
                 let waited = is_waiting();
@@ -196,13 +235,14 @@ struct Stream {
     session: Session,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
-    /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`, which counts only
-    /// watchers, and `watches`, which counts watchers and events.
+    /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`,
+    /// which counts only watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
-    /// The same memory in the pool `root_watchers`, or in the pool of a tenant, if a user created the first watcher.
+    /// The same memory in the pool `root_watchers`, or in the pool of a tenant, if a user created
+    /// the first watcher.
     user_memory: Option<PoolShare>,
-    /// Number of progress requests that still need an answer. Answering needs a check that all watchers of the stream
-    /// are up to date, so the requests are collected and share one check.
+    /// Number of progress requests that still need an answer. Answering needs a check that all
+    /// watchers of the stream are up to date, so the requests are collected and share one check.
     progress_requests: usize,
     leader_required: bool,
     drain: Drain,
@@ -210,8 +250,9 @@ struct Stream {
     /// The memory of the request that is being handled.
     charge: Charge,
     events_sent: usize,
-    /// Set while only some fragments of a large revision have been sent. The stream reads no requests until the rest is
-    /// sent, because the response to a request must not come between the fragments.
+    /// Set while only some fragments of a large revision have been sent. The stream reads no
+    /// requests until the rest is sent, because the response to a request must not come between the
+    /// fragments.
     unfinished: bool,
 }
 
@@ -246,13 +287,13 @@ impl Stream {
         let mut leader_lost = pin!(shared.leader_lost());
         let drain = self.drain.clone();
         let mut stream_ends = pin!(drain.stream_ends());
-        // Whether the client may send further requests. The stream continues after the client has closed its sending
-        // side, because the client may still read events.
+        // Whether the client may send further requests. The stream continues after the client has
+        // closed its sending side, because the client may still read events.
         let mut open = true;
         let mut in_a_row = 0;
         loop {
-            // Timers come first, because a constant flow of requests and events could starve them. Timers fire rarely,
-            // so they starve nothing themselves.
+            // Timers come first, because a constant flow of requests and events could starve them.
+            // Timers fire rarely, so they starve nothing themselves.
             let served = tokio::select! {
                 biased;
                 () = &mut stream_ends => return End::Failed(status::STOPPED.into()),
@@ -289,19 +330,25 @@ impl Stream {
     }
 
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), End> {
-        if !matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)) | None) {
-            // A progress request asks about the watchers that existed when it arrived. So answer the pending ones
-            // before this request creates or cancels a watcher.
+        if !matches!(
+            request.request_union,
+            Some(RequestUnion::ProgressRequest(_)) | None
+        ) {
+            // A progress request asks about the watchers that existed when it arrived. So answer
+            // the pending ones before this request creates or cancels a watcher.
             self.answer_progress_requests();
         }
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.on_create(request).await?,
             Some(RequestUnion::CancelRequest(request)) => {
-                // Remove the watcher's `Local` now, and not when the cancellation is sent, because by then a new
-                // watcher may have the same id.
+                // Remove the watcher's `Local` now, and not when the cancellation is sent, because
+                // by then a new watcher may have the same id.
                 let was_there = self.session.cancel(request.watch_id);
                 if was_there && let Some(local) = self.watchers.remove(&request.watch_id) {
-                    self.watchers_memory.iter().chain(&self.user_memory).for_each(|share| share.remove(local.bytes));
+                    self.watchers_memory
+                        .iter()
+                        .chain(&self.user_memory)
+                        .for_each(|share| share.remove(local.bytes));
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
@@ -331,23 +378,28 @@ impl Stream {
         }
         match self.may_watch(&request).await {
             Ok(caller) => {
-                if self.user_memory.is_none() && self.watchers.is_empty() && !caller.user.is_empty() {
+                if self.user_memory.is_none() && self.watchers.is_empty() && !caller.user.is_empty()
+                {
                     self.charge_to(&caller);
                 }
                 self.session.set_user(caller.user);
             }
-            // The permission could not be checked right now. Fail the whole stream instead of refusing this watch,
-            // because clients retry after a failed stream, but give up after a refused watch.
+            // The permission could not be checked right now. Fail the whole stream instead of
+            // refusing this watch, because clients retry after a failed stream, but give up after a
+            // refused watch.
             Err(status) if status.code() == Code::Unavailable => return Err(End::Failed(status)),
             Err(status) => {
                 let code = status.code();
                 let text = status.message();
-                self.session.refuse(format!("rpc error: code = {code:?} desc = {text}"));
+                self.session
+                    .refuse(format!("rpc error: code = {code:?} desc = {text}"));
                 return Ok(());
             }
         }
-        // Copy the keys, because they are slices of the request's buffer, and would keep all of it in memory.
-        let [key, range_end] = [request.key, request.range_end].map(|key| Bytes::copy_from_slice(&key));
+        // Copy the keys, because they are slices of the request's buffer, and would keep all of it
+        // in memory.
+        let [key, range_end] =
+            [request.key, request.range_end].map(|key| Bytes::copy_from_slice(&key));
         let bytes = WATCHER_BYTES + key.len() + range_end.len();
         let Some(keys) = Keys::of_request(key, range_end) else {
             self.session.refuse(EMPTY_RANGE);
@@ -369,8 +421,18 @@ impl Stream {
         match self.session.create(request.watch_id, options) {
             CreateResult::Duplicate => self.session.refuse(DUPLICATE_ID),
             CreateResult::Watcher(id) => {
-                self.watchers.insert(id, Local { progress: request.progress_notify, sent: false, bytes });
-                self.watchers_memory.iter().chain(&self.user_memory).for_each(|share| share.add(bytes));
+                self.watchers.insert(
+                    id,
+                    Local {
+                        progress: request.progress_notify,
+                        sent: false,
+                        bytes,
+                    },
+                );
+                self.watchers_memory
+                    .iter()
+                    .chain(&self.user_memory)
+                    .for_each(|share| share.add(bytes));
             }
         }
         Ok(())
@@ -380,7 +442,10 @@ impl Stream {
     fn charge_to(&mut self, caller: &Caller) {
         let memory = &self.shared.memory;
         let pool = if self.shared.is_tenant(caller) {
-            let tenant = self.outbound.tenant.get_or_init(|| memory.tenants.of(&caller.user));
+            let tenant = self
+                .outbound
+                .tenant
+                .get_or_init(|| memory.tenants.of(&caller.user));
             self.session.set_tenant(tenant.events.clone());
             &tenant.watchers
         } else {
@@ -389,7 +454,8 @@ impl Stream {
         self.user_memory = Some(pool.count(0));
     }
 
-    /// Whether one more watcher stays within a fair share. All streams of a tenant have one share together.
+    /// Whether one more watcher stays within a fair share. All streams of a tenant have one share
+    /// together.
     fn has_memory_for_watcher(&self, bytes: usize) -> bool {
         let memory = &self.shared.memory;
         let of_stream = self.watchers_memory[0].bytes();
@@ -398,14 +464,23 @@ impl Stream {
             (None, Some(_)) => (of_stream, memory.root_watchers.share()),
             (None, None) => (of_stream, 0),
         };
-        held + bytes <= FEW_WATCHERS_BYTES.max(memory.watchers.share()).max(root_share)
+        held + bytes
+            <= FEW_WATCHERS_BYTES
+                .max(memory.watchers.share())
+                .max(root_share)
     }
 
     /// Checks that the client may read the keys that it wants to watch.
     async fn may_watch(&self, request: &WatchCreateRequest) -> Result<Caller, Status> {
         // An empty key stands for the lowest possible key.
-        let key = if request.key.is_empty() { &[0] } else { &request.key[..] };
-        let check = |state: &State, caller: &Caller| state.auth().check_read(caller, key, &request.range_end);
+        let key = if request.key.is_empty() {
+            &[0]
+        } else {
+            &request.key[..]
+        };
+        let check = |state: &State, caller: &Caller| {
+            state.auth().check_read(caller, key, &request.range_end)
+        };
         self.shared.permitted(&self.client, check).await
     }
 
@@ -415,7 +490,9 @@ impl Stream {
         let sent = self.events_sent;
         let pumped = self.pump_unmeasured().await;
         if self.events_sent > sent {
-            self.shared.metrics.watched(self.events_sent - sent, began.elapsed());
+            self.shared
+                .metrics
+                .watched(self.events_sent - sent, began.elapsed());
         }
         pumped
     }
@@ -427,12 +504,28 @@ impl Stream {
         for item in items {
             self.unfinished = item.is_unfinished();
             match item {
-                Item::Events { watcher, options, events, caught_up: None, .. } => {
-                    live.entry(watcher).or_insert_with(|| (options, Vec::new())).1.extend(events);
+                Item::Events {
+                    watcher,
+                    options,
+                    events,
+                    caught_up: None,
+                    ..
+                } => {
+                    live.entry(watcher)
+                        .or_insert_with(|| (options, Vec::new()))
+                        .1
+                        .extend(events);
                 }
-                Item::Events { watcher, options, events, caught_up, unfinished } => {
+                Item::Events {
+                    watcher,
+                    options,
+                    events,
+                    caught_up,
+                    unfinished,
+                } => {
                     self.flush(&mut live).await?;
-                    self.send_events(watcher, &options, &events, caught_up, unfinished).await?;
+                    self.send_events(watcher, &options, &events, caught_up, unfinished)
+                        .await?;
                 }
                 Item::Progress { watcher, revision } => {
                     if let Some((options, events)) = live.remove(&watcher) {
@@ -444,25 +537,50 @@ impl Stream {
                 }
                 Item::Created { watcher, revision } => {
                     self.flush(&mut live).await?;
-                    let created = WatchResponse { watch_id: watcher, created: true, ..self.response(revision) };
+                    let created = WatchResponse {
+                        watch_id: watcher,
+                        created: true,
+                        ..self.response(revision)
+                    };
                     self.send_control(created).await?;
                 }
                 Item::Refused { revision, reason } => {
                     self.flush(&mut live).await?;
-                    // As in etcd, a refusal is sent as one response with both `created` and `canceled` set.
-                    let head =
-                        WatchResponse { watch_id: NO_ID, created: true, canceled: true, ..self.response(revision) };
-                    self.send(WatchResponse { cancel_reason: reason, ..head }).await?;
+                    // As in etcd, a refusal is sent as one response with both `created` and
+                    // `canceled` set.
+                    let head = WatchResponse {
+                        watch_id: NO_ID,
+                        created: true,
+                        canceled: true,
+                        ..self.response(revision)
+                    };
+                    self.send(WatchResponse {
+                        cancel_reason: reason,
+                        ..head
+                    })
+                    .await?;
                 }
                 Item::Canceled { watcher, revision } => {
                     self.flush(&mut live).await?;
-                    let canceled = WatchResponse { watch_id: watcher, canceled: true, ..self.response(revision) };
+                    let canceled = WatchResponse {
+                        watch_id: watcher,
+                        canceled: true,
+                        ..self.response(revision)
+                    };
                     self.send_control(canceled).await?;
                 }
                 Item::Compacted { watcher, compacted } => {
                     self.flush(&mut live).await?;
-                    let head = WatchResponse { watch_id: watcher, canceled: true, ..self.response(0) };
-                    self.send(WatchResponse { compact_revision: compacted, ..head }).await?;
+                    let head = WatchResponse {
+                        watch_id: watcher,
+                        canceled: true,
+                        ..self.response(0)
+                    };
+                    self.send(WatchResponse {
+                        compact_revision: compacted,
+                        ..head
+                    })
+                    .await?;
                 }
                 Item::ProgressOfAll { revision, times } => {
                     self.flush(&mut live).await?;
@@ -493,28 +611,36 @@ impl Stream {
         self.session.progress_of(quiet);
     }
 
-    /// Sends live events, which were queued as they were applied. Each revision gets its own response, unless there are
-    /// more than [`LIVE_MAX`] revisions.
-    async fn send_live(&mut self, watcher: i64, options: &WatchOptions, events: &[Arc<Event>]) -> Result<(), End> {
+    /// Sends live events, which were queued as they were applied. Each revision gets its own
+    /// response, unless there are more than [`LIVE_MAX`] revisions.
+    async fn send_live(
+        &mut self,
+        watcher: i64,
+        options: &WatchOptions,
+        events: &[Arc<Event>],
+    ) -> Result<(), End> {
         let revisions = || events.chunk_by(|one, other| one.row.at.main == other.row.at.main);
         if revisions().nth(LIVE_MAX).is_some() {
-            return self.send_events(watcher, options, events, None, false).await;
+            return self
+                .send_events(watcher, options, events, None, false)
+                .await;
         }
         for events in revisions() {
-            self.send_events(watcher, options, events, None, false).await?;
+            self.send_events(watcher, options, events, None, false)
+                .await?;
         }
         Ok(())
     }
 
-    /// Sends events in as few responses as possible. Encoding pauses while the queue is full, which applies
-    /// backpressure for slow clients.
+    /// Sends events in as few responses as possible. Encoding pauses while the queue is full, which
+    /// applies backpressure for slow clients.
     ///
-    /// `current` is the revision for the response headers. With `None`, each header gets the revision of the response's
-    /// last event.
+    /// `current` is the revision for the response headers. With `None`, each header gets the
+    /// revision of the response's last event.
     ///
-    /// `unfinished` means that the last revision is too large to hold in memory at once, so a later call sends more of
-    /// its events. The last response is then marked as a fragment, even if the watcher did not ask for fragments. That
-    /// works because etcd's clients always join fragments.
+    /// `unfinished` means that the last revision is too large to hold in memory at once, so a later
+    /// call sends more of its events. The last response is then marked as a fragment, even if the
+    /// watcher did not ask for fragments. That works because etcd's clients always join fragments.
     async fn send_events(
         &mut self,
         watcher: i64,
@@ -537,15 +663,20 @@ impl Stream {
             let revision = event.row.at.main;
             let bytes = event.encoded(options.wants_prev(revision));
             if !response.takes(revision, bytes_max) {
-                self.send_written(watcher, std::mem::take(&mut response), current, false).await?;
+                self.send_written(watcher, std::mem::take(&mut response), current, false)
+                    .await?;
             } else if !response.events.is_empty() && response.bytes + bytes.len() >= fragment_max {
-                let fragment = EncodedEvents { events: std::mem::take(&mut response.events), ..response };
+                let fragment = EncodedEvents {
+                    events: std::mem::take(&mut response.events),
+                    ..response
+                };
                 response.bytes = 0;
                 self.send_written(watcher, fragment, current, true).await?;
             }
             response.add(revision, bytes);
         }
-        self.send_written(watcher, response, current, unfinished).await
+        self.send_written(watcher, response, current, unfinished)
+            .await
     }
 
     /// Sends a response. `more` means that another fragment of the same response follows.
@@ -556,8 +687,16 @@ impl Stream {
         current: Option<Revision>,
         more: bool,
     ) -> Result<(), End> {
-        let head = WatchResponse { watch_id, fragment: more, ..self.response(current.unwrap_or(response.revision)) };
-        self.send_frame(Frame { head, events: response.events }).await
+        let head = WatchResponse {
+            watch_id,
+            fragment: more,
+            ..self.response(current.unwrap_or(response.revision))
+        };
+        self.send_frame(Frame {
+            head,
+            events: response.events,
+        })
+        .await
     }
 
     /// Sends the response to a create or cancel request. It has no events.
@@ -570,13 +709,22 @@ impl Stream {
 
     async fn send_progress(&mut self, watch_id: i64, revision: Revision) -> Result<(), End> {
         let began = Instant::now();
-        let sent = self.send(WatchResponse { watch_id, ..self.response(revision) }).await;
+        let sent = self
+            .send(WatchResponse {
+                watch_id,
+                ..self.response(revision)
+            })
+            .await;
         self.shared.metrics.watch_progress.observe(began.elapsed());
         sent
     }
 
     async fn send(&mut self, head: WatchResponse) -> Result<(), End> {
-        self.send_frame(Frame { head, events: Vec::new() }).await
+        self.send_frame(Frame {
+            head,
+            events: Vec::new(),
+        })
+        .await
     }
 
     async fn send_frame(&mut self, frame: Frame) -> Result<(), End> {
@@ -584,7 +732,10 @@ impl Stream {
     }
 
     fn response(&self, revision: Revision) -> WatchResponse {
-        WatchResponse { header: Some(self.shared.header(revision)), ..Default::default() }
+        WatchResponse {
+            header: Some(self.shared.header(revision)),
+            ..Default::default()
+        }
     }
 }
 
@@ -617,9 +768,9 @@ impl EncodedEvents {
         self.events.push(event);
     }
 
-    /// Whether an event of this revision may be added to the response. An event of the response's last revision always
-    /// may, because a revision is never split. A new revision may begin only while the response is below both
-    /// [`REVISIONS_MAX`] and `bytes_max`.
+    /// Whether an event of this revision may be added to the response. An event of the response's
+    /// last revision always may, because a revision is never split. A new revision may begin only
+    /// while the response is below both [`REVISIONS_MAX`] and `bytes_max`.
     fn takes(&self, revision: Revision, bytes_max: usize) -> bool {
         revision == self.revision
             || self.events.is_empty()
@@ -650,9 +801,22 @@ mod tests {
             lengths.push(written.events.len());
             lengths
         };
-        assert_eq!(lengths([events(2, 600, 9), events(3, 600, 9), events(4, 1, 9)].concat()), [1201]);
-        assert_eq!(lengths([events(2, 8, 100_000), events(3, 3, 100_000)].concat()), [8, 3]);
-        assert_eq!(lengths((2..1500).flat_map(|revision| events(revision, 1, 9)).collect()), [1000, 498]);
+        assert_eq!(
+            lengths([events(2, 600, 9), events(3, 600, 9), events(4, 1, 9)].concat()),
+            [1201]
+        );
+        assert_eq!(
+            lengths([events(2, 8, 100_000), events(3, 3, 100_000)].concat()),
+            [8, 3]
+        );
+        assert_eq!(
+            lengths(
+                (2..1500)
+                    .flat_map(|revision| events(revision, 1, 9))
+                    .collect()
+            ),
+            [1000, 498]
+        );
         for one in [events(2, 5000, 9), events(2, 50, 100_000)] {
             assert_eq!(lengths(one.clone()), [one.len()]);
         }
@@ -662,7 +826,12 @@ mod tests {
     async fn a_client_that_does_not_read_loses_its_stream_under_pressure() {
         let sending = Arc::<Sending>::default();
         let (outbound, mut responses) = Outbound::new(Pool::new(0), sending.clone());
-        let send = || outbound.send(Ok(Frame { events: vec![vec![0; 9].into()], ..Default::default() }));
+        let send = || {
+            outbound.send(Ok(Frame {
+                events: vec![vec![0; 9].into()],
+                ..Default::default()
+            }))
+        };
         let mut stuck = pin!(outbound.stuck());
         // A client that has read every response may stay idle indefinitely.
         assert!(send().await.is_ok() && responses.next().await.is_some());
@@ -683,7 +852,10 @@ mod tests {
         const MIB: usize = 1 << 20;
         let (outbound, mut responses) = Outbound::new(Pool::new(0), Arc::default());
         let sends = |bytes: usize| {
-            let frame = Frame { events: vec![Bytes::from(vec![0; bytes])], ..Default::default() };
+            let frame = Frame {
+                events: vec![Bytes::from(vec![0; bytes])],
+                ..Default::default()
+            };
             outbound.send(Ok(frame)).now_or_never().is_some()
         };
         assert!((0..OUTBOUND_BYTES_MAX / MIB).all(|_| sends(MIB)));

@@ -1,8 +1,9 @@
-//! Encodes the responses of a watch stream, each chunk into a buffer of its own. tonic's encoder would keep the buffer
-//! of the largest response for the life of the stream.
+//! Encodes the responses of a watch stream, each chunk into a buffer of its own. tonic's encoder
+//! would keep the buffer of the largest response for the life of the stream.
 //!
-//! Streams share their events, but encoding makes a copy for each stream. So a large response waits for a reservation
-//! first, and keeps it until it is sent. A stream that keeps it for too long while others wait is ended.
+//! Streams share their events, but encoding makes a copy for each stream. So a large response waits
+//! for a reservation first, and keeps it until it is sent. A stream that keeps it for too long
+//! while others wait is ended.
 
 use std::sync::Arc;
 use std::task::{Poll, Wake, ready};
@@ -23,7 +24,8 @@ use super::unary::write_message;
 
 /// Queued responses are joined into one chunk until it has this many bytes.
 const CHUNK_BYTES: usize = 32 << 10;
-/// A response above this many bytes needs a reservation. Smaller ones count only against the connection's share.
+/// A response above this many bytes needs a reservation. Smaller ones count only against the
+/// connection's share.
 const UNRESERVED_BYTES_MAX: usize = 128 << 10;
 
 /// A response's share of the memory for events, and of its tenant's limit.
@@ -58,7 +60,11 @@ pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -
                     let charge = charges.begin(Arc::new(GiveUp(sending.clone())).into());
                     large = Some(encode_large(frame, counted, charge).boxed());
                 }
-                Some((response, _)) => end = response.and_then(|frame| write_message(&frame, &mut chunk)).err(),
+                Some((response, _)) => {
+                    end = response
+                        .and_then(|frame| write_message(&frame, &mut chunk))
+                        .err()
+                }
                 None => end = Some(Status::ok("")),
             }
         }
@@ -73,12 +79,18 @@ pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -
                 Err(status) => end = Some(status),
             }
         }
-        let Some(status) = &end else { return Poll::Pending };
+        let Some(status) = &end else {
+            return Poll::Pending;
+        };
         if std::mem::replace(&mut has_ended, true) {
             return Poll::Ready(None);
         }
         let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))))
+        Poll::Ready(Some(
+            status
+                .add_header(&mut trailers)
+                .map(|()| http_body::Frame::trailers(trailers)),
+        ))
     });
     Body::new(StreamBody::new(frames))
 }
@@ -106,18 +118,53 @@ mod tests {
         const MIB: usize = 1 << 20;
         let budget = Budget::new(12 * MIB);
         let stream = || {
-            let frame = Frame { events: vec![vec![0; MIB].into()], ..Default::default() };
-            let responses = futures::stream::iter([(Ok(frame), (budget.watches.count(MIB), None))]).boxed();
+            let frame = Frame {
+                events: vec![vec![0; MIB].into()],
+                ..Default::default()
+            };
+            let responses =
+                futures::stream::iter([(Ok(frame), (budget.watches.count(MIB), None))]).boxed();
             let sending = Arc::<Sending>::default();
-            (body(responses, budget.watch_copies.charges(None), sending.clone()), sending)
+            (
+                body(
+                    responses,
+                    budget.watch_copies.charges(None),
+                    sending.clone(),
+                ),
+                sending,
+            )
         };
         let (mut unread, of_unread) = stream();
         let (mut other, of_other) = stream();
         let unsent = unread.frame().await;
-        assert!(timeout(Duration::from_secs(5), other.frame()).await.is_err(), "both copies exist at once");
+        assert!(
+            timeout(Duration::from_secs(5), other.frame())
+                .await
+                .is_err(),
+            "both copies exist at once"
+        );
         assert!(of_unread.is_lost() && !of_other.is_lost());
         drop(unsent);
-        assert!(other.frame().await.unwrap().unwrap().into_data().unwrap().len() > MIB);
-        assert_eq!(other.frame().await.unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "0");
+        assert!(
+            other
+                .frame()
+                .await
+                .unwrap()
+                .unwrap()
+                .into_data()
+                .unwrap()
+                .len()
+                > MIB
+        );
+        assert_eq!(
+            other
+                .frame()
+                .await
+                .unwrap()
+                .unwrap()
+                .into_trailers()
+                .unwrap()["grpc-status"],
+            "0"
+        );
     }
 }

@@ -1,11 +1,12 @@
-//! etcd's protections against web pages: CORS, and the check of the `Host` header. They apply to all HTTP requests
-//! other than gRPC calls.
+//! etcd's protections against web pages: CORS, and the check of the `Host` header. They apply to
+//! all HTTP requests other than gRPC calls.
 //!
-//! Both limit what a web page can do to an adapter that is reachable from the browser's machine. CORS lists the origins
-//! whose pages may read responses. The host check prevents DNS rebinding, in which an attacker points the page's own
-//! host name at the adapter's address, so that the browser mistakes the adapter for the page's server. Such a request
-//! still has the attacker's host name in `Host`. TLS requests skip the host check, because the browser has already
-//! compared the host name with the adapter's certificate.
+//! Both limit what a web page can do to an adapter that is reachable from the browser's machine.
+//! CORS lists the origins whose pages may read responses. The host check prevents DNS rebinding, in
+//! which an attacker points the page's own host name at the adapter's address, so that the browser
+//! mistakes the adapter for the page's server. Such a request still has the attacker's host name in
+//! `Host`. TLS requests skip the host check, because the browser has already compared the host name
+//! with the adapter's certificate.
 
 use etcd_replica::config::Http;
 use http::uri::Authority;
@@ -19,8 +20,8 @@ fn allows(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == name)
 }
 
-/// Answers two kinds of request directly: a request for a forbidden host, and a CORS preflight request. `None` for all
-/// other requests.
+/// Answers two kinds of request directly: a request for a forbidden host, and a CORS preflight
+/// request. `None` for all other requests.
 pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Response<Body>> {
     let host = host(request);
     if !has_tls && !allows(&rules.hosts, &host) {
@@ -37,12 +38,18 @@ pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Re
     })
 }
 
-/// Adds the CORS headers if this origin is allowed. They tell the browser that the origin's pages may read the
-/// response.
+/// Adds the CORS headers if this origin is allowed. They tell the browser that the origin's pages
+/// may read the response.
 pub fn add_cors_headers(rules: &Http, origin: Option<&HeaderValue>, response: &mut Response<Body>) {
     let origin = match origin {
         _ if allows(&rules.origins, "*") => HeaderValue::from_static("*"),
-        Some(origin) if origin.to_str().is_ok_and(|origin| allows(&rules.origins, origin)) => origin.clone(),
+        Some(origin)
+            if origin
+                .to_str()
+                .is_ok_and(|origin| allows(&rules.origins, origin)) =>
+        {
+            origin.clone()
+        }
         _ => return,
     };
     let headers = response.headers_mut();
@@ -55,8 +62,13 @@ pub fn add_cors_headers(rules: &Http, origin: Option<&HeaderValue>, response: &m
 
 /// The host name in the request, without the port.
 fn host<B>(request: &Request<B>) -> String {
-    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let authority = header.and_then(|host| host.parse().ok()).or_else(|| request.uri().authority().cloned());
+    let header = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    let authority = header
+        .and_then(|host| host.parse().ok())
+        .or_else(|| request.uri().authority().cloned());
     let host = authority.as_ref().map_or("", Authority::host);
     host.trim_matches(['[', ']']).to_owned()
 }

@@ -1,4 +1,5 @@
-//! What the cluster uses of its tier and of each partition: the page `/adapter/capacity`, and the warning at 70 %.
+//! What the cluster uses of its tier and of each partition: the page `/adapter/capacity`, and the
+//! warning at 70 %.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::Shared;
 
-/// From this part of any dimension of its tier on, an adapter warns. The alert in `deploy/alerts.yaml` follows it.
+/// From this part of any dimension of its tier on, an adapter warns. The alert in
+/// `deploy/alerts.yaml` follows it.
 const WARN_FROM: f64 = 0.7;
 
 /// Number of tenants whose leases the page lists.
@@ -56,7 +58,9 @@ impl Capacity {
             None => "There are no partitions: one quota limits the whole store, as in etcd.".into(),
             Some(Origin::BuiltIn) => "The built-in table is in force.".into(),
             Some(Origin::Key(revision)) => format!("The table of revision {revision} is in force."),
-            Some(Origin::Invalid(why)) => format!("The built-in table is in force, because of an {why}"),
+            Some(Origin::Invalid(why)) => {
+                format!("The built-in table is in force, because of an {why}")
+            }
         };
         let partition = |partition: &Partition| PartitionUsage {
             name: partition.name.to_string(),
@@ -72,8 +76,12 @@ impl Capacity {
             Source::Ephemeral => None,
             Source::Cluster(_) => Some((shared.config.space)(&shared.config.data_dir)?.total),
         };
-        let mut leases =
-            Vec::from_iter(shared.replica.view.with_state(|state| state.tenant_leases().by_user().clone()));
+        let mut leases = Vec::from_iter(
+            shared
+                .replica
+                .view
+                .with_state(|state| state.tenant_leases().by_user().clone()),
+        );
         leases.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         Ok(Capacity {
             cluster: shared.replica.cluster_id,
@@ -84,8 +92,16 @@ impl Capacity {
             memory_bytes: config::machine_memory().map(|bytes| bytes as u64),
             store_bytes,
             origin,
-            partitions: in_force.iter().flat_map(|in_force| in_force.all()).map(partition).collect(),
-            leases: leases.iter().take(TENANTS_MAX).map(|(user, count)| (user.to_string(), *count)).collect(),
+            partitions: in_force
+                .iter()
+                .flat_map(|in_force| in_force.all())
+                .map(partition)
+                .collect(),
+            leases: leases
+                .iter()
+                .take(TENANTS_MAX)
+                .map(|(user, count)| (user.to_string(), *count))
+                .collect(),
         })
     }
 }
@@ -95,36 +111,64 @@ fn tier(shared: &Shared) -> Option<&'static Tier> {
 }
 
 fn sample(shared: &Shared) -> Sample {
-    Sample { at: Instant::now(), changes: shared.metrics.events.get(), applying: shared.metrics.apply.sum() }
+    Sample {
+        at: Instant::now(),
+        changes: shared.metrics.events.get(),
+        applying: shared.metrics.apply.sum(),
+    }
 }
 
 fn usage(shared: &Shared) -> Usage {
-    let (bytes, objects) = shared.replica.view.with_state(|state| (state.logical_bytes(), state.index().live()));
+    let (bytes, objects) = shared
+        .replica
+        .view
+        .with_state(|state| (state.logical_bytes(), state.index().live()));
     let (writes_per_second, apply_busy) = shared.metrics.recent.rates(sample(shared));
-    Usage { bytes, objects, writes_per_second, watchers: shared.replica.hub.counts().0 as u64, apply_busy }
+    Usage {
+        bytes,
+        objects,
+        writes_per_second,
+        watchers: shared.replica.hub.counts().0 as u64,
+        apply_busy,
+    }
 }
 
-/// The used part of each dimension, with the names of the tier and the dimension. Empty if no tier is set.
+/// The used part of each dimension, with the names of the tier and the dimension. Empty if no tier
+/// is set.
 pub(super) fn ratios(shared: &Shared) -> Vec<([&'static str; 2], f64)> {
-    let Some(tier) = tier(shared) else { return Vec::new() };
+    let Some(tier) = tier(shared) else {
+        return Vec::new();
+    };
     let usage = usage(shared);
-    let ratios = tier.ratios(&usage).into_iter().chain([("apply", usage.apply_busy)]);
-    ratios.map(|(dimension, ratio)| ([tier.name, dimension], ratio)).collect()
+    let ratios = tier
+        .ratios(&usage)
+        .into_iter()
+        .chain([("apply", usage.apply_busy)]);
+    ratios
+        .map(|(dimension, ratio)| ([tier.name, dimension], ratio))
+        .collect()
 }
 
 /// The dimensions that are used enough for a warning.
 pub(super) fn nearly_used(shared: &Shared) -> Vec<&'static str> {
-    ratios(shared).into_iter().filter(|(_, ratio)| *ratio >= WARN_FROM).map(|([_, dimension], _)| dimension).collect()
+    ratios(shared)
+        .into_iter()
+        .filter(|(_, ratio)| *ratio >= WARN_FROM)
+        .map(|([_, dimension], _)| dimension)
+        .collect()
 }
 
-/// Samples the rates, and logs each dimension that reaches the warning. Start it after the replay, whose rates say
-/// nothing about the clients.
+/// Samples the rates, and logs each dimension that reaches the warning. Start it after the replay,
+/// whose rates say nothing about the clients.
 pub(crate) async fn watch(shared: Arc<Shared>) {
     let mut warned = Vec::new();
     loop {
         shared.metrics.recent.record(sample(&shared));
         let dimensions = nearly_used(&shared);
-        for &dimension in dimensions.iter().filter(|dimension| !warned.contains(*dimension)) {
+        for &dimension in dimensions
+            .iter()
+            .filter(|dimension| !warned.contains(*dimension))
+        {
             tracing::warn!(trouble = %Trouble::TIER_USAGE, dimension, "70 % of a dimension of the tier is used");
         }
         warned = dimensions;

@@ -1,6 +1,7 @@
-//! One client connection, from accept to close: TLS if the listener requires it, protocol detection (HTTP/1.1 or
-//! HTTP/2), and routing. gRPC calls go to the services, and all other requests go to the JSON gateway or the health and
-//! metrics pages. Each gRPC call carries the [`Credentials`] of its connection.
+//! One client connection, from accept to close: TLS if the listener requires it, protocol detection
+//! (HTTP/1.1 or HTTP/2), and routing. gRPC calls go to the services, and all other requests go to
+//! the JSON gateway or the health and metrics pages. Each gRPC call carries the [`Credentials`] of
+//! its connection.
 
 use std::future::ready;
 use std::io;
@@ -35,22 +36,29 @@ use super::{access, http1};
 use crate::api::{Services, Unary, is_of_service};
 use crate::gateway;
 
-/// Time for the TLS handshake. Limits how long a client may hold a connection without completing it.
+/// Time for the TLS handshake. Limits how long a client may hold a connection without completing
+/// it.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Timeout for receiving a client's first bytes.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
-/// Once the drain has begun, a client that has sent nothing yet gets only this long to send its first bytes.
+/// Once the drain has begun, a client that has sent nothing yet gets only this long to send its
+/// first bytes.
 const PREFACE_MAX: Duration = Duration::from_secs(1);
-/// Calls that are still running this long after the drain began are cut off. The drain itself ends long-lived streams
-/// over the period [`SPREAD`]. This limit is longer than that period, so that the last stream can end normally.
+/// Calls that are still running this long after the drain began are cut off. The drain itself ends
+/// long-lived streams over the period [`SPREAD`]. This limit is longer than that period, so that
+/// the last stream can end normally.
 const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 
-/// The TLS handshakes under way in this process. They may use half of the connections, so that sockets without a
-/// certificate never reach the connection limit, at which all further clients would wait.
-static HANDSHAKES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 2));
-/// The connections of the metrics listeners. The connection limit does not apply to them, so they have their own: a
-/// sixteenth of the file descriptors. They are evicted like handshakes, so that idle sockets keep no health check out.
-static PROBES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 12));
+/// The TLS handshakes under way in this process. They may use half of the connections, so that
+/// sockets without a certificate never reach the connection limit, at which all further clients
+/// would wait.
+static HANDSHAKES: LazyLock<Handshakes> =
+    LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 2));
+/// The connections of the metrics listeners. The connection limit does not apply to them, so they
+/// have their own: a sixteenth of the file descriptors. They are evicted like handshakes, so that
+/// idle sockets keep no health check out.
+static PROBES: LazyLock<Handshakes> =
+    LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 12));
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 pub const TLS_FIRST_BYTE: u8 = 22;
 
@@ -75,7 +83,9 @@ pub type Certificates = Reloading<rustls::ServerConfig, FrontTls>;
 /// Loads the certificates for the listeners that require TLS.
 pub fn certificates(tls: Option<&FrontTls>) -> Result<Option<Arc<Certificates>>, TlsError> {
     let Some(tls) = tls else { return Ok(None) };
-    let certificates = Reloading::new(tls.clone(), |tls| tls.server_config(&[b"h2", b"http/1.1", &tunnel::GREETING]))?;
+    let certificates = Reloading::new(tls.clone(), |tls| {
+        tls.server_config(&[b"h2", b"http/1.1", &tunnel::GREETING])
+    })?;
     Ok(Some(Arc::new(certificates)))
 }
 
@@ -87,13 +97,14 @@ pub struct Front {
     pub pages: Pages,
     pub metrics: Arc<Metrics>,
     pub tls: Option<Arc<Certificates>>,
-    /// A listener with `tls` serves clients without TLS, too, because its address was configured both ways.
+    /// A listener with `tls` serves clients without TLS, too, because its address was configured
+    /// both ways.
     pub also_plain: bool,
     pub transport: Transport,
     pub http: Arc<Http>,
     pub memory: Budget,
-    /// Set only for the peer listener, to which the supervisors of other machines connect. Each connection there is a
-    /// tunnel that carries one forwarded client.
+    /// Set only for the peer listener, to which the supervisors of other machines connect. Each
+    /// connection there is a tunnel that carries one forwarded client.
     pub standby_service: Option<StandbyService>,
 }
 
@@ -108,7 +119,8 @@ struct ConnectionHandler {
 }
 
 impl Front {
-    /// Serves a connection until the client closes it. Once the drain begins, closes the connection gracefully.
+    /// Serves a connection until the client closes it. Once the drain begins, closes the connection
+    /// gracefully.
     pub async fn serve(self, stream: Stream, drain: Drain) {
         let is_probe = self.services.is_none();
         let address = stream.address();
@@ -116,16 +128,22 @@ impl Front {
         if !is_probe {
             served.await;
         } else if PROBES.run(address, served).await.is_err() {
-            tracing::debug!("a connection to the metrics listener was closed, because there are too many");
+            tracing::debug!(
+                "a connection to the metrics listener was closed, because there are too many"
+            );
         }
     }
 
     async fn serve_socket(self, stream: Stream, drain: Drain) {
         let address = stream.address().map(|address| address.to_string().into());
-        let client = Credentials { address, ..Credentials::default() };
+        let client = Credentials {
+            address,
+            ..Credentials::default()
+        };
         match stream {
             Stream::Tcp(stream) if self.tls.is_none() => {
-                self.serve_stream(stream, client, Security::default(), drain).await
+                self.serve_stream(stream, client, Security::default(), drain)
+                    .await
             }
             stream => match admitted(stream, self.tls.clone(), self.also_plain).await {
                 Ok((io, security)) => self.serve_stream(io, client, security, drain).await,
@@ -141,22 +159,34 @@ impl Front {
         security: Security,
         drain: Drain,
     ) {
-        let Security { has_tls, certificate } = security;
+        let Security {
+            has_tls,
+            certificate,
+        } = security;
         let Some(standby_service) = &self.standby_service else {
-            let client = Credentials { common_name: CommonName::of(certificate.as_ref()), ..client };
+            let client = Credentials {
+                common_name: CommonName::of(certificate.as_ref()),
+                ..client
+            };
             return self.serve_http(io, client, has_tls, drain).await;
         };
         let drain = standby_service.drain();
         let is_proven = certificate.is_some();
         match tunnel::receive(io, standby_service.for_peer(certificate), drain.clone()).await {
             Ok(io) => {
-                // `io.name` and `io.has_tls` describe the forwarded client, as claimed by the other end of the tunnel.
-                // Trust them only if that end has presented a certificate, because otherwise any program could connect
-                // to the peer listener and claim any name.
+                // `io.name` and `io.has_tls` describe the forwarded client, as claimed by the other
+                // end of the tunnel. Trust them only if that end has presented a certificate,
+                // because otherwise any program could connect to the peer listener and claim any
+                // name.
                 let common_name = CommonName(io.name.clone().filter(|_| is_proven));
-                let client = Credentials { common_name, forwarded: Some(io.seen.clone()), ..client };
+                let client = Credentials {
+                    common_name,
+                    forwarded: Some(io.seen.clone()),
+                    ..client
+                };
                 let has_tls = io.has_tls && is_proven;
-                self.serve_http(Box::new(io) as Box<dyn Io>, client, has_tls, drain).await;
+                self.serve_http(Box::new(io) as Box<dyn Io>, client, has_tls, drain)
+                    .await;
             }
             Err(error) => tracing::debug!("a tunnel closed before a client was forwarded: {error}"),
         }
@@ -168,7 +198,10 @@ impl Front {
     {
         let transport = self.transport;
         let memory = self.memory.account(client.address.clone());
-        let client = Credentials { charges: Some(memory.charges.clone()), ..client };
+        let client = Credentials {
+            charges: Some(memory.charges.clone()),
+            ..client
+        };
         let leaving = drain.leaving().clone();
         let drain_timeout = async {
             leaving.cancelled().await;
@@ -180,24 +213,41 @@ impl Front {
                 biased;
                 begun = read_preface(&mut io) => begun?,
                 () = tokio::time::sleep(BEGIN_MAX) => return Err(io::ErrorKind::TimedOut.into()),
-                // When a drain begins, do not close at once, but give the client's first bytes a moment to arrive, so
-                // that the server can answer and close gracefully. If the server closed without sending a byte, the
-                // client would treat the connection as failed, and back off before it reconnects.
+                // When a drain begins, do not close at once, but give the client's first bytes a
+                // moment to arrive, so that the server can answer and close gracefully. If the
+                // server closed without sending a byte, the client would treat the connection as
+                // failed, and back off before it reconnects.
                 () = drain.left_for(PREFACE_MAX) => return Ok(()),
             };
             let leaving = drain.leaving().clone();
-            let handler = Arc::new(ConnectionHandler { front: self, client, has_tls, drain });
+            let handler = Arc::new(ConnectionHandler {
+                front: self,
+                client,
+                has_tls,
+                drain,
+            });
             match begun {
                 None => {
-                    let connection =
-                        etcd_http2::connection::Connection::new(io, Http2Handler(handler), transport, memory, leaving);
-                    // tokio normally forces a busy task to yield. Turn that off, because the connection limits its own
-                    // work per poll.
+                    let connection = etcd_http2::connection::Connection::new(
+                        io,
+                        Http2Handler(handler),
+                        transport,
+                        memory,
+                        leaving,
+                    );
+                    // tokio normally forces a busy task to yield. Turn that off, because the
+                    // connection limits its own work per poll.
                     tokio::task::unconstrained(connection).await
                 }
                 Some(begun) => {
                     let respond = |request| handler.respond(request);
-                    http1::serve(Replaying::new(begun, io), &leaving, &memory.charges, respond).await
+                    http1::serve(
+                        Replaying::new(begun, io),
+                        &leaving,
+                        &memory.charges,
+                        respond,
+                    )
+                    .await
                 }
             }
         };
@@ -216,7 +266,10 @@ impl Stream {
     /// The IP address of the other end.
     pub fn address(&self) -> Option<IpAddr> {
         match self {
-            Stream::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip().to_canonical()),
+            Stream::Tcp(stream) => stream
+                .peer_addr()
+                .ok()
+                .map(|address| address.ip().to_canonical()),
             Stream::Unix(_) | Stream::Given(_) => None,
         }
     }
@@ -230,8 +283,9 @@ impl Stream {
     }
 }
 
-/// Prepares an accepted connection. If the listener has `tls`, completes the handshake within `HANDSHAKE_MAX`, or
-/// logs why it failed. With `also_plain`, the client's first byte decides whether there is a handshake.
+/// Prepares an accepted connection. If the listener has `tls`, completes the handshake within
+/// `HANDSHAKE_MAX`, or logs why it failed. With `also_plain`, the client's first byte decides
+/// whether there is a handshake.
 pub async fn admitted(
     stream: Stream,
     tls: Option<Arc<Certificates>>,
@@ -239,10 +293,13 @@ pub async fn admitted(
 ) -> io::Result<(Box<dyn Io>, Security)> {
     let address = stream.address();
     let mut stream = stream.bare();
-    let Some(tls) = tls else { return Ok((stream, Security::default())) };
+    let Some(tls) = tls else {
+        return Ok((stream, Security::default()));
+    };
     if also_plain {
         // A silent socket may be a handshake, so it counts as one.
-        let first = tokio::time::timeout(BEGIN_MAX, HANDSHAKES.run(address, stream.read_u8())).await;
+        let first =
+            tokio::time::timeout(BEGIN_MAX, HANDSHAKES.run(address, stream.read_u8())).await;
         let first = first.map_err(|_| io::ErrorKind::TimedOut)???;
         stream = Box::new(Replaying::new(vec![first], stream));
         if first != TLS_FIRST_BYTE {
@@ -250,14 +307,29 @@ pub async fn admitted(
         }
     }
     let secured = async {
-        let config = tokio::task::spawn_blocking(move || tls.current()).await.map_err(io::Error::other)?;
+        let config = tokio::task::spawn_blocking(move || tls.current())
+            .await
+            .map_err(io::Error::other)?;
         tokio_rustls::TlsAcceptor::from(config).accept(stream).await
     };
     let secured = tokio::time::timeout(HANDSHAKE_MAX, HANDSHAKES.run(address, secured)).await;
-    let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|secured| secured);
+    let secured = secured
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        .and_then(|secured| secured);
     let stream = secured.inspect_err(|error| log_refused(address, error))?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
-    Ok((Box::new(stream), Security { has_tls: true, certificate }))
+    let certificate = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(|chain| chain.first())
+        .cloned();
+    Ok((
+        Box::new(stream),
+        Security {
+            has_tls: true,
+            certificate,
+        },
+    ))
 }
 
 impl ConnectionHandler {
@@ -266,8 +338,15 @@ impl ConnectionHandler {
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let Front { services, pages, http, .. } = &self.front;
-        let Some(services) = services else { return pages.answer(&request).await };
+        let Front {
+            services,
+            pages,
+            http,
+            ..
+        } = &self.front;
+        let Some(services) = services else {
+            return pages.answer(&request).await;
+        };
         request.extensions_mut().insert(self.drain.clone());
         request.extensions_mut().insert(self.client.clone());
         if is_grpc(&request) {
@@ -294,32 +373,50 @@ impl etcd_http2::Handler for Http2Handler {
     type Call = Unary;
 
     fn unary(&self, request: &Request<()>) -> Option<Unary> {
-        self.0.front.services.as_ref().and_then(|services| services.unary(request))
+        self.0
+            .front
+            .services
+            .as_ref()
+            .and_then(|services| services.unary(request))
     }
 
     fn message_bytes_max(&self) -> usize {
-        self.0.front.services.as_ref().map_or(0, Services::message_bytes_max)
+        self.0
+            .front
+            .services
+            .as_ref()
+            .map_or(0, Services::message_bytes_max)
     }
 
     fn decoded_bytes(&self, call: &Unary, message: &[u8]) -> usize {
         call.decoded_bytes(message)
     }
 
-    fn answer(&self, call: Unary, message: Bytes) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>> {
+    fn answer(
+        &self,
+        call: Unary,
+        message: Bytes,
+    ) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>> {
         match &self.0.front.services {
             Some(services) => services.answer(call, self.0.client.clone(), message),
-            None => Box::pin(ready(Err(Status::unimplemented("there are no services here")))),
+            None => Box::pin(ready(Err(Status::unimplemented(
+                "there are no services here",
+            )))),
         }
     }
 
-    fn serve(&self, request: Request<etcd_http2::RequestBody>) -> BoxFuture<'static, Response<Body>> {
+    fn serve(
+        &self,
+        request: Request<etcd_http2::RequestBody>,
+    ) -> BoxFuture<'static, Response<Body>> {
         let handler = self.0.clone();
         Box::pin(async move { handler.respond(request).await })
     }
 }
 
-/// Reads the HTTP/2 preface, the fixed bytes with which an HTTP/2 client begins, and returns `None`. If the connection
-/// begins with something else, returns the bytes that were read, for the HTTP/1.1 server.
+/// Reads the HTTP/2 preface, the fixed bytes with which an HTTP/2 client begins, and returns
+/// `None`. If the connection begins with something else, returns the bytes that were read, for the
+/// HTTP/1.1 server.
 async fn read_preface(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
     let mut begun = Vec::with_capacity(PREFACE.len());
     while begun.len() < PREFACE.len() {
@@ -335,8 +432,9 @@ async fn read_preface(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Ve
     Ok(None)
 }
 
-/// Whether the request goes to the gRPC services: it must use HTTP/2 and gRPC's content type. An HTTP/2 request with
-/// another content type also goes there if its path names a service, so that the request is refused with a gRPC error.
+/// Whether the request goes to the gRPC services: it must use HTTP/2 and gRPC's content type. An
+/// HTTP/2 request with another content type also goes there if its path names a service, so that
+/// the request is refused with a gRPC error.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     request.version() == http::Version::HTTP_2

@@ -55,7 +55,10 @@ pub struct Health {
 impl Health {
     /// The store that this adapter serves, or hands out without a journal.
     pub(super) fn store(&self) -> Option<Arc<Shared>> {
-        self.shared.get().cloned().or_else(|| self.offline.lock().upgrade())
+        self.shared
+            .get()
+            .cloned()
+            .or_else(|| self.offline.lock().upgrade())
     }
 
     /// Why a running adapter that has lost its journal cannot continue its cluster.
@@ -66,57 +69,107 @@ impl Health {
         }
     }
 
-    /// The current troubles (conditions that need an operator), as far as this adapter knows them without asking the
-    /// journal.
+    /// The current troubles (conditions that need an operator), as far as this adapter knows them
+    /// without asking the journal.
     pub fn troubles(&self) -> BTreeSet<Trouble> {
         let stats = supervisor_stats::stats();
         let certificates = self.metrics.certificates.all();
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let soon = (now + CERTIFICATE_WARNING).as_secs() as i64;
         let mut all = vec![
-            (Trouble::CERTIFICATE_EXPIRES, certificates.iter().any(|(_, certificate)| certificate.ends < soon)),
-            (Trouble::RELOAD_FAILED, certificates.iter().any(|(_, certificate)| certificate.reload_failed)),
-            (Trouble::ENDS_AT_ONE_POSITION, stats.is_some_and(|stats| stats.at_one_place > 1)),
+            (
+                Trouble::CERTIFICATE_EXPIRES,
+                certificates
+                    .iter()
+                    .any(|(_, certificate)| certificate.ends < soon),
+            ),
+            (
+                Trouble::RELOAD_FAILED,
+                certificates
+                    .iter()
+                    .any(|(_, certificate)| certificate.reload_failed),
+            ),
+            (
+                Trouble::ENDS_AT_ONE_POSITION,
+                stats.is_some_and(|stats| stats.at_one_place > 1),
+            ),
             (Trouble::SUPERVISOR_HANGS, supervisor_stats::is_silent()),
         ];
         match self.shared.get() {
             None => all.push((self.progress.step().trouble(), true)),
             Some(shared) => {
-                let ApplyStatus { disagrees, stopped_by_level, .. } = *shared.replica.apply_status.lock();
+                let ApplyStatus {
+                    disagrees,
+                    stopped_by_level,
+                    ..
+                } = *shared.replica.apply_status.lock();
                 let has_alarm = |kind| shared.replica.view.has_alarm(kind);
                 let is_full = has_alarm(AlarmKind::NoSpace)
                     || shared.replica.journal_alarm().is_some()
                     || shared.replica.is_below_reserve();
                 let in_force = shared.replica.partitions.in_force();
                 let partitions = in_force.as_deref().map_or(&[][..], InForce::all);
-                let is_near = |bytes: u64, quota: Option<u64>| quota.is_some_and(|quota| bytes > quota / 10 * 8);
-                let is_near_quota = if in_force.is_some() {
-                    partitions.iter().any(|partition| is_near(partition.size().bytes, partition.quota))
-                } else {
-                    is_near(shared.replica.view.logical_bytes(), shared.config.limits.quota_bytes)
+                let is_near = |bytes: u64, quota: Option<u64>| {
+                    quota.is_some_and(|quota| bytes > quota / 10 * 8)
                 };
-                let is_invalid = in_force.as_ref().is_some_and(|it| matches!(it.origin, Origin::Invalid(_)));
-                // `NO_STANDBY` is reported only while the journal answers. Without the journal no standby adapter can
-                // be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
+                let is_near_quota = if in_force.is_some() {
+                    partitions
+                        .iter()
+                        .any(|partition| is_near(partition.size().bytes, partition.quota))
+                } else {
+                    is_near(
+                        shared.replica.view.logical_bytes(),
+                        shared.config.limits.quota_bytes,
+                    )
+                };
+                let is_invalid = in_force
+                    .as_ref()
+                    .is_some_and(|it| matches!(it.origin, Origin::Invalid(_)));
+                // `NO_STANDBY` is reported only while the journal answers. Without the journal no
+                // standby adapter can be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
                     (Trouble::CANNOT_CONTINUE, self.refusal(shared).is_some()),
                     (Trouble::STALE, shared.replica.is_behind()),
                     (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
-                    (Trouble::DISAGREES, disagrees.is_some() || has_alarm(AlarmKind::Corrupt)),
+                    (
+                        Trouble::DISAGREES,
+                        disagrees.is_some() || has_alarm(AlarmKind::Corrupt),
+                    ),
                     (Trouble::NO_SPACE, is_full),
                     (Trouble::QUOTA, is_near_quota),
-                    (Trouble::PARTITION_FULL, partitions.iter().any(Partition::is_full)),
+                    (
+                        Trouble::PARTITION_FULL,
+                        partitions.iter().any(Partition::is_full),
+                    ),
                     (Trouble::PARTITION_TABLE, is_invalid),
-                    (Trouble::FAILED_OVER, shared.replica.proposer.is_failed_over()),
-                    (Trouble::TIER_USAGE, !capacity::nearly_used(shared).is_empty()),
-                    (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
+                    (
+                        Trouble::FAILED_OVER,
+                        shared.replica.proposer.is_failed_over(),
+                    ),
+                    (
+                        Trouble::TIER_USAGE,
+                        !capacity::nearly_used(shared).is_empty(),
+                    ),
+                    (
+                        Trouble::NO_STANDBY,
+                        has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0),
+                    ),
                 ]);
-                all.extend(shared.replica.missing_vote().map(|missing| (missing.trouble, true)));
+                all.extend(
+                    shared
+                        .replica
+                        .missing_vote()
+                        .map(|missing| (missing.trouble, true)),
+                );
             }
         }
-        all.into_iter().filter_map(|(trouble, is_there)| is_there.then_some(trouble)).collect()
+        all.into_iter()
+            .filter_map(|(trouble, is_there)| is_there.then_some(trouble))
+            .collect()
     }
 }
 
@@ -126,7 +179,9 @@ impl HealthSource for Health {
         let Some(shared) = self.shared.get() else {
             // While the adapter is starting, the checks listed below pass, and all others fail.
             return match check {
-                Check::Applying | Check::NoSpaceAlarm | Check::CorruptAlarm | Check::NonLearner => Ok(()),
+                Check::Applying | Check::NoSpaceAlarm | Check::CorruptAlarm | Check::NonLearner => {
+                    Ok(())
+                }
                 Check::SerializableRead | Check::Level => Ok(()),
                 Check::Vote if !self.has_node => Ok(()),
                 _ => {
@@ -138,17 +193,22 @@ impl HealthSource for Health {
         let apply_status = *shared.replica.apply_status.lock();
         match check {
             Check::Applying => match shared.replica.stuck_for() {
-                Some(stuck_for) => {
-                    Err(format!("{}: nothing was applied for {} s", Trouble::STALE, stuck_for.as_secs()))
-                }
+                Some(stuck_for) => Err(format!(
+                    "{}: nothing was applied for {} s",
+                    Trouble::STALE,
+                    stuck_for.as_secs()
+                )),
                 None => Ok(()),
             },
-            // A differing state hash fails this check only if this adapter is `doubtful`, which means that no majority
-            // of the adapters shares its hash. Otherwise one corrupt adapter would make all adapters fail the check.
-            Check::DataCorruption => match apply_status.disagrees.filter(|_| apply_status.doubtful) {
-                Some(position) => {
-                    Err(format!("{}: another adapter has another state at {position}", Trouble::DISAGREES))
-                }
+            // A differing state hash fails this check only if this adapter is `doubtful`, which
+            // means that no majority of the adapters shares its hash. Otherwise one corrupt adapter
+            // would make all adapters fail the check.
+            Check::DataCorruption => match apply_status.disagrees.filter(|_| apply_status.doubtful)
+            {
+                Some(position) => Err(format!(
+                    "{}: another adapter has another state at {position}",
+                    Trouble::DISAGREES
+                )),
                 None => {
                     if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
                         Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES))
@@ -158,11 +218,17 @@ impl HealthSource for Health {
                 }
             },
             Check::SerializableRead => match shared.replica.view.broken() {
-                Some(why) => Err(format!("{}: the store cannot be read: {why}", Trouble::RESTARTS)),
+                Some(why) => Err(format!(
+                    "{}: the store cannot be read: {why}",
+                    Trouble::RESTARTS
+                )),
                 None => Ok(()),
             },
             Check::Level => match apply_status.stopped_by_level {
-                Some(level) => Err(format!("{}: an entry needs level {level}", Trouble::UPGRADE_NEEDED)),
+                Some(level) => Err(format!(
+                    "{}: an entry needs level {level}",
+                    Trouble::UPGRADE_NEEDED
+                )),
                 None => Ok(()),
             },
             Check::LinearizableRead => {
@@ -171,25 +237,49 @@ impl HealthSource for Health {
                 }
                 // The next machine must not be restarted before this one has been.
                 if supervisor_stats::stats().is_some_and(|stats| stats.is_stopping) {
-                    return Err(format!("{}: this adapter is about to stop or to be restarted", Trouble::STOPPING));
+                    return Err(format!(
+                        "{}: this adapter is about to stop or to be restarted",
+                        Trouble::STOPPING
+                    ));
                 }
                 let began = Instant::now();
-                let (trouble, why) = match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
-                    Ok(Ok(())) if supervisor_stats::stats().is_some_and(|stats| stats.is_forwarding) => {
-                        (Trouble::STARTING, "this adapter does not accept its clients yet")
-                    }
-                    Ok(Ok(())) => return Ok(()),
-                    Ok(Err(Unconfirmed::FailedOver)) => (Trouble::FAILED_OVER, "another adapter serves the clients"),
-                    Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter is stopping"),
-                    Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for the journal"),
-                    Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
-                        if shared.replica.reads.last_answer().is_some_and(|answer| answer.at > began) {
-                            (Trouble::STALE, "entries that the journal has are not applied yet")
-                        } else {
-                            (Trouble::NO_JOURNAL, "the journal does not answer")
+                let (trouble, why) =
+                    match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
+                        Ok(Ok(()))
+                            if supervisor_stats::stats()
+                                .is_some_and(|stats| stats.is_forwarding) =>
+                        {
+                            (
+                                Trouble::STARTING,
+                                "this adapter does not accept its clients yet",
+                            )
                         }
-                    }
-                };
+                        Ok(Ok(())) => return Ok(()),
+                        Ok(Err(Unconfirmed::FailedOver)) => {
+                            (Trouble::FAILED_OVER, "another adapter serves the clients")
+                        }
+                        Ok(Err(Unconfirmed::Stopped)) => {
+                            (Trouble::STOPPING, "this adapter is stopping")
+                        }
+                        Ok(Err(Unconfirmed::TooMany)) => {
+                            (Trouble::NO_JOURNAL, "too many reads wait for the journal")
+                        }
+                        Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
+                            if shared
+                                .replica
+                                .reads
+                                .last_answer()
+                                .is_some_and(|answer| answer.at > began)
+                            {
+                                (
+                                    Trouble::STALE,
+                                    "entries that the journal has are not applied yet",
+                                )
+                            } else {
+                                (Trouble::NO_JOURNAL, "the journal does not answer")
+                            }
+                        }
+                    };
                 Err(format!("{trouble}: {why}"))
             }
             // etcd's message, word for word.
@@ -200,7 +290,10 @@ impl HealthSource for Health {
                     Ok(())
                 }
             }
-            Check::Vote => shared.replica.missing_vote().map_or(Ok(()), |missing| Err(missing.to_string())),
+            Check::Vote => shared
+                .replica
+                .missing_vote()
+                .map_or(Ok(()), |missing| Err(missing.to_string())),
             Check::Leader => {
                 if shared.replica.has_leader() {
                     Ok(())
@@ -209,7 +302,9 @@ impl HealthSource for Health {
                 }
             }
             Check::NoSpaceAlarm => {
-                if shared.replica.view.has_alarm(AlarmKind::NoSpace) || shared.replica.journal_alarm().is_some() {
+                if shared.replica.view.has_alarm(AlarmKind::NoSpace)
+                    || shared.replica.journal_alarm().is_some()
+                {
                     Err("NOSPACE".into())
                 } else {
                     Ok(())
@@ -227,8 +322,17 @@ impl HealthSource for Health {
 
     async fn hash(&self, client: &Credentials) -> Result<String, String> {
         let shared = self.store().ok_or("this adapter does not serve yet")?;
-        shared.check_root_locally(client).await.map_err(needs_root)?;
-        let ApplyStatus { applied, hash, flushed, disagrees, .. } = *shared.replica.apply_status.lock();
+        shared
+            .check_root_locally(client)
+            .await
+            .map_err(needs_root)?;
+        let ApplyStatus {
+            applied,
+            hash,
+            flushed,
+            disagrees,
+            ..
+        } = *shared.replica.apply_status.lock();
         let page = serde_json::json!({
             "name": shared.config.name,
             "member": format!("{:x}", shared.replica.member_id.get().copied().unwrap_or_default()),
@@ -241,12 +345,18 @@ impl HealthSource for Health {
         Ok(page.to_string())
     }
 
-    async fn usage(&self, client: &Credentials, prefix: &str, with_rates: bool) -> Result<String, String> {
+    async fn usage(
+        &self,
+        client: &Credentials,
+        prefix: &str,
+        with_rates: bool,
+    ) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         check_root(shared, client).await?;
         let page = Usage::of(shared, &self.usage_turn, prefix, with_rates).await?;
-        // Check again, because the page may name keys that were written after the client lost its permission, or after
-        // authentication was enabled. The check must wait until all that the walk has seen is published.
+        // Check again, because the page may name keys that were written after the client lost its
+        // permission, or after authentication was enabled. The check must wait until all that the
+        // walk has seen is published.
         shared.replica.view.published(|_| ()).await;
         check_root(shared, client).await?;
         serde_json::to_string(&page).map_err(|error| error.to_string())
@@ -256,30 +366,49 @@ impl HealthSource for Health {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         // The page names all tenants, and shows what each of them does.
         check_root(shared, client).await?;
-        let page = Capacity::of(shared).map_err(|error| format!("cannot measure the store's file system: {error}"))?;
+        let page = Capacity::of(shared)
+            .map_err(|error| format!("cannot measure the store's file system: {error}"))?;
         serde_json::to_string(&page).map_err(|error| error.to_string())
     }
 
     async fn report(&self, client: &Credentials) -> Result<String, String> {
         let shared = self.store().ok_or("this adapter does not serve yet")?;
         // The page names the partitions of all tenants.
-        shared.check_root_locally(client).await.map_err(needs_root)?;
+        shared
+            .check_root_locally(client)
+            .await
+            .map_err(needs_root)?;
         serde_json::to_string(&Report::of(self)).map_err(|error| error.to_string())
     }
 
     async fn system(&self) -> Result<String, String> {
-        let nodes = self.nodes.get().ok_or("this adapter has no journal nodes")?.answers().await;
-        page_data(nodes, |nodes| System::of(&self.journal, nodes, &[Report::of(self)], &BTreeMap::new()))
+        let nodes = self
+            .nodes
+            .get()
+            .ok_or("this adapter has no journal nodes")?
+            .answers()
+            .await;
+        page_data(nodes, |nodes| {
+            System::of(&self.journal, nodes, &[Report::of(self)], &BTreeMap::new())
+        })
     }
 
     async fn raise_level(&self, client: &Credentials, level: u32) -> Result<u32, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         check_root(shared, client).await?;
         // Apply decides, so the level cannot pass a member that has just stopped or gone back.
-        let reply = shared.propose_as(client, Command::RaiseLevel { level }).await;
-        let reply = reply.map_err(|status| format!("the rise is not confirmed: {}", status.message()))?;
-        reply.result.map_err(|refusal| format!("the rise is refused: {refusal:?}"))?;
-        shared.replica.view.with_state(|state| level_reached(state, level))
+        let reply = shared
+            .propose_as(client, Command::RaiseLevel { level })
+            .await;
+        let reply =
+            reply.map_err(|status| format!("the rise is not confirmed: {}", status.message()))?;
+        reply
+            .result
+            .map_err(|refusal| format!("the rise is refused: {refusal:?}"))?;
+        shared
+            .replica
+            .view
+            .with_state(|state| level_reached(state, level))
     }
 
     fn metrics(&self, page: &mut Page, with_users: bool) {
@@ -293,10 +422,18 @@ fn level_reached(state: &State, level: u32) -> Result<u32, String> {
         return Ok(state.level());
     }
     let obstacle = |member: &Member| match state.level_of(member) {
-        None => Some(format!("\n{} ({:x}) is down: start it, or remove the member", member.name, member.id)),
-        Some(supported) => (supported < level).then(|| format!("\n{} supports only level {supported}", member.name)),
+        None => Some(format!(
+            "\n{} ({:x}) is down: start it, or remove the member",
+            member.name, member.id
+        )),
+        Some(supported) => (supported < level)
+            .then(|| format!("\n{} supports only level {supported}", member.name)),
     };
-    Err(format!("the level stays at {}{}", state.level(), state.members().filter_map(obstacle).collect::<String>()))
+    Err(format!(
+        "the level stays at {}{}",
+        state.level(),
+        state.members().filter_map(obstacle).collect::<String>()
+    ))
 }
 
 async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String> {
@@ -304,5 +441,8 @@ async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String>
 }
 
 fn needs_root(status: tonic::Status) -> String {
-    format!("this page needs a user with the role root: {}", status.message())
+    format!(
+        "this page needs a user with the role root: {}",
+        status.message()
+    )
 }

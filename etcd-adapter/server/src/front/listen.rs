@@ -1,11 +1,12 @@
-//! Listeners. Each address has one socket with one accept loop, which distributes the accepted connections among the
-//! serving threads (load balancing by queue length, then round robin).
+//! Listeners. Each address has one socket with one accept loop, which distributes the accepted
+//! connections among the serving threads (load balancing by queue length, then round robin).
 //!
-//! A connection stays on one thread for its whole life. Without serving threads, connections stay on the runtime that
-//! accepts them. A socket may have been bound by the supervisor. Such a socket outlives this process, and clients that
-//! connect during a restart wait in the socket's backlog.
+//! A connection stays on one thread for its whole life. Without serving threads, connections stay
+//! on the runtime that accepts them. A socket may have been bound by the supervisor. Such a socket
+//! outlives this process, and clients that connect during a restart wait in the socket's backlog.
 //!
-//! Connection limit: clients may use three quarters of the file descriptors. Further clients wait in the backlog, too.
+//! Connection limit: clients may use three quarters of the file descriptors. Further clients wait
+//! in the backlog, too.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -36,27 +37,30 @@ use super::passed;
 const ASSIGNED_MAX: usize = 1024;
 /// Delay after a failed accept, because the process may be temporarily out of file descriptors.
 pub const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
-/// TCP keepalive: the kernel probes a client after this much silence, and repeats the probe at the same interval. A
-/// client whose host died is detected within minutes.
+/// TCP keepalive: the kernel probes a client after this much silence, and repeats the probe at the
+/// same interval. A client whose host died is detected within minutes.
 const TCP_KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 
-/// Maximum number of retries if the address is in use. Retrying helps because the previous process on this address may
-/// be about to exit.
+/// Maximum number of retries if the address is in use. Retrying helps because the previous process
+/// on this address may be about to exit.
 const BIND_TRIES: u32 = 50;
 /// Delay between two attempts to bind.
 const BIND_RETRY_EVERY: Duration = Duration::from_millis(100);
 
-/// Maximum number of concurrent client connections: three quarters of the file descriptors, because each connection
-/// uses one. The last quarter is reserved for the store, the journal and health checks. Without that reserve, clients
-/// could keep the store from opening a file, and the adapter would have to exit. etcd keeps a reserve, too.
+/// Maximum number of concurrent client connections: three quarters of the file descriptors, because
+/// each connection uses one. The last quarter is reserved for the store, the journal and health
+/// checks. Without that reserve, clients could keep the store from opening a file, and the adapter
+/// would have to exit. etcd keeps a reserve, too.
 pub fn connections_max() -> usize {
     // 1024 is what most systems allow by default.
     let files_max = rlimit::Resource::NOFILE.get_soft().unwrap_or(1024);
-    usize::try_from(files_max / 4 * 3).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
+    usize::try_from(files_max / 4 * 3)
+        .unwrap_or(usize::MAX)
+        .min(Semaphore::MAX_PERMITS)
 }
 
-/// Listeners that are open already. An adapter that is given these does not bind the client URLs of its configuration,
-/// nor the URLs of another [`Role`] for which it is given a listener.
+/// Listeners that are open already. An adapter that is given these does not bind the client URLs of
+/// its configuration, nor the URLs of another [`Role`] for which it is given a listener.
 pub type OpenListeners = Vec<ClientListener>;
 
 /// A bound listener.
@@ -72,7 +76,8 @@ pub struct ClientListener {
 pub enum Role {
     Clients,
     Metrics,
-    /// The socket is not a listener, but a queue of connections that a member's peer port has accepted.
+    /// The socket is not a listener, but a queue of connections that a member's peer port has
+    /// accepted.
     Peers,
 }
 
@@ -85,7 +90,8 @@ enum Socket {
     Given(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Io>>>),
 }
 
-/// The path of a Unix socket. Dropping this value deletes the file if this process bound the socket.
+/// The path of a Unix socket. Dropping this value deletes the file if this process bound the
+/// socket.
 struct SocketFile {
     path: PathBuf,
     ours: bool,
@@ -101,22 +107,30 @@ impl Drop for SocketFile {
 
 impl ClientListener {
     fn new(socket: Socket, url: Url) -> ClientListener {
-        ClientListener { socket, url, role: Role::Clients }
+        ClientListener {
+            socket,
+            url,
+            role: Role::Clients,
+        }
     }
 
-    /// Binds all addresses of these URLs. An address that is named with TLS and without gets one listener, which has
-    /// the URL with TLS.
+    /// Binds all addresses of these URLs. An address that is named with TLS and without gets one
+    /// listener, which has the URL with TLS.
     pub async fn open_all(urls: &[Url]) -> anyhow::Result<Vec<ClientListener>> {
         let mut listeners = Vec::new();
         for url in urls.iter().filter(|url| url.tls || !url.is_shared_in(urls)) {
             let mut tries = 0;
             listeners.extend(loop {
                 match ClientListener::open(url).await {
-                    Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < BIND_TRIES => {
+                    Err(error)
+                        if error.kind() == io::ErrorKind::AddrInUse && tries < BIND_TRIES =>
+                    {
                         tries += 1;
                         tokio::time::sleep(BIND_RETRY_EVERY).await;
                     }
-                    opened => break opened.with_context(|| format!("cannot listen on {}", url.text))?,
+                    opened => {
+                        break opened.with_context(|| format!("cannot listen on {}", url.text))?;
+                    }
                 }
             });
         }
@@ -134,27 +148,38 @@ impl ClientListener {
                 let addresses = tokio::task::spawn_blocking(move || own.sockets()).await??;
                 for address in addresses {
                     match transport::listen(address).await {
-                        Ok(listener) => listeners.push(ClientListener::new(Socket::Tcp(listener), url.clone())),
-                        // Skip this address, because `localhost` may resolve to `::1` on a machine without IPv6. Fail
-                        // only if no address can be bound.
-                        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => failed = Some(error),
+                        Ok(listener) => {
+                            listeners.push(ClientListener::new(Socket::Tcp(listener), url.clone()))
+                        }
+                        // Skip this address, because `localhost` may resolve to `::1` on a machine
+                        // without IPv6. Fail only if no address can be bound.
+                        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+                            failed = Some(error)
+                        }
                         Err(error) => return Err(error),
                     }
                 }
                 match (listeners.is_empty(), failed) {
                     (true, Some(error)) => Err(error),
-                    (true, None) => {
-                        Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
-                    }
+                    (true, None) => Err(io::Error::new(
+                        io::ErrorKind::NotFound,
+                        "the host name resolves to no address",
+                    )),
                     (false, _) => Ok(listeners),
                 }
             }
             Place::Unix(path) => {
                 remove_stale_socket(path)?;
                 let listener = UnixListener::bind(path)?;
-                let file = SocketFile { path: path.clone(), ours: true };
+                let file = SocketFile {
+                    path: path.clone(),
+                    ours: true,
+                };
                 etcd_replica::process::private_files::restore_socket_mode(path)?;
-                Ok(vec![ClientListener::new(Socket::Unix(listener, file), url.clone())])
+                Ok(vec![ClientListener::new(
+                    Socket::Unix(listener, file),
+                    url.clone(),
+                )])
             }
         }
     }
@@ -164,9 +189,13 @@ impl ClientListener {
         let socket = match &url.place {
             _ if role == Role::Peers => Socket::Passed(passed::Receiver::new(socket)?),
             Place::Tcp(_) => Socket::Tcp(TcpListener::from_std(socket.into())?),
-            Place::Unix(path) => {
-                Socket::Unix(UnixListener::from_std(socket.into())?, SocketFile { path: path.clone(), ours: false })
-            }
+            Place::Unix(path) => Socket::Unix(
+                UnixListener::from_std(socket.into())?,
+                SocketFile {
+                    path: path.clone(),
+                    ours: false,
+                },
+            ),
         };
         Ok(ClientListener { socket, url, role })
     }
@@ -181,29 +210,43 @@ impl ClientListener {
         }
     }
 
-    /// A listener for connections that are accepted elsewhere, for example by a simulated network. These connections
-    /// cannot move to another thread, so use this listener only without serving threads.
+    /// A listener for connections that are accepted elsewhere, for example by a simulated network.
+    /// These connections cannot move to another thread, so use this listener only without serving
+    /// threads.
     pub fn given(connections: mpsc::Receiver<Box<dyn Io>>, url: Url) -> ClientListener {
         ClientListener::new(Socket::Given(tokio::sync::Mutex::new(connections)), url)
     }
 
-    /// The address that clients can connect to. It has the actual port, even if port 0 was configured.
+    /// The address that clients can connect to. It has the actual port, even if port 0 was
+    /// configured.
     pub fn address(&self) -> String {
         match &self.socket {
-            Socket::Tcp(listener) => listener.local_addr().map(|at| at.to_string()).unwrap_or_default(),
+            Socket::Tcp(listener) => listener
+                .local_addr()
+                .map(|at| at.to_string())
+                .unwrap_or_default(),
             Socket::Unix(_, file) => file.path.display().to_string(),
             Socket::Passed(_) | Socket::Given(_) => self.url.text.clone(),
         }
     }
 
     /// Accepts connections until the drain begins.
-    pub async fn serve(self: Arc<ClientListener>, front: Front, threads: Arc<Threads>, drain: Drain) {
-        // The connection limit does not apply to a listener that serves only health checks and metrics, which has a limit
-        // of its own.
+    pub async fn serve(
+        self: Arc<ClientListener>,
+        front: Front,
+        threads: Arc<Threads>,
+        drain: Drain,
+    ) {
+        // The connection limit does not apply to a listener that serves only health checks and
+        // metrics, which has a limit of its own.
         let is_limited = front.services.is_some();
         loop {
             let accepted = async {
-                let permit = if is_limited { threads.permit().await } else { None };
+                let permit = if is_limited {
+                    threads.permit().await
+                } else {
+                    None
+                };
                 (self.next().await, permit)
             };
             tokio::select! {
@@ -214,7 +257,8 @@ impl ClientListener {
         }
     }
 
-    /// Refuses TCP connections from now on, also those in the accept queue, and in all processes that share the socket.
+    /// Refuses TCP connections from now on, also those in the accept queue, and in all processes
+    /// that share the socket.
     pub fn refuse(&self) {
         if let Socket::Tcp(listener) = &self.socket {
             // After an error, clients wait until the socket is closed.
@@ -228,7 +272,9 @@ impl ClientListener {
             match self.accept().await {
                 Ok(stream) => return stream,
                 // The socket no longer listens, see `refuse`.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => std::future::pending().await,
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    std::future::pending().await
+                }
                 Err(error) => {
                     tracing::warn!("cannot accept on {}: {error}", self.url.text);
                     tokio::time::sleep(ACCEPT_AGAIN).await;
@@ -261,14 +307,23 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_EVERY)?)
 }
 
-/// Deletes the socket file of a process that has died, because the file would block the path forever.
+/// Deletes the socket file of a process that has died, because the file would block the path
+/// forever.
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
-        Ok(file) if file.file_type().is_socket() => match std::os::unix::net::UnixStream::connect(path) {
-            Ok(_) => Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there")),
-            Err(_) => std::fs::remove_file(path),
-        },
-        Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket")),
+        Ok(file) if file.file_type().is_socket() => {
+            match std::os::unix::net::UnixStream::connect(path) {
+                Ok(_) => Err(io::Error::new(
+                    io::ErrorKind::AddrInUse,
+                    "another process listens there",
+                )),
+                Err(_) => std::fs::remove_file(path),
+            }
+        }
+        Ok(_) => Err(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "the path exists and is not a socket",
+        )),
         Err(_) => Ok(()),
     }
 }
@@ -301,7 +356,8 @@ type AssignedConnection = (Limited<std_stream::Stream>, Front, Drain);
 pub struct Threads {
     queues: Vec<mpsc::Sender<AssignedConnection>>,
     next: AtomicUsize,
-    /// Connections that stay on the runtime that accepted them. Used only if there are no serving threads.
+    /// Connections that stay on the runtime that accepted them. Used only if there are no serving
+    /// threads.
     own: Connections,
     /// One permit for each additional connection that clients may open.
     permits: Arc<Semaphore>,
@@ -318,13 +374,17 @@ impl Threads {
         let mut handles = Vec::new();
         for number in 0..count {
             let (queue, inbox) = mpsc::channel(ASSIGNED_MAX);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
             runtime.spawn(liveness.clone().watch(format!("serve-{number}")));
             let stop = stop.clone();
-            let thread = std::thread::Builder::new().name(format!("serve-{number}")).spawn(move || {
-                runtime.block_on(serve_assigned(inbox, stop, grace));
-                runtime.shutdown_background();
-            })?;
+            let thread = std::thread::Builder::new()
+                .name(format!("serve-{number}"))
+                .spawn(move || {
+                    runtime.block_on(serve_assigned(inbox, stop, grace));
+                    runtime.shutdown_background();
+                })?;
             queues.push(queue);
             handles.push(thread);
         }
@@ -347,14 +407,18 @@ impl Threads {
         if handles.is_empty() {
             return;
         }
-        let joined = tokio::task::spawn_blocking(move || handles.into_iter().for_each(|thread| drop(thread.join())));
+        let joined = tokio::task::spawn_blocking(move || {
+            handles.into_iter().for_each(|thread| drop(thread.join()))
+        });
         let _ = tokio::time::timeout(grace + ACCEPT_AGAIN, joined).await;
     }
 
     /// Waits until clients may have another connection.
     async fn permit(&self) -> Option<OwnedSemaphorePermit> {
         if self.permits.available_permits() == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
-            tracing::warn!("connection limit reached (3/4 of the open-file limit), further clients wait");
+            tracing::warn!(
+                "connection limit reached (3/4 of the open-file limit), further clients wait"
+            );
         }
         // An error would mean that the semaphore is closed, which it never is.
         self.permits.clone().acquire_owned().await.ok()
@@ -365,28 +429,38 @@ impl Threads {
             return self.own.spawn((stream, permit), front, drain);
         }
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        // A tokio socket works only with the runtime that registered it. So turn it into a plain socket here, and let
-        // the serving thread register it with its own runtime.
+        // A tokio socket works only with the runtime that registered it. So turn it into a plain
+        // socket here, and let the serving thread register it with its own runtime.
         let mut assigned = match std_stream::Stream::of(stream) {
             Ok(bare) => ((bare, permit), front, drain),
-            Err(error) => return tracing::warn!("cannot move a connection to a serving thread: {error}"),
+            Err(error) => {
+                return tracing::warn!("cannot move a connection to a serving thread: {error}");
+            }
         };
         // Backpressure: while all queues are full, further clients wait in the socket's backlog.
-        while let Err(TrySendError::Full(refused)) = least_busy(&self.queues, turn).try_send(assigned) {
+        while let Err(TrySendError::Full(refused)) =
+            least_busy(&self.queues, turn).try_send(assigned)
+        {
             assigned = refused;
             tokio::time::sleep(ACCEPT_AGAIN).await;
         }
     }
 }
 
-/// The shortest of the threads' queues. Ties are broken round robin, starting at `turn`. A thread that hangs does not
-/// empty its queue, so new clients go to the other threads.
+/// The shortest of the threads' queues. Ties are broken round robin, starting at `turn`. A thread
+/// that hangs does not empty its queue, so new clients go to the other threads.
 fn least_busy<T>(queues: &[mpsc::Sender<T>], turn: usize) -> &mpsc::Sender<T> {
     let in_turn = (0..queues.len()).map(|step| &queues[(turn + step) % queues.len()]);
-    in_turn.min_by_key(|queue| queue.max_capacity() - queue.capacity()).expect("there are threads")
+    in_turn
+        .min_by_key(|queue| queue.max_capacity() - queue.capacity())
+        .expect("there are threads")
 }
 
-async fn serve_assigned(mut inbox: mpsc::Receiver<AssignedConnection>, stop: CancellationToken, grace: Duration) {
+async fn serve_assigned(
+    mut inbox: mpsc::Receiver<AssignedConnection>,
+    stop: CancellationToken,
+    grace: Duration,
+) {
     let connections = Connections::default();
     loop {
         let assigned = tokio::select! {
@@ -394,7 +468,9 @@ async fn serve_assigned(mut inbox: mpsc::Receiver<AssignedConnection>, stop: Can
             () = stop.cancelled() => break,
             assigned = inbox.recv() => assigned,
         };
-        let Some(((bare, permit), front, drain)) = assigned else { break };
+        let Some(((bare, permit), front, drain)) = assigned else {
+            break;
+        };
         match bare.registered() {
             Ok(stream) => connections.spawn((stream, permit), front, drain),
             Err(error) => tracing::warn!("cannot move a connection to a serving thread: {error}"),
@@ -417,14 +493,18 @@ mod std_stream {
             Ok(match stream {
                 super::Stream::Tcp(stream) => Stream::Tcp(stream.into_std()?),
                 super::Stream::Unix(stream) => Stream::Unix(stream.into_std()?),
-                super::Stream::Given(_) => return Err(io::Error::other("the stream has no file descriptor")),
+                super::Stream::Given(_) => {
+                    return Err(io::Error::other("the stream has no file descriptor"));
+                }
             })
         }
 
         pub fn registered(self) -> io::Result<super::Stream> {
             Ok(match self {
                 Stream::Tcp(stream) => super::Stream::Tcp(tokio::net::TcpStream::from_std(stream)?),
-                Stream::Unix(stream) => super::Stream::Unix(tokio::net::UnixStream::from_std(stream)?),
+                Stream::Unix(stream) => {
+                    super::Stream::Unix(tokio::net::UnixStream::from_std(stream)?)
+                }
             })
         }
     }
@@ -436,7 +516,8 @@ mod tests {
 
     #[test]
     fn a_thread_that_hangs_is_assigned_only_one_client() {
-        let (queues, mut inboxes): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel(ASSIGNED_MAX)).unzip();
+        let (queues, mut inboxes): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| mpsc::channel(ASSIGNED_MAX)).unzip();
         let mut assigned = [0; 3];
         for turn in 0..300 {
             least_busy(&queues, turn).try_send(turn).unwrap();
@@ -450,20 +531,37 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_whose_host_died_silently_is_detected() {
-        let url = Url { text: "http://127.0.0.1:0".into(), tls: false, place: Place::Tcp("127.0.0.1:0".into()) };
+        let url = Url {
+            text: "http://127.0.0.1:0".into(),
+            tls: false,
+            place: Place::Tcp("127.0.0.1:0".into()),
+        };
         let listener = ClientListener::open(&url).await.unwrap().remove(0);
-        let (_client, accepted) = tokio::join!(TcpStream::connect(listener.address()), listener.accept());
-        let Ok(Stream::Tcp(accepted)) = accepted else { panic!("expected a TCP stream") };
+        let (_client, accepted) =
+            tokio::join!(TcpStream::connect(listener.address()), listener.accept());
+        let Ok(Stream::Tcp(accepted)) = accepted else {
+            panic!("expected a TCP stream")
+        };
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
-        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), TCP_KEEPALIVE_EVERY);
+        assert_eq!(
+            sockopt::tcp_keepidle(&accepted).unwrap(),
+            TCP_KEEPALIVE_EVERY
+        );
     }
 
     #[tokio::test]
     async fn a_wildcard_accepts_ipv4_and_ipv6() {
         let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
         for url in ["http://0.0.0.0:0", "http://[::]:0"] {
-            let listener = ClientListener::open(&etcd_replica::config::url(url).unwrap()).await.unwrap().remove(0);
-            let port = listener.address().parse::<std::net::SocketAddr>().unwrap().port();
+            let listener = ClientListener::open(&etcd_replica::config::url(url).unwrap())
+                .await
+                .unwrap()
+                .remove(0);
+            let port = listener
+                .address()
+                .parse::<std::net::SocketAddr>()
+                .unwrap()
+                .port();
             for host in ["127.0.0.1"].into_iter().chain(has_ipv6.then_some("::1")) {
                 let _client = TcpStream::connect((host, port)).await.unwrap();
                 assert_eq!(listener.next().await.address(), host.parse().ok(), "{url}");

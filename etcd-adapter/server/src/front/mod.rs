@@ -1,4 +1,5 @@
-//! Client connections: listeners, TLS, protocol detection, and the pages for clients that do not speak gRPC.
+//! Client connections: listeners, TLS, protocol detection, and the pages for clients that do not
+//! speak gRPC.
 
 pub mod access;
 pub mod capacity;

@@ -1,6 +1,6 @@
-//! An adapter that is offline: it has a store, but no journal to run on. Its store may be the last copy of the data, so
-//! the adapter hands it out. It answers Status and Snapshot, and the login that they need. It refuses all other calls
-//! as an etcd without a leader does, and is never ready.
+//! An adapter that is offline: it has a store, but no journal to run on. Its store may be the last
+//! copy of the data, so the adapter hands it out. It answers Status and Snapshot, and the login
+//! that they need. It refuses all other calls as an etcd without a leader does, and is never ready.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,37 +35,75 @@ pub struct Offline {
 }
 
 impl Offline {
-    /// Opens the store, and accepts clients on `listeners`. Returns `None` if there is no store to hand out.
+    /// Opens the store, and accepts clients on `listeners`. Returns `None` if there is no store to
+    /// hand out.
     pub async fn open(
         process: Process<'_>,
         health: &Arc<Health>,
         listeners: &[(Arc<ClientListener>, Front)],
     ) -> anyhow::Result<Option<Offline>> {
-        let Process { config, env, metrics, memory, .. } = process;
+        let Process {
+            config,
+            env,
+            metrics,
+            memory,
+            ..
+        } = process;
         let closing = CancellationToken::new();
         let mut tasks = Tasks::new(closing.clone());
-        let Some(replica) = Replica::offline(process, &mut tasks).await? else { return Ok(None) };
-        let shared = Arc::new(Shared::new(replica, config, env, memory.clone(), metrics.clone()));
+        let Some(replica) = Replica::offline(process, &mut tasks).await? else {
+            return Ok(None);
+        };
+        let shared = Arc::new(Shared::new(
+            replica,
+            config,
+            env,
+            memory.clone(),
+            metrics.clone(),
+        ));
         let services = Services::new(shared.clone());
-        // The connections get a thread of their own, because ending it ends them all. Otherwise a slow client could
-        // keep the store open when the journal is back.
+        // The connections get a thread of their own, because ending it ends them all. Otherwise a
+        // slow client could keep the store open when the journal is back.
         let (count, grace) = match env.drive {
             Drive::Threads => (1, END_MAX),
             Drive::Tasks => (0, Duration::ZERO),
         };
         let threads = Arc::new(Threads::start(count, Duration::ZERO, &Liveness::default())?);
         for (listener, front) in listeners {
-            let front = Front { services: Some(services.clone()), ..front.clone() };
-            tasks.until_stop(accept(listener.clone(), front, threads.clone(), closing.clone()));
+            let front = Front {
+                services: Some(services.clone()),
+                ..front.clone()
+            };
+            tasks.until_stop(accept(
+                listener.clone(),
+                front,
+                threads.clone(),
+                closing.clone(),
+            ));
         }
         *health.offline.lock() = Arc::downgrade(&shared);
-        tracing::info!(revision = shared.replica.view.revision(), "handing out the store while there is no journal");
-        Ok(Some(Offline { health: health.clone(), threads, grace, tasks, closing: closing.drop_guard() }))
+        tracing::info!(
+            revision = shared.replica.view.revision(),
+            "handing out the store while there is no journal"
+        );
+        Ok(Some(Offline {
+            health: health.clone(),
+            threads,
+            grace,
+            tasks,
+            closing: closing.drop_guard(),
+        }))
     }
 
     /// Ends all connections, and releases the store.
     pub async fn close(self) {
-        let Offline { health, threads, grace, mut tasks, closing } = self;
+        let Offline {
+            health,
+            threads,
+            grace,
+            mut tasks,
+            closing,
+        } = self;
         *health.offline.lock() = Default::default();
         drop(closing);
         tasks.join().await;
@@ -73,9 +111,14 @@ impl Offline {
     }
 }
 
-/// Accepts clients while no standby adapter is ready. While one is ready, the supervisor forwards the clients to it,
-/// because it can serve all their calls.
-async fn accept(listener: Arc<ClientListener>, front: Front, threads: Arc<Threads>, closing: CancellationToken) {
+/// Accepts clients while no standby adapter is ready. While one is ready, the supervisor forwards
+/// the clients to it, because it can serve all their calls.
+async fn accept(
+    listener: Arc<ClientListener>,
+    front: Front,
+    threads: Arc<Threads>,
+    closing: CancellationToken,
+) {
     loop {
         until_standby(false).await;
         let drain = Drain::within(&closing);
@@ -83,7 +126,12 @@ async fn accept(listener: Arc<ClientListener>, front: Front, threads: Arc<Thread
             until_standby(true).await;
             drain.begin();
         };
-        tokio::join!(listener.clone().serve(front.clone(), threads.clone(), drain.clone()), leave);
+        tokio::join!(
+            listener
+                .clone()
+                .serve(front.clone(), threads.clone(), drain.clone()),
+            leave
+        );
     }
 }
 

@@ -1,11 +1,13 @@
-//! HTTP pages for health checks, operators and Prometheus: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
-//! `/debug/vars`, `/adapter/usage`, `/adapter/capacity`, `/adapter/status` and `/adapter/hash`. The last one is for
-//! comparing the states of adapters. A metrics listener also serves the status page, at `/` and `/status.json`.
+//! HTTP pages for health checks, operators and Prometheus: `/health`, `/livez`, `/readyz`,
+//! `/version`, `/metrics`, `/debug/vars`, `/adapter/usage`, `/adapter/capacity`, `/adapter/status`
+//! and `/adapter/hash`. The last one is for comparing the states of adapters. A metrics listener
+//! also serves the status page, at `/` and `/status.json`.
 //!
-//! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
-//! `/readyz` passes if clients may be sent to this adapter, and the next machine may be restarted. While authentication
-//! is enabled, the pages show keys and prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`,
-//! which raises the feature level.
+//! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a
+//! restart would help. `/readyz` passes if clients may be sent to this adapter, and the next
+//! machine may be restarted. While authentication is enabled, the pages show keys and prefixes only
+//! to root. They change nothing, except for `POST /adapter/level?to=N`, which raises the feature
+//! level.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -31,23 +33,31 @@ use tonic::body::Body;
 pub trait HealthSource: Send + Sync + 'static {
     /// Runs one check. The error says what is wrong.
     async fn check(&self, check: Check) -> Result<(), String>;
-    /// If `with_users` is set, metrics that contain user names are included even if authentication is enabled.
+    /// If `with_users` is set, metrics that contain user names are included even if authentication
+    /// is enabled.
     fn metrics(&self, page: &mut Page, with_users: bool);
-    /// The adapter's applied position and its state hash at that position, as JSON. The error says why the page is not
-    /// shown to this client.
+    /// The adapter's applied position and its state hash at that position, as JSON. The error says
+    /// why the page is not shown to this client.
     async fn hash(&self, _client: &Credentials) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
-    /// The number and size of the keys below a prefix, and the keys that are written most, as JSON. Measuring rates
-    /// takes some seconds. The error says why the page is not shown to this client.
-    async fn usage(&self, _client: &Credentials, _prefix: &str, _with_rates: bool) -> Result<String, String> {
+    /// The number and size of the keys below a prefix, and the keys that are written most, as JSON.
+    /// Measuring rates takes some seconds. The error says why the page is not shown to this client.
+    async fn usage(
+        &self,
+        _client: &Credentials,
+        _prefix: &str,
+        _with_rates: bool,
+    ) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
-    /// The use of the tier and of each partition, as JSON. The error says why the page is not shown to this client.
+    /// The use of the tier and of each partition, as JSON. The error says why the page is not shown
+    /// to this client.
     async fn capacity(&self, _client: &Credentials) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
-    /// What this adapter contributes to a status, as JSON. The error says why the page is not shown to this client.
+    /// What this adapter contributes to a status, as JSON. The error says why the page is not shown
+    /// to this client.
     async fn report(&self, _client: &Credentials) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
@@ -55,7 +65,8 @@ pub trait HealthSource: Send + Sync + 'static {
     async fn system(&self) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
-    /// Raises the feature level now, and returns the level in force. The error says why the level has not risen.
+    /// Raises the feature level now, and returns the level in force. The error says why the level
+    /// has not risen.
     async fn raise_level(&self, _client: &Credentials, _level: u32) -> Result<u32, String> {
         Err("this adapter does not serve yet".to_owned())
     }
@@ -70,7 +81,8 @@ pub enum Check {
     DataCorruption,
     /// The store can be read.
     SerializableRead,
-    /// Apply has not stopped at an entry that needs a higher feature level than this version supports.
+    /// Apply has not stopped at an entry that needs a higher feature level than this version
+    /// supports.
     Level,
     /// The journal answers, and apply has caught up with the journal.
     LinearizableRead,
@@ -100,9 +112,18 @@ impl Check {
     }
 }
 
-/// The only pages of a metrics listener, by the first segment of their paths. That listener does not check who calls,
-/// so nothing on these pages may depend on the names of keys, apart from the names of partitions.
-const FOR_MONITORING: [&str; 7] = ["health", "livez", "readyz", "metrics", "version", "", "status.json"];
+/// The only pages of a metrics listener, by the first segment of their paths. That listener does
+/// not check who calls, so nothing on these pages may depend on the names of keys, apart from the
+/// names of partitions.
+const FOR_MONITORING: [&str; 7] = [
+    "health",
+    "livez",
+    "readyz",
+    "metrics",
+    "version",
+    "",
+    "status.json",
+];
 
 const LIVE: &[Check] = &[Check::SerializableRead, Check::Applying];
 const READY: &[Check] = &[
@@ -120,25 +141,36 @@ const READY: &[Check] = &[
 pub struct Pages {
     source: Arc<dyn HealthSource>,
     counts: Arc<PageCounts>,
-    /// Whether the listener serves only [`FOR_MONITORING`]. Such a listener is not meant for clients, so its `/metrics`
-    /// shows user names even while authentication is enabled.
+    /// Whether the listener serves only [`FOR_MONITORING`]. Such a listener is not meant for
+    /// clients, so its `/metrics` shows user names even while authentication is enabled.
     alone: bool,
     other_metrics: Arc<BTreeMap<&'static str, ReadMetrics>>,
 }
 
 impl Pages {
     pub fn new(source: Arc<dyn HealthSource>) -> Self {
-        Pages { source, counts: Arc::default(), alone: false, other_metrics: Arc::default() }
+        Pages {
+            source,
+            counts: Arc::default(),
+            alone: false,
+            other_metrics: Arc::default(),
+        }
     }
 
     /// Also serves the metrics of other processes, each at its path.
     pub fn with_metrics(self, others: BTreeMap<&'static str, ReadMetrics>) -> Self {
-        Pages { other_metrics: Arc::new(others), ..self }
+        Pages {
+            other_metrics: Arc::new(others),
+            ..self
+        }
     }
 
     /// The pages of a metrics listener.
     pub fn alone(self) -> Self {
-        Pages { alone: true, ..self }
+        Pages {
+            alone: true,
+            ..self
+        }
     }
 
     /// Renders `/metrics`, including the request counts of the pages.
@@ -169,9 +201,16 @@ impl Pages {
                 ),
             };
         }
-        let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
+        let first = path
+            .trim_start_matches('/')
+            .split('/')
+            .next()
+            .unwrap_or_default();
         if self.alone && !FOR_MONITORING.contains(&first) {
-            return text(StatusCode::NOT_FOUND, "this port serves only health and metrics\n".into());
+            return text(
+                StatusCode::NOT_FOUND,
+                "this port serves only health and metrics\n".into(),
+            );
         }
         match path {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
@@ -179,7 +218,10 @@ impl Pages {
             "/" if self.alone => {
                 let page = page_with(include_str!("page.html"));
                 let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", page);
-                response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_POLICY));
+                response.headers_mut().insert(
+                    header::CONTENT_SECURITY_POLICY,
+                    HeaderValue::from_static(PAGE_POLICY),
+                );
                 response
             }
             "/status.json" if self.alone => match self.source.system().await {
@@ -191,8 +233,19 @@ impl Pages {
                 Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
             },
             "/adapter/usage" => {
-                let prefix = query.iter().find(|(key, _)| key == "prefix").map_or("", |(_, prefix)| prefix);
-                match self.source.usage(&client(), prefix, query.iter().any(|(key, _)| key == "rates")).await {
+                let prefix = query
+                    .iter()
+                    .find(|(key, _)| key == "prefix")
+                    .map_or("", |(_, prefix)| prefix);
+                match self
+                    .source
+                    .usage(
+                        &client(),
+                        prefix,
+                        query.iter().any(|(key, _)| key == "rates"),
+                    )
+                    .await
+                {
                     Ok(page) => respond(StatusCode::OK, "application/json", page),
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
                 }
@@ -202,8 +255,13 @@ impl Pages {
                 Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
             },
             "/adapter/level" if request.method() == Method::POST => {
-                let level = query.iter().find(|(key, _)| key == "to").and_then(|(_, level)| level.parse().ok());
-                let Some(level) = level else { return text(StatusCode::BAD_REQUEST, "`to` must be a level\n".into()) };
+                let level = query
+                    .iter()
+                    .find(|(key, _)| key == "to")
+                    .and_then(|(_, level)| level.parse().ok());
+                let Some(level) = level else {
+                    return text(StatusCode::BAD_REQUEST, "`to` must be a level\n".into());
+                };
                 match self.source.raise_level(&client(), level).await {
                     Ok(level) => text(StatusCode::OK, format!("level {level} is in force\n")),
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
@@ -215,7 +273,11 @@ impl Pages {
                 Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
             },
             "/health" | "/version" | "/debug/vars" if !get => not_allowed(),
-            "/debug/vars" => respond(StatusCode::OK, "application/json; charset=utf-8", variables()),
+            "/debug/vars" => respond(
+                StatusCode::OK,
+                "application/json; charset=utf-8",
+                variables(),
+            ),
             "/health" => self.health(&query).await,
             "/version" => {
                 let cluster = VERSION.rsplit_once('.').map_or(VERSION, |(minor, _)| minor);
@@ -236,8 +298,11 @@ impl Pages {
                     return not_allowed();
                 }
                 let only = only.trim_end_matches('/');
-                let chosen: Vec<_> =
-                    checks.iter().copied().filter(|check| only.is_empty() || check.name() == only).collect();
+                let chosen: Vec<_> = checks
+                    .iter()
+                    .copied()
+                    .filter(|check| only.is_empty() || check.name() == only)
+                    .collect();
                 if chosen.is_empty() {
                     text(StatusCode::NOT_FOUND, "404 page not found\n".into())
                 } else {
@@ -247,8 +312,17 @@ impl Pages {
         }
     }
 
-    async fn checks(&self, page_name: &str, checks: &[Check], query: &[(String, String)]) -> Response<Body> {
-        let excluded = |check: &Check| query.iter().any(|(key, value)| key == "exclude" && value == check.name());
+    async fn checks(
+        &self,
+        page_name: &str,
+        checks: &[Check],
+        query: &[(String, String)],
+    ) -> Response<Body> {
+        let excluded = |check: &Check| {
+            query
+                .iter()
+                .any(|(key, value)| key == "exclude" && value == check.name())
+        };
         let verbose = query.iter().any(|(key, _)| key == "verbose");
         let mut page = String::new();
         let mut healthy = true;
@@ -274,19 +348,36 @@ impl Pages {
     }
 
     async fn health(&self, query: &[(String, String)]) -> Response<Body> {
-        let excluded = |alarm: &str| query.iter().any(|(key, value)| key == "exclude" && value == alarm);
-        let serializable = query.iter().any(|(key, value)| key == "serializable" && value == "true");
+        let excluded = |alarm: &str| {
+            query
+                .iter()
+                .any(|(key, value)| key == "exclude" && value == alarm)
+        };
+        let serializable = query
+            .iter()
+            .any(|(key, value)| key == "serializable" && value == "true");
         let reason = self.reason(&excluded, serializable).await;
-        let counts = if reason.is_empty() { &self.counts.healthy } else { &self.counts.unhealthy };
+        let counts = if reason.is_empty() {
+            &self.counts.healthy
+        } else {
+            &self.counts.unhealthy
+        };
         counts.add(1);
-        let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let status = if reason.is_empty() {
+            StatusCode::OK
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        };
         let page = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
         // The body is JSON, but etcd sends it as plain text.
         respond(status, "text/plain; charset=utf-8", page.to_string())
     }
 
     async fn reason(&self, excluded: &(dyn Fn(&str) -> bool + Sync), serializable: bool) -> String {
-        let alarms = [(Check::NoSpaceAlarm, "NOSPACE"), (Check::CorruptAlarm, "CORRUPT")];
+        let alarms = [
+            (Check::NoSpaceAlarm, "NOSPACE"),
+            (Check::CorruptAlarm, "CORRUPT"),
+        ];
         for (check, alarm) in alarms {
             if !excluded(alarm) && self.source.check(check).await.is_err() {
                 return format!("ALARM {alarm}");
@@ -295,11 +386,16 @@ impl Pages {
         if !serializable && self.source.check(Check::Leader).await.is_err() {
             return "RAFT NO LEADER".into();
         }
-        let read = if serializable { Check::SerializableRead } else { Check::LinearizableRead };
+        let read = if serializable {
+            Check::SerializableRead
+        } else {
+            Check::LinearizableRead
+        };
         if let Err(why) = self.source.check(read).await {
             return format!("RANGE ERROR:{why}");
         }
-        // Older kubeadm uses the serializable page as its liveness probe, and a restart brings no vote back.
+        // Older kubeadm uses the serializable page as its liveness probe, and a restart brings no
+        // vote back.
         if !serializable && let Err(why) = self.source.check(Check::Vote).await {
             return format!("NO VOTE:{why}");
         }
@@ -336,10 +432,18 @@ impl PageCounts {
     fn checked(&self, page: &str, check: Check, healthy: bool) {
         let check_counts = self.pages().into_iter().filter(|(name, ..)| *name == page);
         for (_, checks, check_counts) in check_counts {
-            let Some(counts) = checks.iter().position(|known| *known == check).map(|place| &check_counts[place]) else {
+            let Some(counts) = checks
+                .iter()
+                .position(|known| *known == check)
+                .map(|place| &check_counts[place])
+            else {
                 return;
             };
-            let count = if healthy { &counts.succeeded } else { &counts.failed };
+            let count = if healthy {
+                &counts.succeeded
+            } else {
+                &counts.failed
+            };
             count.add(1);
             counts.healthy.store(healthy, Ordering::Relaxed);
         }
@@ -349,21 +453,36 @@ impl PageCounts {
         page.one(etcd_server_health_success, self.healthy.get());
         page.one(etcd_server_health_failures, self.unhealthy.get());
         let checks = self.pages().into_iter().flat_map(|(kind, checks, counts)| {
-            checks.iter().zip(counts).map(move |(check, counts)| (kind, check.name(), counts))
+            checks
+                .iter()
+                .zip(counts)
+                .map(move |(check, counts)| (kind, check.name(), counts))
         });
         let last = |counts: &CheckCounts| u8::from(counts.healthy.load(Ordering::Relaxed));
-        page.each(etcd_server_healthcheck, checks.clone().map(|(kind, name, counts)| ([kind, name], last(counts))));
+        page.each(
+            etcd_server_healthcheck,
+            checks
+                .clone()
+                .map(|(kind, name, counts)| ([kind, name], last(counts))),
+        );
         let results = checks.flat_map(|(kind, name, counts)| {
-            [([kind, name, "success"], counts.succeeded.get()), ([kind, name, "error"], counts.failed.get())]
+            [
+                ([kind, name, "success"], counts.succeeded.get()),
+                ([kind, name, "error"], counts.failed.get()),
+            ]
         });
         page.each(etcd_server_healthchecks_total, results);
-        page.each(promhttp_metric_handler_requests_total, [(["200"], self.metrics.get())]);
+        page.each(
+            promhttp_metric_handler_requests_total,
+            [(["200"], self.metrics.get())],
+        );
         // Always 1, which counts the scrape that is being answered.
         page.one(promhttp_metric_handler_requests_in_flight, 1);
     }
 }
 
-/// Splits a query into its pairs of key and value. There is no percent-decoding, because no parameter here needs it.
+/// Splits a query into its pairs of key and value. There is no percent-decoding, because no
+/// parameter here needs it.
 fn parse_query(query: &str) -> Vec<(String, String)> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs
@@ -374,10 +493,11 @@ fn parse_query(query: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The page `/debug/vars`, on which etcd publishes Go's `expvar` variables. Only the variables that have an equivalent
-/// here are included.
+/// The page `/debug/vars`, on which etcd publishes Go's `expvar` variables. Only the variables that
+/// have an equivalent here are included.
 fn variables() -> String {
-    let (files_max, resident_bytes) = Process::read().map_or((0, 0), |it| (it.max_fds, it.resident_bytes));
+    let (files_max, resident_bytes) =
+        Process::read().map_or((0, 0), |it| (it.max_fds, it.resident_bytes));
     let page = serde_json::json!({
         "cmdline": std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>(),
         "file_descriptor_limit": files_max,
@@ -387,21 +507,31 @@ fn variables() -> String {
 }
 
 fn not_allowed() -> Response<Body> {
-    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n".into());
-    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    let mut response = text(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "Method Not Allowed\n".into(),
+    );
+    response
+        .headers_mut()
+        .insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
 pub fn text(status: StatusCode, page: String) -> Response<Body> {
     let mut response = respond(status, "text/plain; charset=utf-8", page);
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response.headers_mut().insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     response
 }
 
 fn respond(status: StatusCode, kind: &'static str, page: String) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(Bytes::from(page))));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
@@ -416,7 +546,11 @@ mod tests {
     #[async_trait]
     impl HealthSource for Failing {
         async fn check(&self, check: Check) -> Result<(), String> {
-            if self.0.contains(&check) { Err("test failure".into()) } else { Ok(()) }
+            if self.0.contains(&check) {
+                Err("test failure".into())
+            } else {
+                Ok(())
+            }
         }
 
         fn metrics(&self, _: &mut Page, _: bool) {}
@@ -424,7 +558,11 @@ mod tests {
 
     async fn ask(method: Method, failing: &[Check], path: &str) -> (StatusCode, String) {
         let pages = Pages::new(Arc::new(Failing(failing.to_vec())));
-        let request = Request::builder().method(method).uri(path).body(()).unwrap();
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .body(())
+            .unwrap();
         let response = pages.answer(&request).await;
         let status = response.status();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -439,14 +577,43 @@ mod tests {
     async fn srv_2_health_names_the_first_reason_with_etcds_text() {
         let healthy = r#"{"health":"true","reason":""}"#;
         assert_eq!(get(&[], "/health").await, (StatusCode::OK, healthy.into()));
-        let unhealthy =
-            |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
-        assert_eq!(get(&[Check::NoSpaceAlarm], "/health").await, unhealthy("ALARM NOSPACE"));
-        assert_eq!(get(&[Check::NoSpaceAlarm], "/health?exclude=NOSPACE").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::Leader], "/health").await, unhealthy("RAFT NO LEADER"));
-        assert_eq!(get(&[Check::Leader, Check::LinearizableRead], "/health?serializable=true").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::LinearizableRead], "/health").await, unhealthy("RANGE ERROR:test failure"));
-        assert_eq!(ask(Method::POST, &[], "/health").await.0, StatusCode::METHOD_NOT_ALLOWED);
+        let unhealthy = |reason: &str| {
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!(r#"{{"health":"false","reason":"{reason}"}}"#),
+            )
+        };
+        assert_eq!(
+            get(&[Check::NoSpaceAlarm], "/health").await,
+            unhealthy("ALARM NOSPACE")
+        );
+        assert_eq!(
+            get(&[Check::NoSpaceAlarm], "/health?exclude=NOSPACE")
+                .await
+                .0,
+            StatusCode::OK
+        );
+        assert_eq!(
+            get(&[Check::Leader], "/health").await,
+            unhealthy("RAFT NO LEADER")
+        );
+        assert_eq!(
+            get(
+                &[Check::Leader, Check::LinearizableRead],
+                "/health?serializable=true"
+            )
+            .await
+            .0,
+            StatusCode::OK
+        );
+        assert_eq!(
+            get(&[Check::LinearizableRead], "/health").await,
+            unhealthy("RANGE ERROR:test failure")
+        );
+        assert_eq!(
+            ask(Method::POST, &[], "/health").await.0,
+            StatusCode::METHOD_NOT_ALLOWED
+        );
     }
 
     #[tokio::test]
@@ -454,9 +621,24 @@ mod tests {
         assert_eq!(get(&[], "/readyz").await, (StatusCode::OK, "ok\n".into()));
         let (status, page) = get(&[Check::LinearizableRead], "/readyz").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(page.contains("[+]serializable_read ok\n[-]linearizable_read failed: test failure\n"), "{page}");
-        assert_eq!(get(&[Check::LinearizableRead], "/readyz?exclude=linearizable_read").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::LinearizableRead], "/livez").await.0, StatusCode::OK, "unready, but still live");
+        assert!(
+            page.contains("[+]serializable_read ok\n[-]linearizable_read failed: test failure\n"),
+            "{page}"
+        );
+        assert_eq!(
+            get(
+                &[Check::LinearizableRead],
+                "/readyz?exclude=linearizable_read"
+            )
+            .await
+            .0,
+            StatusCode::OK
+        );
+        assert_eq!(
+            get(&[Check::LinearizableRead], "/livez").await.0,
+            StatusCode::OK,
+            "unready, but still live"
+        );
         let (_, page) = get(&[], "/livez/serializable_read?verbose").await;
         assert_eq!(page, "[+]serializable_read ok\nok\n");
         assert_eq!(get(&[], "/livez/nothing").await.0, StatusCode::NOT_FOUND);
@@ -467,13 +649,22 @@ mod tests {
         let (status, page) = get(&[], "/debug/vars").await;
         let page: serde_json::Value = serde_json::from_str(&page).unwrap();
         assert_eq!(status, StatusCode::OK);
-        assert!(page["cmdline"].is_array() && page["memstats"]["Sys"].as_u64() > Some(1 << 20), "{page}");
-        assert_eq!(ask(Method::POST, &[], "/debug/vars").await.0, StatusCode::METHOD_NOT_ALLOWED);
+        assert!(
+            page["cmdline"].is_array() && page["memstats"]["Sys"].as_u64() > Some(1 << 20),
+            "{page}"
+        );
+        assert_eq!(
+            ask(Method::POST, &[], "/debug/vars").await.0,
+            StatusCode::METHOD_NOT_ALLOWED
+        );
     }
 
     #[tokio::test]
     async fn srv_2_the_version_is_etcds() {
         let (_, page) = get(&[], "/version").await;
-        assert_eq!(page, r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
+        assert_eq!(
+            page,
+            r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Passes sockets from one process to another (`SCM_RIGHTS`), so that several processes can share one port without a
-//! proxy. Each socket travels with one byte, its tag, whose meaning the two processes agree on.
+//! Passes sockets from one process to another (`SCM_RIGHTS`), so that several processes can share
+//! one port without a proxy. Each socket travels with one byte, its tag, whose meaning the two
+//! processes agree on.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -7,14 +8,15 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, getsockname, recvmsg, sendmsg,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, getsockname, recvmsg, sendmsg,
 };
 use tokio::io::Interest;
 
 use super::connection::Stream;
 
-/// A new queue of sockets: the end for [`send`], and the end for a [`Receiver`]. The kernel bounds the queue.
+/// A new queue of sockets: the end for [`send`], and the end for a [`Receiver`]. The kernel bounds
+/// the queue.
 pub fn queue() -> io::Result<(OwnedFd, OwnedFd)> {
     UnixDatagram::pair().map(|(sender, receiver)| (sender.into(), receiver.into()))
 }
@@ -25,7 +27,12 @@ pub fn send(queue: impl AsFd, socket: impl AsFd, tag: u8) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&sockets));
-    sendmsg(queue, &[IoSlice::new(&[tag])], &mut ancillary, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
+    sendmsg(
+        queue,
+        &[IoSlice::new(&[tag])],
+        &mut ancillary,
+        SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+    )?;
     Ok(())
 }
 
@@ -34,13 +41,20 @@ pub fn receive(queue: impl AsFd) -> io::Result<(OwnedFd, u8)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut tag = [0];
-    recvmsg(queue, &mut [IoSliceMut::new(&mut tag)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    recvmsg(
+        queue,
+        &mut [IoSliceMut::new(&mut tag)],
+        &mut ancillary,
+        RecvFlags::CMSG_CLOEXEC,
+    )?;
     let socket = ancillary.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
         _ => None,
     });
     // The kernel drops the socket if this process has no free file descriptor.
-    socket.map(|socket| (socket, tag[0])).ok_or_else(|| io::Error::other("a passed socket did not arrive"))
+    socket
+        .map(|socket| (socket, tag[0]))
+        .ok_or_else(|| io::Error::other("a passed socket did not arrive"))
 }
 
 /// The receiving end of a queue of connections.
@@ -55,7 +69,10 @@ impl Receiver {
 
     /// The next connection and its tag. Cancel safe.
     pub async fn next(&self) -> io::Result<(Stream, u8)> {
-        let (socket, tag) = self.0.async_io(Interest::READABLE, || receive(&self.0)).await?;
+        let (socket, tag) = self
+            .0
+            .async_io(Interest::READABLE, || receive(&self.0))
+            .await?;
         rustix::io::ioctl_fionbio(&socket, true)?;
         let stream = if getsockname(&socket)?.address_family() == AddressFamily::UNIX {
             Stream::Unix(tokio::net::UnixStream::from_std(UnixStream::from(socket))?)

@@ -1,4 +1,5 @@
-//! A connection whose first bytes were already read to detect its protocol. Reads return those bytes first.
+//! A connection whose first bytes were already read to detect its protocol. Reads return those
+//! bytes first.
 
 use std::io;
 use std::pin::Pin;
@@ -19,7 +20,11 @@ impl<I> Replaying<I> {
 }
 
 impl<I: AsyncRead + Unpin> AsyncRead for Replaying<I> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.begun.is_empty() {
             return Pin::new(&mut self.io).poll_read(context, into);
         }
@@ -31,7 +36,11 @@ impl<I: AsyncRead + Unpin> AsyncRead for Replaying<I> {
 }
 
 impl<I: AsyncWrite + Unpin> AsyncWrite for Replaying<I> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(context, bytes)
     }
 

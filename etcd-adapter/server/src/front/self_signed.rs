@@ -1,5 +1,6 @@
-//! The self-signed certificates of `--auto-tls` and `--peer-auto-tls`. As with etcd, they are kept in the data
-//! directory, so that a client that was told to trust one can still do so after a restart.
+//! The self-signed certificates of `--auto-tls` and `--peer-auto-tls`. As with etcd, they are kept
+//! in the data directory, so that a client that was told to trust one can still do so after a
+//! restart.
 
 use std::fs::DirBuilder;
 use std::io::Write;
@@ -26,7 +27,8 @@ pub fn ensure(config: &Config) -> anyhow::Result<()> {
     for wanted in config.self_signed.iter().chain(&config.peers.self_signed) {
         let Identity { cert, key } = &wanted.identity;
         if !is_usable(&wanted.identity).unwrap_or(false) {
-            let (certificate, private) = make(wanted).context("cannot make a self-signed certificate")?;
+            let (certificate, private) =
+                make(wanted).context("cannot make a self-signed certificate")?;
             write(key, &private.private_key_to_pem_pkcs8()?)?;
             write(cert, &certificate.to_pem()?)?;
             tracing::info!(path = %cert.display(), "self-signed certificate created");
@@ -35,12 +37,13 @@ pub fn ensure(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the certificate has not expired, and belongs to the key. A crash between the two writes leaves a pair that
-/// does not belong together.
+/// Whether the certificate has not expired, and belongs to the key. A crash between the two writes
+/// leaves a pair that does not belong together.
 fn is_usable(files: &Identity) -> anyhow::Result<bool> {
     let certificate = X509::from_pem(&std::fs::read(&files.cert)?)?;
     let key = PKey::private_key_from_pem(&std::fs::read(&files.key)?)?;
-    Ok(certificate.not_after() > Asn1Time::days_from_now(0)? && certificate.public_key()?.public_eq(&key))
+    Ok(certificate.not_after() > Asn1Time::days_from_now(0)?
+        && certificate.public_key()?.public_eq(&key))
 }
 
 fn make(wanted: &SelfSigned) -> Result<(X509, PKey<Private>), ErrorStack> {
@@ -65,7 +68,12 @@ fn make(wanted: &SelfSigned) -> Result<(X509, PKey<Private>), ErrorStack> {
     builder.set_not_before(&from)?;
     builder.set_not_after(&until)?;
     builder.append_extension(BasicConstraints::new().critical().build()?)?;
-    builder.append_extension(ExtendedKeyUsage::new().server_auth().client_auth().build()?)?;
+    builder.append_extension(
+        ExtendedKeyUsage::new()
+            .server_auth()
+            .client_auth()
+            .build()?,
+    )?;
     if !wanted.hosts.is_empty() {
         let mut hosts = SubjectAlternativeName::new();
         for host in &wanted.hosts {

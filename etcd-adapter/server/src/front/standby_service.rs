@@ -1,4 +1,5 @@
-//! Forwarded clients: clients of other machines, which this adapter serves as their standby adapter during a failover.
+//! Forwarded clients: clients of other machines, which this adapter serves as their standby adapter
+//! during a failover.
 
 use std::sync::Arc;
 
@@ -21,7 +22,8 @@ use crate::api::Shared;
 pub struct StandbyService {
     ourselves: TunnelRequest,
     shared: Arc<Shared>,
-    /// The drain of this adapter's own clients. When it begins, the forwarded clients are drained, too.
+    /// The drain of this adapter's own clients. When it begins, the forwarded clients are drained,
+    /// too.
     own: Arc<Mutex<Drain>>,
     /// The verified certificate of the peer that this value serves.
     peer: Option<CertificateDer<'static>>,
@@ -29,26 +31,37 @@ pub struct StandbyService {
 
 impl StandbyService {
     pub fn new(journal: u64, shared: Arc<Shared>, own: Arc<Mutex<Drain>>) -> StandbyService {
-        StandbyService { ourselves: TunnelRequest::by(&shared.config.name, journal), shared, own, peer: None }
+        StandbyService {
+            ourselves: TunnelRequest::by(&shared.config.name, journal),
+            shared,
+            own,
+            peer: None,
+        }
     }
 
     /// The service for one connection, whose other end has proved this certificate.
     pub fn for_peer(&self, peer: Option<CertificateDer<'static>>) -> StandbyService {
-        StandbyService { peer, ..self.clone() }
+        StandbyService {
+            peer,
+            ..self.clone()
+        }
     }
 
     /// Why the peer may not forward clients. `None` if it may.
     ///
-    /// A peer with a certificate can act as any user. Clients may have certificates of the same authority and with the
-    /// same usages, so the authority alone does not identify a peer. Unless the operator has listed the peers, the
-    /// certificate must be valid for the host of a member's `https` peer URL. That gives its holder nothing new,
-    /// because supervisors forward their clients to a server with such a certificate. Once there are users, only `root`
-    /// can change a member's URLs.
+    /// A peer with a certificate can act as any user. Clients may have certificates of the same
+    /// authority and with the same usages, so the authority alone does not identify a peer. Unless
+    /// the operator has listed the peers, the certificate must be valid for the host of a member's
+    /// `https` peer URL. That gives its holder nothing new, because supervisors forward their
+    /// clients to a server with such a certificate. Once there are users, only `root` can change a
+    /// member's URLs.
     fn refusal(&self) -> Option<Answer> {
         let peers = &self.shared.config.peers;
         let view = &self.shared.replica.view;
         let Some(certificate) = &self.peer else {
-            return view.with_state(|state| state.auth().is_enabled()).then_some(Answer::NotAuthenticated);
+            return view
+                .with_state(|state| state.auth().is_enabled())
+                .then_some(Answer::NotAuthenticated);
         };
         let rules = peers.tls.as_ref().and_then(|tls| tls.clients.as_ref());
         // The handshake has checked the lists.
@@ -56,9 +69,18 @@ impl StandbyService {
             return None;
         }
         let members: Vec<Url> = view.with_state(|state| {
-            state.members().flat_map(|member| &member.peer_urls).filter_map(|text| url(text).ok()).collect()
+            state
+                .members()
+                .flat_map(|member| &member.peer_urls)
+                .filter_map(|text| url(text).ok())
+                .collect()
         });
-        let hosts: Vec<_> = members.iter().chain(&peers.known).filter(|url| url.tls).filter_map(Url::host).collect();
+        let hosts: Vec<_> = members
+            .iter()
+            .chain(&peers.known)
+            .filter(|url| url.tls)
+            .filter_map(Url::host)
+            .collect();
         (!is_valid_for(certificate, &hosts)).then_some(Answer::NotMember)
     }
 
@@ -95,21 +117,27 @@ impl Host for StandbyService {
     }
 }
 
-/// Answers the health checks and scrapes that arrive through a tunnel. Their sender is asking about the adapter that
-/// failed over, so all checks fail, whatever the health of this standby adapter. The string is this standby adapter's
-/// name, for the error message.
+/// Answers the health checks and scrapes that arrive through a tunnel. Their sender is asking about
+/// the adapter that failed over, so all checks fail, whatever the health of this standby adapter.
+/// The string is this standby adapter's name, for the error message.
 pub struct TunnelPages(pub String);
 
 #[async_trait]
 impl HealthSource for TunnelPages {
     async fn check(&self, _: Check) -> Result<(), String> {
-        Err(format!("{}: this adapter cannot serve: its clients are served by {}", Trouble::FAILED_OVER, self.0))
+        Err(format!(
+            "{}: this adapter cannot serve: its clients are served by {}",
+            Trouble::FAILED_OVER,
+            self.0
+        ))
     }
 
     fn metrics(&self, _: &mut Page, _: bool) {}
 
     async fn hash(&self, _: &Credentials) -> Result<String, String> {
-        self.check(Check::DataCorruption).await.map(|()| String::new())
+        self.check(Check::DataCorruption)
+            .await
+            .map(|()| String::new())
     }
 
     async fn report(&self, client: &Credentials) -> Result<String, String> {

@@ -1,9 +1,10 @@
-//! One view of the whole system: nodes, adapters, partitions and the archive. An adapter's status page and the
-//! subcommand `status` both show a [`System`].
+//! One view of the whole system: nodes, adapters, partitions and the archive. An adapter's status
+//! page and the subcommand `status` both show a [`System`].
 //!
-//! The page needs no login, so nothing here may depend on the names of keys. A partition's prefixes are such names, and
-//! are left out. For the page, an adapter asks only the nodes. It knows the other adapters from the status reports
-//! that they write to the journal. The subcommand asks each adapter for its own [`Report`], too.
+//! The page needs no login, so nothing here may depend on the names of keys. A partition's prefixes
+//! are such names, and are left out. For the page, an adapter asks only the nodes. It knows the
+//! other adapters from the status reports that they write to the journal. The subcommand asks each
+//! adapter for its own [`Report`], too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -20,9 +21,11 @@ use serde::{Deserialize, Serialize};
 
 use super::health::Health;
 
-/// Time without an entry after which an adapter counts as down. A running adapter writes one at least once a second.
+/// Time without an entry after which an adapter counts as down. A running adapter writes one at
+/// least once a second.
 const SILENT_MAX: Duration = Duration::from_secs(3);
-/// The age of the archive from which it is a problem, in milliseconds. The alert `ArchiveBehind` has the same limit.
+/// The age of the archive from which it is a problem, in milliseconds. The alert `ArchiveBehind`
+/// has the same limit.
 const ARCHIVE_AGE_MAX_MS: u64 = 600_000;
 const SEE_ADAPTER_DOWN: &str = "Start or repair the adapters, as adapter-down.md describes.";
 
@@ -33,7 +36,8 @@ pub struct Report {
     /// The id of the nodes' cluster. Empty while the adapter has no store.
     cluster_id: String,
     own: Adapter,
-    /// Whether its own entries come back from the journal. That proves that writes work, and that it knows the present.
+    /// Whether its own entries come back from the journal. That proves that writes work, and that
+    /// it knows the present.
     pub is_current: bool,
     is_corrupt: bool,
     /// All adapters, as the journal shows them.
@@ -75,7 +79,8 @@ pub struct Partition {
 
 #[derive(Serialize, Deserialize)]
 pub struct System {
-    /// The nodes and the adapters' journal. The verdict and the problems are those of the whole system.
+    /// The nodes and the adapters' journal. The verdict and the problems are those of the whole
+    /// system.
     #[serde(flatten)]
     pub view: View,
     pub journal: String,
@@ -90,29 +95,64 @@ pub struct System {
 impl Report {
     pub(super) fn of(health: &Health) -> Report {
         let troubles = Some(health.troubles().iter().map(Trouble::to_string).collect());
-        let own = Adapter { name: health.name.clone(), state: AdapterState::Unready, troubles, ..Adapter::default() };
-        let mut report = Report { journal: health.journal.clone(), own, ..Report::default() };
-        let Some(shared) = health.store() else { return report };
+        let own = Adapter {
+            name: health.name.clone(),
+            state: AdapterState::Unready,
+            troubles,
+            ..Adapter::default()
+        };
+        let mut report = Report {
+            journal: health.journal.clone(),
+            own,
+            ..Report::default()
+        };
+        let Some(shared) = health.store() else {
+            return report;
+        };
         let replica = &shared.replica;
-        report.cluster_id = replica.summary().map(|summary| summary.cluster_id).unwrap_or_default();
+        report.cluster_id = replica
+            .summary()
+            .map(|summary| summary.cluster_id)
+            .unwrap_or_default();
         report.own.id = replica.member_id.get().copied().unwrap_or_default();
-        report.is_current = replica.proposer.last_applied().is_some_and(|sent| sent.elapsed() < SILENT_MAX);
+        report.is_current = replica
+            .proposer
+            .last_applied()
+            .is_some_and(|sent| sent.elapsed() < SILENT_MAX);
         report.is_corrupt = replica.view.has_alarm(AlarmKind::Corrupt);
         report.adapters = adapters_in_journal(replica, report.is_current);
         if replica.is_offline {
             return report;
         }
         if replica.is_ready() && !replica.proposer.is_failed_over() {
-            report.own.state = if replica.is_learner() { AdapterState::Learner } else { AdapterState::Ready };
+            report.own.state = if replica.is_learner() {
+                AdapterState::Learner
+            } else {
+                AdapterState::Ready
+            };
         }
-        let partition = |name: &str, bytes, quota, keys| Partition { name: name.into(), bytes, quota, keys };
+        let partition = |name: &str, bytes, quota, keys| Partition {
+            name: name.into(),
+            bytes,
+            quota,
+            keys,
+        };
         report.partitions = match replica.partitions.in_force() {
-            Some(table) => {
-                table.all().iter().map(|it| partition(&it.name, it.size().bytes, it.quota, it.size().keys)).collect()
-            }
+            Some(table) => table
+                .all()
+                .iter()
+                .map(|it| partition(&it.name, it.size().bytes, it.quota, it.size().keys))
+                .collect(),
             None => {
-                let (bytes, keys) = replica.view.with_state(|state| (state.logical_bytes(), state.index().live()));
-                vec![partition("(all keys)", bytes, shared.config.limits.quota_bytes, keys)]
+                let (bytes, keys) = replica
+                    .view
+                    .with_state(|state| (state.logical_bytes(), state.index().live()));
+                vec![partition(
+                    "(all keys)",
+                    bytes,
+                    shared.config.limits.quota_bytes,
+                    keys,
+                )]
             }
         };
         report
@@ -121,12 +161,18 @@ impl Report {
 
 fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
     let with_report = |state: &State, member: &Member| {
-        let report = member.producer.and_then(|id| state.producer(id)?.status_report);
+        let report = member
+            .producer
+            .and_then(|id| state.producer(id)?.status_report);
         (member.clone(), report.is_some_and(|report| report.ready))
     };
-    let members: Vec<_> = replica.view.with_state(|state| state.members().map(|it| with_report(state, it)).collect());
+    let members: Vec<_> = replica
+        .view
+        .with_state(|state| state.members().map(|it| with_report(state, it)).collect());
     let adapter = |(member, is_ready): (Member, bool)| {
-        let silence = member.producer.and_then(|producer| replica.leases.lock().silent_for(producer));
+        let silence = member
+            .producer
+            .and_then(|producer| replica.leases.lock().silent_for(producer));
         let state = match silence {
             _ if !is_current => AdapterState::Unknown,
             None => AdapterState::Down,
@@ -135,45 +181,88 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
             Some(_) if member.learner => AdapterState::Learner,
             Some(_) => AdapterState::Ready,
         };
-        let address = member.client_urls.first().map_or("", |url| address_of(url)).to_owned();
+        let address = member
+            .client_urls
+            .first()
+            .map_or("", |url| address_of(url))
+            .to_owned();
         // A member that was added has no name until it starts.
-        let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name };
-        Adapter { id: member.id, name, address, state, troubles: None }
+        let name = if member.name.is_empty() {
+            format!("{:x}", member.id)
+        } else {
+            member.name
+        };
+        Adapter {
+            id: member.id,
+            name,
+            address,
+            state,
+            troubles: None,
+        }
     };
     members.into_iter().map(adapter).collect()
 }
 
 impl Adapter {
     fn has(&self, trouble: Trouble) -> bool {
-        self.troubles.iter().flatten().any(|it| *it == trouble.to_string())
+        self.troubles
+            .iter()
+            .flatten()
+            .any(|it| *it == trouble.to_string())
     }
 }
 
 impl System {
     /// `silent` has the addresses of adapters that were asked in vain, each with the reason.
-    pub fn of(journal: &str, nodes: Answer, reports: &[Report], silent: &BTreeMap<String, String>) -> System {
+    pub fn of(
+        journal: &str,
+        nodes: Answer,
+        reports: &[Report],
+        silent: &BTreeMap<String, String>,
+    ) -> System {
         let mut view = match nodes {
             Ok(answers) => View::of(without_former_nodes(answers)),
-            Err(why) => {
-                View { problems: vec![format!("{}: no node answers: {why}", Trouble::NODE_DOWN)], ..View::default() }
-            }
+            Err(why) => View {
+                problems: vec![format!("{}: no node answers: {why}", Trouble::NODE_DOWN)],
+                ..View::default()
+            },
         };
         view.journals.retain(|it| it.id == 0 || it.name == journal);
-        let best = reports.iter().max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
+        let best = reports
+            .iter()
+            .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
         let (partitions, partitions_note) = match best.filter(|it| !it.partitions.is_empty()) {
-            None => (Vec::new(), "The partitions are unknown, because no adapter that serves has answered."),
+            None => (
+                Vec::new(),
+                "The partitions are unknown, because no adapter that serves has answered.",
+            ),
             Some(it) if it.is_current => (it.partitions.clone(), ""),
-            Some(it) => (it.partitions.clone(), "These sizes may be stale, because the adapter lacks the journal."),
+            Some(it) => (
+                it.partitions.clone(),
+                "These sizes may be stale, because the adapter lacks the journal.",
+            ),
         };
         let adapters = combine(best, reports, silent);
         let partitions_note = partitions_note.to_owned();
-        let mut system =
-            System { view, journal: journal.to_owned(), adapters, partitions, partitions_note, archive: String::new() };
+        let mut system = System {
+            view,
+            journal: journal.to_owned(),
+            adapters,
+            partitions,
+            partitions_note,
+            archive: String::new(),
+        };
         system.add_problems_of_adapters(silent);
         system.add_archive();
-        let findings = [system.judge_nodes(reports), system.judge_adapters(reports), system.judge_space(reports)];
-        system.view.verdict = Verdict::worst(findings.into_iter().flatten(), system.view.problems.len());
-        let proves_writes = |it: &Report| it.is_current && (system.view.nodes.is_empty() || !system.is_foreign(it));
+        let findings = [
+            system.judge_nodes(reports),
+            system.judge_adapters(reports),
+            system.judge_space(reports),
+        ];
+        system.view.verdict =
+            Verdict::worst(findings.into_iter().flatten(), system.view.problems.len());
+        let proves_writes =
+            |it: &Report| it.is_current && (system.view.nodes.is_empty() || !system.is_foreign(it));
         if reports.iter().any(proves_writes) {
             system.view.verdict = system.view.verdict.despite_writes();
         }
@@ -190,26 +279,46 @@ impl System {
     }
 
     fn names(&self, matches: impl Fn(&Adapter) -> bool) -> Vec<&str> {
-        self.adapters.iter().filter(|it| matches(it)).map(|it| it.name.as_str()).collect()
+        self.adapters
+            .iter()
+            .filter(|it| matches(it))
+            .map(|it| it.name.as_str())
+            .collect()
     }
 
     fn add_problems_of_adapters(&mut self, silent: &BTreeMap<String, String>) {
         let mut by_trouble: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for Adapter { name, address, state, troubles, .. } in &self.adapters {
-            troubles.iter().flatten().for_each(|trouble| by_trouble.entry(trouble).or_default().push(name));
+        for Adapter {
+            name,
+            address,
+            state,
+            troubles,
+            ..
+        } in &self.adapters
+        {
+            troubles
+                .iter()
+                .flatten()
+                .for_each(|trouble| by_trouble.entry(trouble).or_default().push(name));
             let what = match (state, silent.get(address).filter(|_| troubles.is_none())) {
                 (_, Some(why)) => format!("gives no status: {why}"),
                 (AdapterState::Down, _) => "writes nothing to the journal".to_owned(),
-                (AdapterState::Unready, _) if troubles.as_ref().is_none_or(Vec::is_empty) => "is not ready".to_owned(),
+                (AdapterState::Unready, _) if troubles.as_ref().is_none_or(Vec::is_empty) => {
+                    "is not ready".to_owned()
+                }
                 _ => continue,
             };
-            self.view.problems.push(format!("{}: {name} {what}", Trouble::ADAPTER_DOWN));
+            self.view
+                .problems
+                .push(format!("{}: {name} {what}", Trouble::ADAPTER_DOWN));
         }
         if self.adapters.len() < 2 {
             // The verdict says that there is only one adapter.
             by_trouble.remove(Trouble::NO_STANDBY.to_string().as_str());
         }
-        let lines = by_trouble.iter().map(|(trouble, names)| format!("{trouble}: reported by {}", names.join(", ")));
+        let lines = by_trouble
+            .iter()
+            .map(|(trouble, names)| format!("{trouble}: reported by {}", names.join(", ")));
         self.view.problems.extend(lines);
     }
 
@@ -220,29 +329,49 @@ impl System {
             None => "The archive's age is unknown, because no node shows the journal.".into(),
             Some(None) => "No archiver has reported to the nodes since they started.".into(),
             Some(Some(0)) => "The archiver has archived nothing yet.".into(),
-            Some(Some(ms)) => format!("The last archived entry is {} old.", age(now_ms.saturating_sub(ms))),
+            Some(Some(ms)) => format!(
+                "The last archived entry is {} old.",
+                age(now_ms.saturating_sub(ms))
+            ),
         };
-        if let Some(ms) = archived_ms.flatten().filter(|ms| now_ms.saturating_sub(*ms) > ARCHIVE_AGE_MAX_MS) {
-            let what =
-                if ms == 0 { "nothing is archived yet" } else { "the writes of the last ten minutes are not archived" };
+        if let Some(ms) = archived_ms
+            .flatten()
+            .filter(|ms| now_ms.saturating_sub(*ms) > ARCHIVE_AGE_MAX_MS)
+        {
+            let what = if ms == 0 {
+                "nothing is archived yet"
+            } else {
+                "the writes of the last ten minutes are not archived"
+            };
             self.view.problems.push(format!("ArchiveBehind: {what}"));
         }
     }
 
     fn judge_nodes(&self, reports: &[Report]) -> Option<Verdict> {
-        const CHECK: &str = "Check that the nodes run, and check the network and the certificate for them";
+        const CHECK: &str =
+            "Check that the nodes run, and check the network and the certificate for them";
         if self.view.nodes.is_empty() {
             let cut_off = self.names(|it| it.has(Trouble::NO_JOURNAL));
             if cut_off.is_empty() || cut_off.len() < reports.len() {
-                return Some(Verdict::unknown("no node answers", &format!("{CHECK} (status.md).")));
+                return Some(Verdict::unknown(
+                    "no node answers",
+                    &format!("{CHECK} (status.md)."),
+                ));
             }
             let which = cut_off.join(" and ");
             let advice = format!("{CHECK}. If they are lost, follow lost-majority.md.");
-            return Some(Verdict::stopped(&format!("Writes through {which}"), "no node answers", &advice));
+            return Some(Verdict::stopped(
+                &format!("Writes through {which}"),
+                "no node answers",
+                &advice,
+            ));
         }
         if reports.iter().any(|it| self.is_foreign(it)) {
             let why = "an adapter belongs to another cluster than the nodes";
-            return Some(Verdict::unknown(why, "Correct --endpoints or --journal-endpoints."));
+            return Some(Verdict::unknown(
+                why,
+                "Correct --endpoints or --journal-endpoints.",
+            ));
         }
         if let Some(journal) = self.own_journal() {
             return self.view.finding(journal, "Writes");
@@ -252,42 +381,71 @@ impl System {
                       the access rules, or create the journal as install.md describes.";
         // The nodes do not show a journal to a caller that may not use it.
         let is_missing = !reports.is_empty() && reports.iter().all(|it| !it.is_current);
-        Some(if is_missing { Verdict::stopped("Writes", &why, advice) } else { Verdict::unknown(&why, advice) })
+        Some(if is_missing {
+            Verdict::stopped("Writes", &why, advice)
+        } else {
+            Verdict::unknown(&why, advice)
+        })
     }
 
     fn judge_adapters(&self, reports: &[Report]) -> Option<Verdict> {
         let ready = self.names(|it| it.state == AdapterState::Ready);
         let are_all_known = reports.iter().any(|it| !it.adapters.is_empty())
-            && self.adapters.iter().all(|it| it.state != AdapterState::Unknown);
+            && self
+                .adapters
+                .iter()
+                .all(|it| it.state != AdapterState::Unknown);
         // A running adapter follows the journal, and appends to it every second.
-        let is_unused = |it: &Journal| it.leader.is_some() && (it.readers.is_empty() || !it.appended_recently);
+        let is_unused =
+            |it: &Journal| it.leader.is_some() && (it.readers.is_empty() || !it.appended_recently);
         match ready[..] {
             [_, _, ..] => None,
             [only] if are_all_known => {
-                let advice = format!("Start or repair a second adapter. Until then, do not restart {only}.");
-                Some(Verdict::at_risk(&format!("only the adapter {only} is ready"), &advice))
+                let advice =
+                    format!("Start or repair a second adapter. Until then, do not restart {only}.");
+                Some(Verdict::at_risk(
+                    &format!("only the adapter {only} is ready"),
+                    &advice,
+                ))
             }
-            [] if are_all_known || self.own_journal().is_some_and(is_unused) => {
-                Some(Verdict::stopped("Writes", "no adapter is ready", SEE_ADAPTER_DOWN))
-            }
+            [] if are_all_known || self.own_journal().is_some_and(is_unused) => Some(
+                Verdict::stopped("Writes", "no adapter is ready", SEE_ADAPTER_DOWN),
+            ),
             _ if reports.is_empty() => Some(Verdict::unknown(
                 "no adapter answers",
                 "Name an adapter with --endpoints, and check the certificate and the user for it (status.md).",
             )),
-            _ => Some(Verdict::unknown("no adapter that answers has the journal's newest entries", SEE_ADAPTER_DOWN)),
+            _ => Some(Verdict::unknown(
+                "no adapter that answers has the journal's newest entries",
+                SEE_ADAPTER_DOWN,
+            )),
         }
     }
 
     fn judge_space(&self, reports: &[Report]) -> Option<Verdict> {
         if reports.iter().any(|it| it.is_corrupt) {
-            return Some(Verdict::stopped("Writes", "the alarm CORRUPT is raised", "Follow adapter-down.md."));
+            return Some(Verdict::stopped(
+                "Writes",
+                "the alarm CORRUPT is raised",
+                "Follow adapter-down.md.",
+            ));
         }
         // An adapter that lacks space and is not ready has sent its clients to another one.
-        if !self.names(|it| it.state == AdapterState::Ready && it.has(Trouble::NO_SPACE)).is_empty() {
+        if !self
+            .names(|it| it.state == AdapterState::Ready && it.has(Trouble::NO_SPACE))
+            .is_empty()
+        {
             let advice = "Free space, as database-space-exceeded.md describes.";
-            return Some(Verdict::stopped("Writes", "a quota or a disk is full", advice));
+            return Some(Verdict::stopped(
+                "Writes",
+                "a quota or a disk is full",
+                advice,
+            ));
         }
-        let full = self.partitions.iter().filter(|it| it.quota.is_some_and(|quota| it.bytes >= quota));
+        let full = self
+            .partitions
+            .iter()
+            .filter(|it| it.quota.is_some_and(|quota| it.bytes >= quota));
         let full: Vec<&str> = full.map(|it| it.name.as_str()).collect();
         let which = format!("Writes of new keys to {}", full.join(" and "));
         let advice = "Delete keys or raise the quota, as partitions.md describes.";
@@ -295,26 +453,43 @@ impl System {
     }
 }
 
-/// Drops the silent addresses that no node lists. An adapter's settings name a node long after its removal.
+/// Drops the silent addresses that no node lists. An adapter's settings name a node long after its
+/// removal.
 fn without_former_nodes(mut answers: Answers) -> Answers {
-    let members = answers.values().flatten().flat_map(|status| &status.members);
+    let members = answers
+        .values()
+        .flatten()
+        .flat_map(|status| &status.members);
     let listed: Vec<String> = members.map(|member| member.address.clone()).collect();
-    answers.retain(|address, answer| answer.is_ok() || listed.is_empty() || listed.contains(address));
+    answers
+        .retain(|address, answer| answer.is_ok() || listed.is_empty() || listed.contains(address));
     answers
 }
 
-/// The adapters that the `best` report lists, and all others that were asked. An adapter's own report wins.
-fn combine(best: Option<&Report>, reports: &[Report], silent: &BTreeMap<String, String>) -> Vec<Adapter> {
+/// The adapters that the `best` report lists, and all others that were asked. An adapter's own
+/// report wins.
+fn combine(
+    best: Option<&Report>,
+    reports: &[Report],
+    silent: &BTreeMap<String, String>,
+) -> Vec<Adapter> {
     let mut adapters = best.map(|it| it.adapters.clone()).unwrap_or_default();
     for Report { own, .. } in reports {
-        match adapters.iter_mut().find(|it| it.name == own.name && (own.id == 0 || it.id == own.id)) {
+        match adapters
+            .iter_mut()
+            .find(|it| it.name == own.name && (own.id == 0 || it.id == own.id))
+        {
             Some(listed) => (listed.state, listed.troubles) = (own.state, own.troubles.clone()),
             None => adapters.push(own.clone()),
         }
     }
     for address in silent.keys() {
         if adapters.iter().all(|it| it.address != *address) {
-            adapters.push(Adapter { name: address.clone(), address: address.clone(), ..Adapter::default() });
+            adapters.push(Adapter {
+                name: address.clone(),
+                address: address.clone(),
+                ..Adapter::default()
+            });
         }
     }
     adapters.sort_by(|a, b| a.name.cmp(&b.name));
@@ -334,7 +509,13 @@ mod tests {
         let member = |node_id| {
             let name = format!("n{node_id}");
             let role = "voter".into();
-            MemberStatus { node_id, address: name.clone(), name, role, ..MemberStatus::default() }
+            MemberStatus {
+                node_id,
+                address: name.clone(),
+                name,
+                role,
+                ..MemberStatus::default()
+            }
         };
         let status = |node_id| NodeStatus {
             cluster_id: "c".into(),
@@ -343,9 +524,16 @@ mod tests {
             live: true,
             ready: true,
             members: (1..=3).map(member).collect(),
-            readers: vec![Reader { journal_id: 4, ..Reader::default() }],
+            readers: vec![Reader {
+                journal_id: 4,
+                ..Reader::default()
+            }],
             groups: vec![GroupStatus {
-                journal: Some(JournalInfo { id: 4, name: "k".into(), ..JournalInfo::default() }),
+                journal: Some(JournalInfo {
+                    id: 4,
+                    name: "k".into(),
+                    ..JournalInfo::default()
+                }),
                 role: if node_id == 1 { "leader" } else { "follower" }.into(),
                 voters: vec![1, 2, 3],
                 appended_recently: true,
@@ -355,13 +543,20 @@ mod tests {
             ..NodeStatus::default()
         };
         let former = ("former".to_owned(), Err("refused".to_owned()));
-        Ok((1..=3).map(|id| (format!("n{id}"), Ok(status(id)))).chain([former]).collect())
+        Ok((1..=3)
+            .map(|id| (format!("n{id}"), Ok(status(id))))
+            .chain([former])
+            .collect())
     }
 
     /// The report of `a`, which has `troubles`, and sees `b` in the state `other`.
     fn report(state: AdapterState, troubles: &[&str], other: AdapterState) -> Report {
-        let adapter =
-            |name: &str, state| Adapter { name: name.into(), address: name.into(), state, ..Adapter::default() };
+        let adapter = |name: &str, state| Adapter {
+            name: name.into(),
+            address: name.into(),
+            state,
+            ..Adapter::default()
+        };
         Report {
             cluster_id: "c".into(),
             own: Adapter {
@@ -378,25 +573,83 @@ mod tests {
     fn the_verdict_covers_adapters_partitions_and_the_archive() {
         let well = || report(Ready, &[], Ready);
         let none = || Err("refused".to_owned());
-        let full = vec![Partition { name: "events".into(), bytes: 9, quota: Some(9), keys: 1 }];
+        let full = vec![Partition {
+            name: "events".into(),
+            bytes: 9,
+            quota: Some(9),
+            keys: 1,
+        }];
         let table = [
             (nodes(None), Some(well()), "All is well."),
-            (nodes(Some(1)), Some(well()), "Writes work and would survive a failure, despite 1 problem."),
-            (nodes(None), Some(report(Ready, &["quota"], Ready)), "Writes work and would survive a failure, despite"),
+            (
+                nodes(Some(1)),
+                Some(well()),
+                "Writes work and would survive a failure, despite 1 problem.",
+            ),
+            (
+                nodes(None),
+                Some(report(Ready, &["quota"], Ready)),
+                "Writes work and would survive a failure, despite",
+            ),
             (
                 nodes(None),
                 Some(report(Ready, &[], Down)),
                 "Writes work, but a failure would stop them: only the adapter a",
             ),
-            (nodes(None), Some(report(Unready, &[], Down)), "Writes have stopped: no adapter is ready."),
-            (nodes(None), Some(report(Ready, &["no-space"], Ready)), "Writes have stopped: a quota or a disk is full."),
-            (nodes(None), Some(Report { is_corrupt: true, ..well() }), "Writes have stopped: the alarm CORRUPT"),
-            (nodes(None), Some(Report { partitions: full, ..well() }), "Writes of new keys to events have stopped"),
-            (nodes(None), Some(Report { cluster_id: "d".into(), ..well() }), "It is unknown whether writes work: an"),
-            (nodes(None), Some(report(Unready, &["stale"], Unknown)), "It is unknown whether writes work: no adapter"),
-            (nodes(None), None, "It is unknown whether writes work: no adapter answers."),
-            (none(), None, "It is unknown whether writes work: no node answers."),
-            (none(), Some(well()), "Writes work, but it is unknown whether they survive a failure: no node answers."),
+            (
+                nodes(None),
+                Some(report(Unready, &[], Down)),
+                "Writes have stopped: no adapter is ready.",
+            ),
+            (
+                nodes(None),
+                Some(report(Ready, &["no-space"], Ready)),
+                "Writes have stopped: a quota or a disk is full.",
+            ),
+            (
+                nodes(None),
+                Some(Report {
+                    is_corrupt: true,
+                    ..well()
+                }),
+                "Writes have stopped: the alarm CORRUPT",
+            ),
+            (
+                nodes(None),
+                Some(Report {
+                    partitions: full,
+                    ..well()
+                }),
+                "Writes of new keys to events have stopped",
+            ),
+            (
+                nodes(None),
+                Some(Report {
+                    cluster_id: "d".into(),
+                    ..well()
+                }),
+                "It is unknown whether writes work: an",
+            ),
+            (
+                nodes(None),
+                Some(report(Unready, &["stale"], Unknown)),
+                "It is unknown whether writes work: no adapter",
+            ),
+            (
+                nodes(None),
+                None,
+                "It is unknown whether writes work: no adapter answers.",
+            ),
+            (
+                none(),
+                None,
+                "It is unknown whether writes work: no node answers.",
+            ),
+            (
+                none(),
+                Some(well()),
+                "Writes work, but it is unknown whether they survive a failure: no node answers.",
+            ),
             (
                 none(),
                 Some(report(Unready, &["no-journal"], Unknown)),
@@ -405,7 +658,11 @@ mod tests {
         ];
         for (nodes, report, expected) in table {
             let view = System::of("k", nodes, report.as_slice(), &BTreeMap::new()).view;
-            assert!(view.verdict.sentence.starts_with(expected), "{expected}: {}", view.verdict.sentence);
+            assert!(
+                view.verdict.sentence.starts_with(expected),
+                "{expected}: {}",
+                view.verdict.sentence
+            );
             assert_eq!(view.is_sound(), expected == "All is well.", "{expected}");
         }
     }
@@ -414,6 +671,9 @@ mod tests {
     fn an_adapter_that_gives_no_status_fails_the_check() {
         let silent = BTreeMap::from([("b".to_owned(), "refused".to_owned())]);
         let system = System::of("k", nodes(None), &[report(Ready, &[], Ready)], &silent);
-        assert_eq!(system.view.problems, ["adapter-down: b gives no status: refused"]);
+        assert_eq!(
+            system.view.problems,
+            ["adapter-down: b gives no status: refused"]
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! The page `/adapter/usage`: what the store holds below a prefix, which keys are written most, and what writes them.
+//! The page `/adapter/usage`: what the store holds below a prefix, which keys are written most, and
+//! what writes them.
 //!
-//! The page is computed on request, and costs a write nothing. It walks the index in steps, as a list of the keys would,
-//! and then reads a few values. It names keys of all tenants, so the caller must check for the role `root`.
+//! The page is computed on request, and costs a write nothing. It walks the index in steps, as a
+//! list of the keys would, and then reads a few values. It names keys of all tenants, so the caller
+//! must check for the role `root`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,10 +24,11 @@ use crate::api::Shared;
 pub const SAMPLED: Duration = Duration::from_secs(5);
 /// Time limit for the walk, including the wait for the walks of other callers.
 pub const WALK_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of keys that one step visits while it holds the index lock. Small, because apply waits for that lock.
+/// Maximum number of keys that one step visits while it holds the index lock. Small, because apply
+/// waits for that lock.
 const STEP_KEYS: usize = 256;
-/// Number of a key's newest values that are read for their field manager. More than one, so that a single edit by an
-/// operator does not hide the program that keeps writing the key.
+/// Number of a key's newest values that are read for their field manager. More than one, so that a
+/// single edit by an operator does not hide the program that keeps writing the key.
 const VALUES_MAX: usize = 5;
 /// Keys and field managers are cut after this many bytes, because a client chooses their length.
 const NAME_BYTES_MAX: usize = 512;
@@ -90,14 +93,37 @@ pub struct Client {
 }
 
 impl From<mvcc::Usage> for Totals {
-    fn from(mvcc::Usage { live: Live { keys, bytes, versions, logical_bytes }, changes }: mvcc::Usage) -> Totals {
-        Totals { bytes: logical_bytes, newest_bytes: bytes, keys, versions, changes }
+    fn from(
+        mvcc::Usage {
+            live:
+                Live {
+                    keys,
+                    bytes,
+                    versions,
+                    logical_bytes,
+                },
+            changes,
+        }: mvcc::Usage,
+    ) -> Totals {
+        Totals {
+            bytes: logical_bytes,
+            newest_bytes: bytes,
+            keys,
+            versions,
+            changes,
+        }
     }
 }
 
 impl Usage {
-    /// A walk holds `turn`, so that many callers together cost no more time and memory at once than one does.
-    pub(super) async fn of(shared: &Shared, turn: &Mutex<()>, prefix: &str, with_rates: bool) -> Result<Usage, String> {
+    /// A walk holds `turn`, so that many callers together cost no more time and memory at once than
+    /// one does.
+    pub(super) async fn of(
+        shared: &Shared,
+        turn: &Mutex<()>,
+        prefix: &str,
+        with_rates: bool,
+    ) -> Result<Usage, String> {
         let view = &shared.replica.view;
         let first = view.revision() + 1;
         let before = BTreeMap::from_iter(shared.metrics.writers.all());
@@ -108,7 +134,12 @@ impl Usage {
         let mut clients = Vec::new();
         for (client, now) in shared.metrics.writers.all() {
             let sampled_writes = now.writes - before.get(&client).map_or(0, |before| before.writes);
-            clients.push(Client { client: client.into(), bytes: now.bytes, writes: now.writes, sampled_writes });
+            clients.push(Client {
+                client: client.into(),
+                bytes: now.bytes,
+                writes: now.writes,
+                sampled_writes,
+            });
         }
         let walk = async {
             let _turn = turn.lock().await;
@@ -121,46 +152,92 @@ impl Usage {
             for found in &report.keys {
                 let puts = (!found.latest.is_tombstone()).then_some(found.latest.version);
                 let manager = manager(shared, found).await;
-                keys.push(Key { key: printable(&found.key), puts, manager, totals: found.usage.into() });
+                keys.push(Key {
+                    key: printable(&found.key),
+                    puts,
+                    manager,
+                    totals: found.usage.into(),
+                });
             }
             let part = |(part, usage): (&Vec<u8>, &mvcc::Usage)| Part {
                 prefix: printable(part),
-                kind: if report.is_by_kind { kind(&printable(&part[prefix.len()..])) } else { String::new() },
+                kind: if report.is_by_kind {
+                    kind(&printable(&part[prefix.len()..]))
+                } else {
+                    String::new()
+                },
                 totals: (*usage).into(),
             };
-            let lease_bytes = view.with_state(|state| state.logical_bytes() - state.index().logical_bytes());
+            let lease_bytes =
+                view.with_state(|state| state.logical_bytes() - state.index().logical_bytes());
             let parts = report.parts.iter().map(part).collect();
             let outside_bytes = report.outside_bytes + lease_bytes;
-            Usage { parts, rest: report.rest.into(), outside_bytes, keys, clients }
+            Usage {
+                parts,
+                rest: report.rest.into(),
+                outside_bytes,
+                keys,
+                clients,
+            }
         };
-        timeout(WALK_MAX, walk).await.map_err(|_| "reading the keys took too long: ask for a longer prefix".into())
+        timeout(WALK_MAX, walk)
+            .await
+            .map_err(|_| "reading the keys took too long: ask for a longer prefix".into())
     }
 }
 
-/// The field manager that wrote most of a key's newest values. `None` if they show none, as encrypted values do.
+/// The field manager that wrote most of a key's newest values. `None` if they show none, as
+/// encrypted values do.
 async fn manager(shared: &Shared, found: &KeyUsage) -> Option<String> {
     let key = Bytes::copy_from_slice(&found.key);
     let mut managers = Vec::new();
     // Revision 0 is the published one. The index may be ahead of it.
-    let mut revision = if found.latest.is_tombstone() { found.latest.at.main - 1 } else { 0 };
+    let mut revision = if found.latest.is_tombstone() {
+        found.latest.at.main - 1
+    } else {
+        0
+    };
     for _ in 0..VALUES_MAX {
-        let request = Range { key: key.clone(), revision, ..Range::default() };
-        // The history ends at a compaction, or at the key's creation. The view itself reports a broken store.
-        let page = shared.replica.view.range(&request, &mut Claim::unbounded()).await;
-        let Some(version) = page.ok().and_then(|mut page| page.kvs.pop()) else { break };
+        let request = Range {
+            key: key.clone(),
+            revision,
+            ..Range::default()
+        };
+        // The history ends at a compaction, or at the key's creation. The view itself reports a
+        // broken store.
+        let page = shared
+            .replica
+            .view
+            .range(&request, &mut Claim::unbounded())
+            .await;
+        let Some(version) = page.ok().and_then(|mut page| page.kvs.pop()) else {
+            break;
+        };
         revision = version.mod_revision - 1;
-        // On another thread, because parsing a megabyte of JSON would delay the other connections of this one.
-        let read = move || Value::read(&version.value).newest_manager().map(|name| printable(name.as_bytes()));
+        // On another thread, because parsing a megabyte of JSON would delay the other connections
+        // of this one.
+        let read = move || {
+            Value::read(&version.value)
+                .newest_manager()
+                .map(|name| printable(name.as_bytes()))
+        };
         managers.extend(shared.drive.run(read).await.flatten());
     }
     // Among equals, `max_by_key` returns the last, so the newest wins.
-    managers.iter().rev().max_by_key(|manager| managers.iter().filter(|other| other == manager).count()).cloned()
+    managers
+        .iter()
+        .rev()
+        .max_by_key(|manager| managers.iter().filter(|other| other == manager).count())
+        .cloned()
 }
 
 /// The name of the kind that is stored below a path such as `minions/` or `example.com/widgets/`.
 fn kind(path: &str) -> String {
     let path = path.trim_end_matches('/');
-    match (STORED_AS.iter().find(|(stored, _)| *stored == path), path.split_once('/')) {
+    match (
+        STORED_AS.iter().find(|(stored, _)| *stored == path),
+        path.split_once('/'),
+    ) {
         (Some((_, kind)), _) => (*kind).into(),
         (None, Some((group, kind))) => format!("{kind}.{group}"),
         (None, None) => path.into(),
@@ -170,5 +247,9 @@ fn kind(path: &str) -> String {
 /// Escapes a name, so that a client cannot send control characters to the operator's terminal.
 fn printable(name: &[u8]) -> String {
     let shown = &name[..name.len().min(NAME_BYTES_MAX)];
-    format!("{}{}", shown.escape_ascii(), if shown.len() < name.len() { "..." } else { "" })
+    format!(
+        "{}{}",
+        shown.escape_ascii(),
+        if shown.len() < name.len() { "..." } else { "" }
+    )
 }

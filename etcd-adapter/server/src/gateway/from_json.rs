@@ -1,11 +1,12 @@
 //! JSON to protobuf, by proto3's rules for JSON as etcd applies them.
 //!
-//! A field name may be in snake_case or camelCase, 64-bit numbers may be strings, bytes are base64, enum values are
-//! names or numbers, and `null` counts as an absent field. Unknown fields and unknown names of enum values are ignored.
-//! It is an error to set a field twice, or to set two fields of the same `oneof`.
+//! A field name may be in snake_case or camelCase, 64-bit numbers may be strings, bytes are base64,
+//! enum values are names or numbers, and `null` counts as an absent field. Unknown fields and
+//! unknown names of enum values are ignored. It is an error to set a field twice, or to set two
+//! fields of the same `oneof`.
 //!
-//! serde_json parses the text, and each value is written directly into the protobuf message. There is no intermediate
-//! representation, so a request needs memory only for its text and its message.
+//! serde_json parses the text, and each value is written directly into the protobuf message. There
+//! is no intermediate representation, so a request needs memory only for its text and its message.
 
 use std::fmt;
 
@@ -21,13 +22,18 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_allow_trailing_bits(true);
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const BASE64_URL: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
-/// Bytes reserved for the length prefix of a nested message. The length is known only after the message is written, so
-/// the prefix has a fixed size and is filled in afterwards. Five varint bytes hold 35 bits, enough for any gRPC
-/// message. A smaller length is padded with zero bits, which protobuf allows.
+/// Bytes reserved for the length prefix of a nested message. The length is known only after the
+/// message is written, so the prefix has a fixed size and is filled in afterwards. Five varint
+/// bytes hold 35 bits, enough for any gRPC message. A smaller length is padded with zero bits,
+/// which protobuf allows.
 const LENGTH_BYTES: usize = 5;
 
 /// Appends the protobuf message that this JSON object stands for.
-pub fn write(message: &'static Message, json: &[u8], out: &mut Vec<u8>) -> Result<(), serde_json::Error> {
+pub fn write(
+    message: &'static Message,
+    json: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), serde_json::Error> {
     Content { message, out }.deserialize(&mut serde_json::Deserializer::from_slice(json))
 }
 
@@ -61,13 +67,23 @@ impl<'de> Visitor<'de> for Content<'_> {
                 continue;
             };
             if seen.iter().any(|other| other.number == field.number) {
-                return Err(M::Error::custom(format_args!("duplicate field {}", field.name)));
+                return Err(M::Error::custom(format_args!(
+                    "duplicate field {}",
+                    field.name
+                )));
             }
             seen.push(field);
-            let is_set = object.next_value_seed(Value { field, is_element: false, out: self.out })?;
+            let is_set = object.next_value_seed(Value {
+                field,
+                is_element: false,
+                out: self.out,
+            })?;
             if let Some(oneof) = field.oneof.filter(|_| is_set) {
                 if oneofs.contains(&oneof) {
-                    return Err(M::Error::custom(format_args!("{}: {oneof} is already set", field.name)));
+                    return Err(M::Error::custom(format_args!(
+                        "{}: {oneof} is already set",
+                        field.name
+                    )));
                 }
                 oneofs.push(oneof);
             }
@@ -99,8 +115,8 @@ impl Visitor<'_> for Name {
     }
 }
 
-/// The value of a field, or one element of a repeated field. Deserializing it returns whether the field was set: `null`
-/// and unknown names of enum values leave the field unset.
+/// The value of a field, or one element of a repeated field. Deserializing it returns whether the
+/// field was set: `null` and unknown names of enum values leave the field unset.
 struct Value<'a> {
     field: &'static Field,
     is_element: bool,
@@ -127,7 +143,10 @@ impl Value<'_> {
     }
 
     fn invalid<E: Error>(&self) -> E {
-        E::custom(format_args!("invalid value for the field {}", self.field.name))
+        E::custom(format_args!(
+            "invalid value for the field {}",
+            self.field.name
+        ))
     }
 
     /// Writes an integer if it is in the range of the field's type.
@@ -135,7 +154,9 @@ impl Value<'_> {
         let value = match self.field.kind {
             _ if self.is_list() => None,
             // Protobuf sign-extends negative 32-bit numbers to 64 bits.
-            Kind::Enum(_) => i32::try_from(value).ok().map(|value| i64::from(value) as u64),
+            Kind::Enum(_) => i32::try_from(value)
+                .ok()
+                .map(|value| i64::from(value) as u64),
             Kind::Int64 => i64::try_from(value).ok().map(|value| value as u64),
             Kind::Uint64 => u64::try_from(value).ok(),
             Kind::Uint32 => u32::try_from(value).ok().map(u64::from),
@@ -164,7 +185,11 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_unit<E: Error>(self) -> Result<bool, E> {
-        if self.is_element { Err(self.invalid()) } else { Ok(false) }
+        if self.is_element {
+            Err(self.invalid())
+        } else {
+            Ok(false)
+        }
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
@@ -182,9 +207,14 @@ impl<'de> Visitor<'de> for Value<'_> {
         self.integer(value.into())
     }
 
-    /// Accepts a float without a fraction as an integer, because some clients write large integers with an exponent.
+    /// Accepts a float without a fraction as an integer, because some clients write large integers
+    /// with an exponent.
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
-        if value.fract() == 0.0 { self.integer(value as i128) } else { Err(self.invalid()) }
+        if value.fract() == 0.0 {
+            self.integer(value as i128)
+        } else {
+            Err(self.invalid())
+        }
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<bool, E> {
@@ -192,7 +222,11 @@ impl<'de> Visitor<'de> for Value<'_> {
             _ if self.is_list() => Err(self.invalid()),
             Kind::String => Ok(self.bytes(value.as_bytes())),
             Kind::Bytes => {
-                let engine = if value.contains(['-', '_']) { &BASE64_URL } else { &BASE64 };
+                let engine = if value.contains(['-', '_']) {
+                    &BASE64_URL
+                } else {
+                    &BASE64
+                };
                 match engine.decode(value) {
                     Ok(value) => Ok(self.bytes(&value)),
                     Err(_) => Err(self.invalid()),
@@ -202,11 +236,13 @@ impl<'de> Visitor<'de> for Value<'_> {
                 Some((_, number)) => self.integer((*number).into()),
                 None => Ok(false),
             },
-            Kind::Int64 | Kind::Uint64 | Kind::Uint32 => match (value.parse::<i128>(), value.parse::<f64>()) {
-                (Ok(number), _) => self.integer(number),
-                (_, Ok(number)) => self.visit_f64(number),
-                _ => Err(self.invalid()),
-            },
+            Kind::Int64 | Kind::Uint64 | Kind::Uint32 => {
+                match (value.parse::<i128>(), value.parse::<f64>()) {
+                    (Ok(number), _) => self.integer(number),
+                    (_, Ok(number)) => self.visit_f64(number),
+                    _ => Err(self.invalid()),
+                }
+            }
             Kind::Bool | Kind::Message(_) => Err(self.invalid()),
         }
     }
@@ -215,19 +251,32 @@ impl<'de> Visitor<'de> for Value<'_> {
         if !self.is_list() {
             return Err(self.invalid());
         }
-        while array.next_element_seed(Value { is_element: true, out: &mut *self.out, ..self })?.is_some() {}
+        while array
+            .next_element_seed(Value {
+                is_element: true,
+                out: &mut *self.out,
+                ..self
+            })?
+            .is_some()
+        {}
         Ok(true)
     }
 
     fn visit_map<M: MapAccess<'de>>(self, object: M) -> Result<bool, M::Error> {
-        let Kind::Message(message) = self.field.kind else { return Err(self.invalid()) };
+        let Kind::Message(message) = self.field.kind else {
+            return Err(self.invalid());
+        };
         if self.is_list() {
             return Err(self.invalid());
         }
         encode_key(self.field.number, WireType::LengthDelimited, self.out);
         let start = self.out.len() + LENGTH_BYTES;
         self.out.resize(start, 0);
-        Content { message, out: &mut *self.out }.visit_map(object)?;
+        Content {
+            message,
+            out: &mut *self.out,
+        }
+        .visit_map(object)?;
         let length = self.out.len() - start;
         for (place, byte) in self.out[start - LENGTH_BYTES..start].iter_mut().enumerate() {
             let continuation_bit = if place + 1 < LENGTH_BYTES { 0x80 } else { 0 };
@@ -254,18 +303,44 @@ mod tests {
 
     #[test]
     fn nested_messages_are_read_from_json() {
-        let read = txn(r#"{"compare": [{"key": "YQ==", "result": "LESS", "target": 1, "createRevision": "5"}, {}],
+        let read = txn(
+            r#"{"compare": [{"key": "YQ==", "result": "LESS", "target": 1, "createRevision": "5"}, {}],
             "success": [{"request_txn": {"failure": [{"requestPut": {"value": "__-_", "lease": -1, "prev_kv": true}}]}}],
-            "failure": null, "unknown": [{"a": "]"}]}"#);
+            "failure": null, "unknown": [{"a": "]"}]}"#,
+        );
         let result = CompareResult::Less.into();
         let target_union = Some(TargetUnion::CreateRevision(5));
-        let compare = Compare { key: "a".into(), result, target: 1, target_union, ..Default::default() };
-        let put = PutRequest { value: vec![255, 255, 191].into(), lease: -1, prev_kv: true, ..Default::default() };
-        let inner =
-            TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestPut(put)) }], ..Default::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }];
+        let compare = Compare {
+            key: "a".into(),
+            result,
+            target: 1,
+            target_union,
+            ..Default::default()
+        };
+        let put = PutRequest {
+            value: vec![255, 255, 191].into(),
+            lease: -1,
+            prev_kv: true,
+            ..Default::default()
+        };
+        let inner = TxnRequest {
+            failure: vec![RequestOp {
+                request: Some(Request::RequestPut(put)),
+            }],
+            ..Default::default()
+        };
+        let success = vec![RequestOp {
+            request: Some(Request::RequestTxn(inner)),
+        }];
         let compare = vec![compare, Compare::default()];
-        assert_eq!(read, Ok(TxnRequest { compare, success, failure: Vec::new() }));
+        assert_eq!(
+            read,
+            Ok(TxnRequest {
+                compare,
+                success,
+                failure: Vec::new()
+            })
+        );
     }
 
     #[test]

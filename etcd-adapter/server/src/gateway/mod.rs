@@ -1,12 +1,13 @@
-//! etcd's JSON gateway, which offers the gRPC methods to clients that speak JSON over HTTP/1.1, such as Patroni and
-//! APISIX.
+//! etcd's JSON gateway, which offers the gRPC methods to clients that speak JSON over HTTP/1.1,
+//! such as Patroni and APISIX.
 //!
-//! A request is translated into a call to the adapter's gRPC services, and the response is translated back. So limits,
-//! deadlines, errors and metrics are those of gRPC, and the semantics of a request are implemented in one place. The
-//! translation is driven by the tables of [`proto::schema`], and has no code for any specific message.
+//! A request is translated into a call to the adapter's gRPC services, and the response is
+//! translated back. So limits, deadlines, errors and metrics are those of gRPC, and the semantics
+//! of a request are implemented in one place. The translation is driven by the tables of
+//! [`proto::schema`], and has no code for any specific message.
 //!
-//! `routes` maps paths to methods. `requests` translates headers and bodies with `from_json`, and `responses`
-//! translates messages and errors with `to_json`.
+//! `routes` maps paths to methods. `requests` translates headers and bodies with `from_json`, and
+//! `responses` translates messages and errors with `to_json`.
 
 mod from_json;
 #[cfg(feature = "testing")]
@@ -49,20 +50,46 @@ where
         Ok(metadata) => metadata,
         Err(status) => return responses::error(&status),
     };
-    let drain = request.extensions().get::<Drain>().cloned().unwrap_or_default();
-    let Credentials { address, charges, forwarded, .. } =
-        request.extensions().get::<Credentials>().cloned().unwrap_or_default();
+    let drain = request
+        .extensions()
+        .get::<Drain>()
+        .cloned()
+        .unwrap_or_default();
+    let Credentials {
+        address,
+        charges,
+        forwarded,
+        ..
+    } = request
+        .extensions()
+        .get::<Credentials>()
+        .cloned()
+        .unwrap_or_default();
     let charge = Charge::of(request.extensions());
-    let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let requests = Requests::new(request.into_body(), length, method, services.message_bytes_max(), charge.clone());
+    let length = request
+        .headers()
+        .get(CONTENT_LENGTH)
+        .and_then(|length| length.to_str().ok()?.parse().ok());
+    let requests = Requests::new(
+        request.into_body(),
+        length,
+        method,
+        services.message_bytes_max(),
+        charge.clone(),
+    );
     let mut call = Request::new(requests);
     call.extensions_mut().insert(charge);
     *call.method_mut() = Method::POST;
     *call.uri_mut() = Uri::from_static(method.path);
     *call.headers_mut() = metadata;
-    // The call gets the connection's drain and the client's address, but not the common name from the client's
-    // certificate. As in etcd, a certificate does not authenticate gateway requests.
+    // The call gets the connection's drain and the client's address, but not the common name from
+    // the client's certificate. As in etcd, a certificate does not authenticate gateway requests.
     call.extensions_mut().insert(drain);
-    call.extensions_mut().insert(Credentials { address, charges, forwarded, ..Credentials::default() });
+    call.extensions_mut().insert(Credentials {
+        address,
+        charges,
+        forwarded,
+        ..Credentials::default()
+    });
     responses::translate(method, services.call(call).await).await
 }

@@ -1,4 +1,5 @@
-//! Translates the request of a call: HTTP headers to gRPC metadata, and a JSON body to gRPC messages.
+//! Translates the request of a call: HTTP headers to gRPC metadata, and a JSON body to gRPC
+//! messages.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -20,19 +21,25 @@ use crate::api::status::request_too_large;
 
 /// Prefix of headers that are metadata of the call.
 const METADATA: &str = "grpc-metadata-";
-/// An oversized body is still read and discarded, up to this multiple of the limit, because many clients read the
-/// response only after they have sent their whole request.
+/// An oversized body is still read and discarded, up to this multiple of the limit, because many
+/// clients read the response only after they have sent their whole request.
 const SKIPPED_TIMES: usize = 8;
 
-/// The metadata of a call: the client's token, its timeout, and the headers with the metadata prefix.
+/// The metadata of a call: the client's token, its timeout, and the headers with the metadata
+/// prefix.
 pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
-    metadata.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    metadata.insert(
+        http::header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     metadata.insert(http::header::TE, HeaderValue::from_static("trailers"));
     if let Some(timeout) = headers.get("grpc-timeout") {
         if calls::timeout(timeout.as_bytes()).is_none() {
             let message = String::from_utf8_lossy(timeout.as_bytes());
-            return Err(Status::invalid_argument(format!("invalid grpc-timeout: {message}")));
+            return Err(Status::invalid_argument(format!(
+                "invalid grpc-timeout: {message}"
+            )));
         }
         metadata.insert("grpc-timeout", timeout.clone());
     }
@@ -40,14 +47,21 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
         let name = match name.as_str().strip_prefix(METADATA) {
             None if name == http::header::AUTHORIZATION => name.clone(),
             // Names that gRPC reserves for itself are not passed on as metadata.
-            Some(own) if !own.starts_with("grpc-") && !matches!(own, "content-type" | "te" | "user-agent") => {
-                let Ok(own) = HeaderName::try_from(own) else { continue };
+            Some(own)
+                if !own.starts_with("grpc-")
+                    && !matches!(own, "content-type" | "te" | "user-agent") =>
+            {
+                let Ok(own) = HeaderName::try_from(own) else {
+                    continue;
+                };
                 own
             }
             _ => continue,
         };
         if is_malformed_binary(name.as_str().as_bytes(), value.as_bytes()) {
-            return Err(Status::invalid_argument(format!("invalid binary header {METADATA}{name}")));
+            return Err(Status::invalid_argument(format!(
+                "invalid binary header {METADATA}{name}"
+            )));
         }
         metadata.append(name, value.clone());
     }
@@ -56,13 +70,13 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 
 /// The request body of a gRPC call, translated from a JSON body.
 ///
-/// For a client-streaming method, the body may contain several JSON objects. Each is passed on once it is complete. An
-/// invalid object ends the stream of requests, but the call keeps sending responses, as in etcd. An object that is too
-/// large, or for which there is no memory, fails the whole call, because the client would otherwise keep waiting for a
-/// response.
+/// For a client-streaming method, the body may contain several JSON objects. Each is passed on once
+/// it is complete. An invalid object ends the stream of requests, but the call keeps sending
+/// responses, as in etcd. An object that is too large, or for which there is no memory, fails the
+/// whole call, because the client would otherwise keep waiting for a response.
 ///
-/// Methods without client streaming use the first object and ignore the rest. For them, an empty body is an empty
-/// request.
+/// Methods without client streaming use the first object and ignore the rest. For them, an empty
+/// body is an empty request.
 pub struct Requests<B> {
     body: B,
     method: &'static Method,
@@ -70,9 +84,11 @@ pub struct Requests<B> {
     text: BytesMut,
     object: Object,
     bytes_max: usize,
-    /// Bytes of text for which a large object reserves memory: the length of the body if it is known.
+    /// Bytes of text for which a large object reserves memory: the length of the body if it is
+    /// known.
     expected: usize,
-    /// The charge of the call. The reader of the gRPC messages takes over the reservation of a large object.
+    /// The charge of the call. The reader of the gRPC messages takes over the reservation of a
+    /// large object.
     charge: Charge,
     /// The wait for that reservation. No input is read meanwhile.
     admission: Option<BoxFuture<'static, ()>>,
@@ -89,8 +105,9 @@ pub struct Requests<B> {
 }
 
 impl<B> Requests<B> {
-    /// `message_bytes_max` is the limit for the gRPC message. The JSON text may be twice as long, because base64 makes
-    /// values a third longer, and field names and numbers need additional bytes.
+    /// `message_bytes_max` is the limit for the gRPC message. The JSON text may be twice as long,
+    /// because base64 makes values a third longer, and field names and numbers need additional
+    /// bytes.
     pub fn new(
         body: B,
         length: Option<usize>,
@@ -126,7 +143,8 @@ impl<B> Requests<B> {
         if let Some(admission) = &mut self.admission {
             ready!(admission.poll_unpin(context));
             self.admission = None;
-            self.text.reserve(self.expected.saturating_sub(self.text.len()));
+            self.text
+                .reserve(self.expected.saturating_sub(self.text.len()));
         }
         Poll::Ready(())
     }
@@ -144,14 +162,17 @@ impl<B> Requests<B> {
             return Ok(self.buffered.set(self.text.len())?);
         }
         self.buffered.set(0)?;
-        // The text may outgrow its reservation, because the HTTP/2 server does not enforce the announced length.
+        // The text may outgrow its reservation, because the HTTP/2 server does not enforce the
+        // announced length.
         Ok(self.charge.grow(COPIES * self.text.len())?)
     }
 
     /// The next message, if its text is complete.
     fn next(&mut self) -> Option<Result<Bytes, Status>> {
         if self.skipped > 0 {
-            return self.is_read.then(|| Err(request_too_large(self.skipped, self.bytes_max)));
+            return self
+                .is_read
+                .then(|| Err(request_too_large(self.skipped, self.bytes_max)));
         }
         let json = match self.object.end(&self.text) {
             Ok(Some(end)) => {
@@ -159,7 +180,9 @@ impl<B> Requests<B> {
                 self.text.split_to(end)
             }
             Ok(None) if !self.is_read => return None,
-            Ok(None) if self.object.is_begun() => return Some(Err(Status::invalid_argument("unexpected EOF"))),
+            Ok(None) if self.object.is_begun() => {
+                return Some(Err(Status::invalid_argument("unexpected EOF")));
+            }
             Ok(None) if self.method.streams_requests => return None,
             Ok(None) => BytesMut::from(&b"{}"[..]),
             Err(message) => return Some(Err(Status::invalid_argument(message))),
@@ -169,7 +192,12 @@ impl<B> Requests<B> {
         if self.text.len() <= json.len() {
             self.text = BytesMut::from(&self.text[..]);
         }
-        Some(self.buffered.set(self.text.len()).map_err(Status::from).and_then(|()| message(self.method, &json)))
+        Some(
+            self.buffered
+                .set(self.text.len())
+                .map_err(Status::from)
+                .and_then(|()| message(self.method, &json)),
+        )
     }
 
     /// Ends the request stream and frees the buffer.
@@ -185,7 +213,8 @@ fn message(method: &Method, json: &[u8]) -> Result<Bytes, Status> {
     let mut message = vec![0; 5];
     from_json::write(method.request, json, &mut message)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let length = u32::try_from(message.len() - 5).map_err(|_| Status::resource_exhausted("the request is too long"))?;
+    let length = u32::try_from(message.len() - 5)
+        .map_err(|_| Status::resource_exhausted("the request is too long"))?;
     (&mut message[1..5]).put_u32(length);
     Ok(message.into())
 }
@@ -197,7 +226,10 @@ where
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         while !this.ended {
             let refused = match this.next() {
@@ -232,7 +264,9 @@ where
             };
             this.end();
             match refused {
-                Some(status) if this.method.streams_requests && status.code() == Code::InvalidArgument => {
+                Some(status)
+                    if this.method.streams_requests && status.code() == Code::InvalidArgument =>
+                {
                     tracing::debug!("a client's request is ignored: {}", status.message());
                 }
                 refused => return Poll::Ready(refused.map(Err)),
@@ -250,8 +284,8 @@ where
     }
 }
 
-/// Finds the end of a JSON object whose text arrives in chunks. It only counts brackets; the parser validates the JSON
-/// later.
+/// Finds the end of a JSON object whose text arrives in chunks. It only counts brackets; the parser
+/// validates the JSON later.
 #[derive(Debug, Default)]
 struct Object {
     /// Bytes scanned so far.
@@ -267,9 +301,9 @@ impl Object {
         self.depth > 0
     }
 
-    /// The offset at which the object ends, or `None` if it is not complete yet. `text` must begin with the object.
-    /// Each call resumes the scan where the last one stopped, so `text` must be the same text as before, with any new
-    /// bytes appended.
+    /// The offset at which the object ends, or `None` if it is not complete yet. `text` must begin
+    /// with the object. Each call resumes the scan where the last one stopped, so `text` must be
+    /// the same text as before, with any new bytes appended.
     fn end(&mut self, text: &[u8]) -> Result<Option<usize>, String> {
         for byte in &text[self.seen..] {
             self.seen += 1;
@@ -287,7 +321,12 @@ impl Object {
                 }
                 b' ' | b'\t' | b'\r' | b'\n' => {}
                 _ if self.is_begun() => {}
-                _ => return Err(format!("invalid character {:?}: a JSON object is expected", char::from(*byte))),
+                _ => {
+                    return Err(format!(
+                        "invalid character {:?}: a JSON object is expected",
+                        char::from(*byte)
+                    ));
+                }
             }
         }
         Ok(None)
@@ -312,7 +351,11 @@ mod tests {
                     object = Object::default();
                 }
             }
-            assert_eq!(found, [r#" {"a":"}\"{\\"}"#, r#"{"b":[{"c":{}}]}"#], "{cut}");
+            assert_eq!(
+                found,
+                [r#" {"a":"}\"{\\"}"#, r#"{"b":[{"c":{}}]}"#],
+                "{cut}"
+            );
             assert!(object.is_begun());
         }
     }
@@ -328,7 +371,9 @@ mod tests {
             ("user-agent", "curl"),
         ];
         let headers = |list: &[(&'static str, &'static str)]| {
-            let pairs = list.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+            let pairs = list
+                .iter()
+                .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
             pairs.collect::<HeaderMap>()
         };
         let expected = [
@@ -340,7 +385,10 @@ mod tests {
         ];
         assert_eq!(metadata(&headers(&given)).unwrap(), headers(&expected));
         for wrong in [("grpc-timeout", "soon"), ("grpc-metadata-x-bin", "?")] {
-            assert_eq!(metadata(&headers(&[wrong])).unwrap_err().code(), Code::InvalidArgument);
+            assert_eq!(
+                metadata(&headers(&[wrong])).unwrap_err().code(),
+                Code::InvalidArgument
+            );
         }
     }
 }

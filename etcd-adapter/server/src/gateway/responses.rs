@@ -1,9 +1,10 @@
 //! Translates the response of a call: gRPC messages to JSON, and the gRPC status to an HTTP status.
 //!
-//! A unary response is one message as JSON. A streamed response has one line for each message, `{"result":...}`, and
-//! ends with `{"error":...}` if the call failed. Large messages are written in pieces as the client reads, which
-//! provides backpressure. Meanwhile the message stays charged to the memory budget, because the HTTP response takes
-//! over the [`ResponseMemory`](etcd_http2::memory::ResponseMemory) of the gRPC response.
+//! A unary response is one message as JSON. A streamed response has one line for each message,
+//! `{"result":...}`, and ends with `{"error":...}` if the call failed. Large messages are written
+//! in pieces as the client reads, which provides backpressure. Meanwhile the message stays charged
+//! to the memory budget, because the HTTP response takes over the
+//! [`ResponseMemory`](etcd_http2::memory::ResponseMemory) of the gRPC response.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,18 +23,23 @@ use super::to_json::Writer;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Bytes of JSON that are written at a time. A piece may exceed this by one value.
 const PIECE_BYTES: usize = 64 << 10;
-/// Replaces [`PIECE_BYTES`] for the lines of a streamed response. It is larger because each piece is sent as one HTTP
-/// chunk, and some clients (etcd3gw) assume that a chunk is a whole line. With this size, a whole watch response fits
-/// into one piece, as long as the events of each revision are no larger than the largest request.
+/// Replaces [`PIECE_BYTES`] for the lines of a streamed response. It is larger because each piece
+/// is sent as one HTTP chunk, and some clients (etcd3gw) assume that a chunk is a whole line. With
+/// this size, a whole watch response fits into one piece, as long as the events of each revision
+/// are no larger than the largest request.
 const LINE_BYTES: usize = 4 << 20;
-/// The longest unary message that is written in one piece, in bytes. Such a response has a `Content-Length`.
+/// The longest unary message that is written in one piece, in bytes. Such a response has a
+/// `Content-Length`.
 const WHOLE_BYTES: usize = 16 << 10;
 
-/// Translates the response of a gRPC call. Waits for the first message or error, because the HTTP status depends on
-/// which of the two arrives.
+/// Translates the response of a gRPC call. Waits for the first message or error, because the HTTP
+/// status depends on which of the two arrives.
 pub async fn translate(method: &'static Method, response: Response<Body>) -> Response<Body> {
     let (parts, body) = response.into_parts();
-    let mut messages = Messages { body, unread: Bytes::new() };
+    let mut messages = Messages {
+        body,
+        unread: Bytes::new(),
+    };
     let first = match Status::from_header_map(&parts.headers) {
         Some(status) => Err(status),
         None => messages.next().await.transpose(),
@@ -41,16 +47,29 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
     let translated = match first {
         Ok(Some(message)) if method.streams_responses => {
             let line = Line::new(method, message);
-            Ok(success(Body::new(Answer { method, line: Some(line), messages: Some(messages) })))
+            Ok(success(Body::new(Answer {
+                method,
+                line: Some(line),
+                messages: Some(messages),
+            })))
         }
-        // A unary call. Read on to the gRPC status, which follows the message and may still be an error.
-        Ok(Some(message)) => messages.next().await.transpose().and_then(|_| whole(method, message)),
+        // A unary call. Read on to the gRPC status, which follows the message and may still be an
+        // error.
+        Ok(Some(message)) => messages
+            .next()
+            .await
+            .transpose()
+            .and_then(|_| whole(method, message)),
         // The stream ended without any response.
         Ok(None) => Ok(Response::new(Body::empty())),
         Err(status) => Err(status),
     };
     let mut translated = translated.unwrap_or_else(|status| {
-        if method.streams_responses { json(http_status(status.code()), line_of_error(&status)) } else { error(&status) }
+        if method.streams_responses {
+            json(http_status(status.code()), line_of_error(&status))
+        } else {
+            error(&status)
+        }
     });
     // Move the extensions over, because they hold the response's share of the memory budget.
     *translated.extensions_mut() = parts.extensions;
@@ -64,7 +83,11 @@ fn whole(method: &'static Method, message: Bytes) -> Result<Response<Body>, Stat
     Ok(success(if is_short {
         Body::new(Full::new(line.next(usize::MAX)?.0))
     } else {
-        Body::new(Answer { method, line: Some(line), messages: None })
+        Body::new(Answer {
+            method,
+            line: Some(line),
+            messages: None,
+        })
     }))
 }
 
@@ -72,7 +95,10 @@ fn success(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, JSON);
-    headers.insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
+    headers.insert(
+        "grpc-metadata-content-type",
+        HeaderValue::from_static("application/grpc"),
+    );
     response
 }
 
@@ -89,23 +115,34 @@ impl http_body::Body for Answer {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let line = match &mut this.line {
             Some(line) => line,
             None => {
-                let Some(messages) = &mut this.messages else { return Poll::Ready(None) };
+                let Some(messages) = &mut this.messages else {
+                    return Poll::Ready(None);
+                };
                 match ready!(messages.poll_next(context)) {
                     Some(Ok(message)) => this.line.insert(Line::new(this.method, message)),
                     ended => {
                         this.messages = None;
                         let error = ended.and_then(Result::err);
-                        return Poll::Ready(error.map(|status| Ok(Frame::data(line_of_error(&status).into()))));
+                        return Poll::Ready(
+                            error.map(|status| Ok(Frame::data(line_of_error(&status).into()))),
+                        );
                     }
                 }
             }
         };
-        let (piece, is_complete) = line.next(if line.in_stream { LINE_BYTES } else { PIECE_BYTES })?;
+        let (piece, is_complete) = line.next(if line.in_stream {
+            LINE_BYTES
+        } else {
+            PIECE_BYTES
+        })?;
         if is_complete {
             this.line = None;
         }
@@ -122,7 +159,11 @@ struct Line {
 
 impl Line {
     fn new(method: &Method, message: Bytes) -> Line {
-        Line { writer: Writer::new(method.response, message), in_stream: method.streams_responses, is_begun: false }
+        Line {
+            writer: Writer::new(method.response, message),
+            in_stream: method.streams_responses,
+            is_begun: false,
+        }
     }
 
     /// Returns the next piece, of about `enough` bytes, and whether it is the last one.
@@ -131,7 +172,10 @@ impl Line {
         if self.in_stream && !std::mem::replace(&mut self.is_begun, true) {
             text.extend_from_slice(br#"{"result":"#);
         }
-        let is_complete = self.writer.write(&mut text, enough).map_err(|error| Status::internal(error.to_string()))?;
+        let is_complete = self
+            .writer
+            .write(&mut text, enough)
+            .map_err(|error| Status::internal(error.to_string()))?;
         if self.in_stream && is_complete {
             text.extend_from_slice(b"}\n");
         }
@@ -153,23 +197,36 @@ impl Messages {
     /// The next message, or the status if the call failed.
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            // Skip the compression flag in the first byte. It is never set, because no request asks for compression.
-            if let Some(length) = self.unread.get(1..5).and_then(|length| length.try_into().ok()) {
+            // Skip the compression flag in the first byte. It is never set, because no request asks
+            // for compression.
+            if let Some(length) = self
+                .unread
+                .get(1..5)
+                .and_then(|length| length.try_into().ok())
+            {
                 let end = 5 + u32::from_be_bytes(length) as usize;
                 if self.unread.len() >= end {
                     return Poll::Ready(Some(Ok(self.unread.split_to(end).slice(5..))));
                 }
             }
-            match ready!(http_body::Body::poll_frame(Pin::new(&mut self.body), context)) {
+            match ready!(http_body::Body::poll_frame(
+                Pin::new(&mut self.body),
+                context
+            )) {
                 None => return Poll::Ready(None),
                 Some(frame) => match frame?.into_data() {
                     Ok(data) if self.unread.is_empty() => self.unread = data,
-                    // Joining copies the bytes, but little is ever left in `unread`, because tonic yields whole
-                    // messages.
+                    // Joining copies the bytes, but little is ever left in `unread`, because tonic
+                    // yields whole messages.
                     Ok(data) => self.unread = [&self.unread[..], &data[..]].concat().into(),
                     Err(frame) => {
-                        let status = frame.into_trailers().ok().and_then(|trailers| Status::from_header_map(&trailers));
-                        return Poll::Ready(status.filter(|status| status.code() != Code::Ok).map(Err));
+                        let status = frame
+                            .into_trailers()
+                            .ok()
+                            .and_then(|trailers| Status::from_header_map(&trailers));
+                        return Poll::Ready(
+                            status.filter(|status| status.code() != Code::Ok).map(Err),
+                        );
                     }
                 },
             }
@@ -183,7 +240,9 @@ pub fn error(status: &Status) -> Response<Body> {
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::try_from(status.message())
     {
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, message);
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, message);
     }
     response
 }
@@ -199,7 +258,10 @@ fn error_object(status: &Status) -> String {
     let code = status.code() as i32;
     match status.message() {
         "" => format!(r#"{{"code":{code}}}"#),
-        message => format!(r#"{{"code":{code},"message":{}}}"#, serde_json::Value::from(message)),
+        message => format!(
+            r#"{{"code":{code},"message":{}}}"#,
+            serde_json::Value::from(message)
+        ),
     }
 }
 

@@ -1,8 +1,9 @@
-//! Protobuf to JSON, as etcd's gateway writes it: fields have their names from the `.proto` files, 64-bit numbers are
-//! strings, bytes are base64, enum values are names, and absent fields are omitted.
+//! Protobuf to JSON, as etcd's gateway writes it: fields have their names from the `.proto` files,
+//! 64-bit numbers are strings, bytes are base64, enum values are names, and absent fields are
+//! omitted.
 //!
-//! A [`Writer`] walks the encoded message and writes its JSON in pieces. So a large response needs memory only for its
-//! encoded form and one piece, instead of several times its length.
+//! A [`Writer`] walks the encoded message and writes its JSON in pieces. So a large response needs
+//! memory only for its encoded form and one piece, instead of several times its length.
 
 use std::io::Write;
 
@@ -12,7 +13,8 @@ use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use proto::schema::{Field, Kind, Message};
 
-/// The bytes are not a message of this type. That never happens to responses, because this process has encoded them.
+/// The bytes are not a message of this type. That never happens to responses, because this process
+/// has encoded them.
 #[derive(Debug, thiserror::Error)]
 #[error("a malformed message")]
 pub struct Malformed;
@@ -39,16 +41,26 @@ struct Level {
 
 impl Writer {
     pub fn new(message: &'static Message, bytes: Bytes) -> Writer {
-        Writer { bytes, at: 0, outermost: Some(message), levels: Vec::new() }
+        Writer {
+            bytes,
+            at: 0,
+            outermost: Some(message),
+            levels: Vec::new(),
+        }
     }
 
     fn enter(&mut self, message: &'static Message, end: usize, out: &mut Vec<u8>) {
         out.push(b'{');
-        self.levels.push(Level { message, end, begun: false, array: None });
+        self.levels.push(Level {
+            message,
+            end,
+            begun: false,
+            array: None,
+        });
     }
 
-    /// Appends JSON until `out` has `enough` bytes; the last field may exceed that. Returns whether the message is
-    /// complete.
+    /// Appends JSON until `out` has `enough` bytes; the last field may exceed that. Returns whether
+    /// the message is complete.
     pub fn write(&mut self, out: &mut Vec<u8>, enough: usize) -> Result<bool, Malformed> {
         if let Some(message) = self.outermost.take() {
             self.enter(message, self.bytes.len(), out);
@@ -88,7 +100,8 @@ impl Writer {
 }
 
 impl Level {
-    /// Writes what comes before the value of a field: a comma, the field's name, the beginning of an array.
+    /// Writes what comes before the value of a field: a comma, the field's name, the beginning of
+    /// an array.
     fn begin(&mut self, field: &Field, out: &mut Vec<u8>) {
         if self.array == Some(field.number) {
             return out.push(b',');
@@ -128,7 +141,9 @@ fn write_bytes(field: &Field, value: &[u8], out: &mut Vec<u8>) -> Result<(), Mal
             let text = std::str::from_utf8(value).map_err(|_| Malformed)?;
             serde_json::to_writer(out, text).map_err(|_| Malformed)
         }
-        Kind::Bytes => write!(out, "\"{}\"", Base64Display::new(value, &STANDARD)).map_err(|_| Malformed),
+        Kind::Bytes => {
+            write!(out, "\"{}\"", Base64Display::new(value, &STANDARD)).map_err(|_| Malformed)
+        }
         _ => Err(Malformed),
     }
 }
@@ -164,14 +179,20 @@ mod tests {
         }
     }
 
-    /// `Writer` cannot read packed fields, which is how protobuf encodes repeated numbers. So no response may have a
-    /// repeated number.
+    /// `Writer` cannot read packed fields, which is how protobuf encodes repeated numbers. So no
+    /// response may have a repeated number.
     #[test]
     fn no_response_has_repeated_numbers() {
         fn check(message: &Message, depth: usize) {
             for field in message.fields {
-                let is_number = !matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
-                assert!(!(field.repeated && is_number), "{}.{}", message.name, field.name);
+                let is_number =
+                    !matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
+                assert!(
+                    !(field.repeated && is_number),
+                    "{}.{}",
+                    message.name,
+                    field.name
+                );
                 if let Kind::Message(inner) = field.kind
                     && depth < 5
                 {
@@ -179,6 +200,8 @@ mod tests {
                 }
             }
         }
-        proto::schema::METHODS.iter().for_each(|method| check(method.response, 0));
+        proto::schema::METHODS
+            .iter()
+            .for_each(|method| check(method.response, 0));
     }
 }

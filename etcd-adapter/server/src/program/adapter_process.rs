@@ -1,7 +1,8 @@
-//! The adapter process. It inherits the listening sockets from its supervisor, accepts clients when the supervisor
-//! orders it to, and reports its status five times a second.
+//! The adapter process. It inherits the listening sockets from its supervisor, accepts clients when
+//! the supervisor orders it to, and reports its status five times a second.
 //!
-//! The link to the supervisor has its own thread, so that reports are sent even while the rest of the process is busy.
+//! The link to the supervisor has its own thread, so that reports are sent even while the rest of
+//! the process is busy.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -28,30 +29,43 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Longest interval between two reports. It is well below the half second after which the supervisor counts this
-/// process as silent.
+/// Longest interval between two reports. It is well below the half second after which the
+/// supervisor counts this process as silent.
 const REPORT_EVERY: Duration = Duration::from_millis(200);
-/// Capacity of the queue of pending orders. It can be small, because the supervisor waits until one order has been
-/// executed before it sends the next. Only the order to stop may come earlier.
+/// Capacity of the queue of pending orders. It can be small, because the supervisor waits until one
+/// order has been executed before it sends the next. Only the order to stop may come earlier.
 const ORDERS_MAX: usize = 4;
-/// Once one entry has been applying for longer than this, status reports tell the supervisor how far apply has got with
-/// that entry.
+/// Once one entry has been applying for longer than this, status reports tell the supervisor how
+/// far apply has got with that entry.
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
 pub async fn run(config: Config, env: Env) -> Result<(), End> {
-    // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
-    // this call, this process finds the link to the supervisor closed instead.
+    // The kernel kills this process when the supervisor dies, even if this process hangs. If the
+    // supervisor died before this call, this process finds the link to the supervisor closed
+    // instead.
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // A terminal or systemd sends signals to all processes of the group, but only the supervisor should act on them. So
-    // install handlers that are never read, which makes this process ignore the signals.
-    let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
+    // A terminal or systemd sends signals to all processes of the group, but only the supervisor
+    // should act on them. So install handlers that are never read, which makes this process ignore
+    // the signals.
+    let _signals = [
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::hangup())?,
+    ];
     let stream = supervisor::inherited()?;
     let sockets = supervisor::take(&stream)?;
     let status = Arc::new(Status::default());
     tokio::spawn(status.liveness.clone().watch("main".into()));
-    let env = Env { liveness: status.liveness.clone(), ..env };
-    let mut process = AdapterProcess { orders: start_link(stream, status.clone())?, status, env };
+    let env = Env {
+        liveness: status.liveness.clone(),
+        ..env
+    };
+    let mut process = AdapterProcess {
+        orders: start_link(stream, status.clone())?,
+        status,
+        env,
+    };
     while process.run_adapter(&config, &sockets).await? {}
     Ok(())
 }
@@ -80,14 +94,28 @@ impl Status {
     }
 
     fn report(&self, stuck: Option<String>) -> Report {
-        let State { orders, accepts, adapter } = self.state.lock().clone();
-        let is_apply_stuck = adapter.as_ref().is_some_and(|adapter| adapter.replica.stuck_for().is_some());
-        let progress = self.liveness.work.progress().filter(|progress| progress.since.elapsed() > LONG_APPLY);
+        let State {
+            orders,
+            accepts,
+            adapter,
+        } = self.state.lock().clone();
+        let is_apply_stuck = adapter
+            .as_ref()
+            .is_some_and(|adapter| adapter.replica.stuck_for().is_some());
+        let progress = self
+            .liveness
+            .work
+            .progress()
+            .filter(|progress| progress.since.elapsed() > LONG_APPLY);
         Report {
             orders,
             accepts,
-            ready: adapter.as_ref().is_some_and(|adapter| adapter.replica.is_ready()),
-            lacks_space: adapter.as_ref().is_some_and(|it| it.replica.is_below_reserve()),
+            ready: adapter
+                .as_ref()
+                .is_some_and(|adapter| adapter.replica.is_ready()),
+            lacks_space: adapter
+                .as_ref()
+                .is_some_and(|it| it.replica.is_below_reserve()),
             stuck: stuck.or_else(|| is_apply_stuck.then(|| "apply".into())),
             inside: progress.map(|progress| Inside {
                 position: progress.position.0,
@@ -100,21 +128,30 @@ impl Status {
     }
 }
 
-/// Starts the thread that talks to the supervisor. Returns the channel on which the supervisor's orders arrive.
+/// Starts the thread that talks to the supervisor. Returns the channel on which the supervisor's
+/// orders arrive.
 fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Receiver<Order>> {
     let (orders, arriving) = mpsc::channel(ORDERS_MAX);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new().name("supervisor".into()).spawn(move || {
-        // `run_link` drops the sender `orders` when it returns. The main thread then finds the channel closed, and ends
-        // the process.
-        if let Err(error) = runtime.block_on(run_link(stream, status, orders)) {
-            tracing::error!("the supervisor is gone: {error}");
-        }
-    })?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    std::thread::Builder::new()
+        .name("supervisor".into())
+        .spawn(move || {
+            // `run_link` drops the sender `orders` when it returns. The main thread then finds the
+            // channel closed, and ends the process.
+            if let Err(error) = runtime.block_on(run_link(stream, status, orders)) {
+                tracing::error!("the supervisor is gone: {error}");
+            }
+        })?;
     Ok(arriving)
 }
 
-async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<Order>) -> io::Result<()> {
+async fn run_link(
+    stream: UnixStream,
+    status: Arc<Status>,
+    orders: mpsc::Sender<Order>,
+) -> io::Result<()> {
     let mut link: Link<Order> = Link::new(stream)?;
     let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -135,7 +172,11 @@ async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
             _ = ticks.tick() => {}
         }
         let is_due = last_check.elapsed() >= liveness::EVERY;
-        let stuck = if is_due { status.liveness.find_stuck() } else { None };
+        let stuck = if is_due {
+            status.liveness.find_stuck()
+        } else {
+            None
+        };
         let report = status.report(stuck);
         if is_due {
             last_check = Instant::now();
@@ -156,18 +197,34 @@ struct AdapterProcess {
 }
 
 impl AdapterProcess {
-    /// Runs one adapter. Returns true if the adapter's store must be rebuilt. This process must then start a new
-    /// adapter, which replays the journal. Returns false if the supervisor stopped the adapter.
-    async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url, Role)]) -> Result<bool, End> {
+    /// Runs one adapter. Returns true if the adapter's store must be rebuilt. This process must
+    /// then start a new adapter, which replays the journal. Returns false if the supervisor stopped
+    /// the adapter.
+    async fn run_adapter(
+        &mut self,
+        config: &Config,
+        sockets: &[(OwnedFd, Url, Role)],
+    ) -> Result<bool, End> {
         let listeners: io::Result<OpenListeners> = sockets
             .iter()
-            .map(|(socket, url, role)| ClientListener::inherited(socket.try_clone()?, url.clone(), *role))
+            .map(|(socket, url, role)| {
+                ClientListener::inherited(socket.try_clone()?, url.clone(), *role)
+            })
             .collect();
         let env = self.env.clone();
-        let Some(mut adapter) = self.begin(Adapter::prepare(config.clone(), env, None, Some(listeners?))).await? else {
+        let Some(mut adapter) = self
+            .begin(Adapter::prepare(
+                config.clone(),
+                env,
+                None,
+                Some(listeners?),
+            ))
+            .await?
+        else {
             return Ok(false);
         };
-        self.status.change(|state| state.adapter = Some(adapter.shared.clone()));
+        self.status
+            .change(|state| state.adapter = Some(adapter.shared.clone()));
         loop {
             let order = tokio::select! {
                 biased;
@@ -211,8 +268,12 @@ impl AdapterProcess {
         }
     }
 
-    /// Waits until the adapter can serve clients. Returns `None` if the supervisor stops the process first.
-    async fn begin(&mut self, starting: impl Future<Output = Result<Adapter, End>>) -> Result<Option<Adapter>, End> {
+    /// Waits until the adapter can serve clients. Returns `None` if the supervisor stops the
+    /// process first.
+    async fn begin(
+        &mut self,
+        starting: impl Future<Output = Result<Adapter, End>>,
+    ) -> Result<Option<Adapter>, End> {
         let mut starting = pin!(starting);
         loop {
             tokio::select! {
@@ -220,9 +281,10 @@ impl AdapterProcess {
                 order = self.orders.recv() => match order.context("the supervisor is gone")? {
                     Order::Stop => return Ok(None),
                     Order::Stats(_) | Order::Notes(_) => {}
-                    // This order was meant for the previous adapter of this process, and the new adapter cannot execute
-                    // it yet. Count it as executed anyway, because the supervisor waits for that count. The next report
-                    // tells the supervisor that clients are not accepted.
+                    // This order was meant for the previous adapter of this process, and the new
+                    // adapter cannot execute it yet. Count it as executed anyway, because the
+                    // supervisor waits for that count. The next report tells the supervisor that
+                    // clients are not accepted.
                     Order::Accept { .. } | Order::SendAway => self.status.change(|state| state.orders += 1),
                 },
                 started = &mut starting => return started.map(Some),

@@ -1,7 +1,8 @@
-//! The program without a subcommand: reads the configuration, starts logging and a runtime, and runs in one of three
-//! roles. As the supervisor, it starts a second copy of this program, the adapter process. As the adapter process, it
-//! serves clients. With `--ephemeral`, it runs as an adapter without a supervisor, because the journal is then in the
-//! adapter's memory, and a supervisor's restart would lose it.
+//! The program without a subcommand: reads the configuration, starts logging and a runtime, and
+//! runs in one of three roles. As the supervisor, it starts a second copy of this program, the
+//! adapter process. As the adapter process, it serves clients. With `--ephemeral`, it runs as an
+//! adapter without a supervisor, because the journal is then in the adapter's memory, and a
+//! supervisor's restart would lose it.
 
 pub mod adapter_process;
 mod alone;
@@ -25,7 +26,9 @@ pub const USAGE: u8 = 2;
 pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCode {
     if matches.get_flag("version") {
         // Test frameworks start this program under the name `etcd`, and may parse the first line.
-        let name = args.first().and_then(|program| Path::new(program).file_name());
+        let name = args
+            .first()
+            .and_then(|program| Path::new(program).file_name());
         if name.is_some_and(|name| name.to_string_lossy().contains("adapter")) {
             println!("etcd-adapter {RELEASE}");
         }
@@ -42,17 +45,32 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
     // A stray ETCD_EPHEMERAL must not put an empty cluster in the place of a member.
     let member = config.data_dir.join("member");
     if matches!(config.source, Source::Ephemeral) && member.exists() {
-        eprintln!("etcd-adapter: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL", member.display());
+        eprintln!(
+            "etcd-adapter: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL",
+            member.display()
+        );
         return ExitCode::from(USAGE);
     }
     let log = config.log.clone();
     if is_child {
         let adapter = adapter_process::run(config, Default::default());
-        return run("etcd-adapter (adapter process)", log, true, adapter, code_of);
+        return run(
+            "etcd-adapter (adapter process)",
+            log,
+            true,
+            adapter,
+            code_of,
+        );
     }
     match config.source {
         Source::Ephemeral => run("etcd-adapter", log, false, alone::run(config), code_of),
-        Source::Cluster(_) => run("etcd-adapter", log, false, supervise(config, args), code_of_supervisor),
+        Source::Cluster(_) => run(
+            "etcd-adapter",
+            log,
+            false,
+            supervise(config, args),
+            code_of_supervisor,
+        ),
     }
 }
 
@@ -74,7 +92,8 @@ pub fn print_version() {
     println!("Go OS/Arch: {}/{architecture}", std::env::consts::OS);
 }
 
-/// Starts logging and a runtime, and runs `role` on this thread. `code_of` logs an error, and chooses the exit code.
+/// Starts logging and a runtime, and runs `role` on this thread. `code_of` logs an error, and
+/// chooses the exit code.
 pub fn run<E>(
     process: &str,
     log: Log,
@@ -86,18 +105,24 @@ pub fn run<E>(
         eprintln!("etcd-adapter: {error}");
         return ExitCode::FAILURE;
     }
-    // Call this after the log has begun, so that a log file stays readable for its collector. Do not call it in the
-    // supervisor, which stores no data, because adapter processes must inherit the operator's umask for their sockets.
+    // Call this after the log has begun, so that a log file stays readable for its collector. Do
+    // not call it in the supervisor, which stores no data, because adapter processes must inherit
+    // the operator's umask for their sockets.
     if is_child {
         etcd_replica::process::private_files::begin();
     }
-    // Connections and the store's files need many descriptors. The default soft limit is often 1024.
+    // Connections and the store's files need many descriptors. The default soft limit is
+    // often 1024.
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!("the limit of open files cannot be raised: {error}");
     }
-    // A single-threaded runtime is enough. In an adapter process it runs the journal client and the background tasks.
-    // Apply, the catch-up reader and client connections run on threads with their own runtimes.
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    // A single-threaded runtime is enough. In an adapter process it runs the journal client and the
+    // background tasks. Apply, the catch-up reader and client connections run on threads with their
+    // own runtimes.
+    let runtime = match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => {
             tracing::error!("cannot start the async runtime: {error}");
@@ -113,10 +138,12 @@ pub fn run<E>(
 
 fn code_of_supervisor(error: &SupervisorError) -> ExitCode {
     match error {
-        // Pass on the exit code without logging, because the adapter process has already logged the reason.
-        SupervisorError::AdapterExited(status) => {
-            status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from)
-        }
+        // Pass on the exit code without logging, because the adapter process has already logged the
+        // reason.
+        SupervisorError::AdapterExited(status) => status
+            .code()
+            .and_then(|code| u8::try_from(code).ok())
+            .map_or(ExitCode::FAILURE, ExitCode::from),
         SupervisorError::Failed(error) => {
             tracing::error!("the adapter exits with an error: {error:#}");
             ExitCode::FAILURE
@@ -127,5 +154,9 @@ fn code_of_supervisor(error: &SupervisorError) -> ExitCode {
 /// Logs why an adapter has ended, and chooses the exit code of its process.
 pub fn code_of(end: &End) -> ExitCode {
     tracing::error!("the adapter exits with an error: {end:#}");
-    if end.is_for_good() { ExitCode::from(supervisor::FOR_GOOD) } else { ExitCode::FAILURE }
+    if end.is_for_good() {
+        ExitCode::from(supervisor::FOR_GOOD)
+    } else {
+        ExitCode::FAILURE
+    }
 }

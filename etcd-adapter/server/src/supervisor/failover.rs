@@ -1,5 +1,5 @@
-//! Failover: while this adapter cannot serve, its supervisor accepts the clients and forwards each of them through a
-//! tunnel to a standby adapter on another machine.
+//! Failover: while this adapter cannot serve, its supervisor accepts the clients and forwards each
+//! of them through a tunnel to a standby adapter on another machine.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,15 +22,16 @@ use super::peers::StandbyAdapters;
 use crate::front::connection::{Certificates, Stream, admitted, certificates};
 use crate::front::listen::{ClientListener, connections_max};
 
-/// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel is replaced, because
-/// its standby adapter may not be ready any more.
+/// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel
+/// is replaced, because its standby adapter may not be ready any more.
 const TUNNEL_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// Forwards clients to standby adapters.
 pub struct Failover {
     listeners: Vec<Arc<ClientListener>>,
     pub standby_adapters: Arc<StandbyAdapters>,
-    /// The supervisor terminates the clients' TLS, so that they see the certificate that they expect.
+    /// The supervisor terminates the clients' TLS, so that they see the certificate that they
+    /// expect.
     tls: Option<Arc<Certificates>>,
     /// The configured URLs of `listeners`.
     urls: Vec<Url>,
@@ -45,8 +46,8 @@ pub struct Failover {
     permits: Arc<Semaphore>,
 }
 
-/// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded clients: they finish their
-/// calls on the standby adapters, and reconnect.
+/// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded
+/// clients: they finish their calls on the standby adapters, and reconnect.
 pub struct Forwarding {
     _accepting: JoinSet<()>,
     recall: CancellationToken,
@@ -73,31 +74,40 @@ impl Failover {
             served_position: Mutex::default(),
             forwarded: AtomicU64::new(0),
             forwarded_total: AtomicU64::new(0),
-            // Half the connection limit, because each forwarded client uses two connections: its own and the tunnel.
-            // Staying within the limit leaves the file descriptors for starting the next adapter process.
+            // Half the connection limit, because each forwarded client uses two connections: its
+            // own and the tunnel. Staying within the limit leaves the file descriptors for starting
+            // the next adapter process.
             permits: Arc::new(Semaphore::new(connections_max() / 2)),
         }))
     }
 
     /// Number of clients that are currently forwarded, and the total since the start.
     pub fn clients(&self) -> (u64, u64) {
-        (self.forwarded.load(Ordering::Relaxed), self.forwarded_total.load(Ordering::Relaxed))
+        (
+            self.forwarded.load(Ordering::Relaxed),
+            self.forwarded_total.load(Ordering::Relaxed),
+        )
     }
 
-    /// Accepts on all listeners. Each client is accepted only once a tunnel to a ready standby adapter is open for
-    /// it.
+    /// Accepts on all listeners. Each client is accepted only once a tunnel to a ready standby
+    /// adapter is open for it.
     pub fn begin(self: &Arc<Failover>) -> Forwarding {
         let recall = CancellationToken::new();
         let mut accepting = JoinSet::new();
         for listener in &self.listeners {
             accepting.spawn(self.clone().accept(listener.clone(), recall.clone()));
         }
-        Forwarding { _accepting: accepting, recall }
+        Forwarding {
+            _accepting: accepting,
+            recall,
+        }
     }
 
     async fn accept(self: Arc<Failover>, listener: Arc<ClientListener>, recall: CancellationToken) {
         loop {
-            let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
+            let Ok(permit) = self.permits.clone().acquire_owned().await else {
+                return;
+            };
             let mut tunnel = self.standby_adapters.tunnel().await;
             let stream = tokio::select! {
                 biased;
@@ -120,25 +130,49 @@ impl Failover {
         }
     }
 
-    async fn forward(&self, stream: Stream, url: &Url, tunnel: Tunnel, recall: &CancellationToken) -> io::Result<()> {
+    async fn forward(
+        &self,
+        stream: Stream,
+        url: &Url,
+        tunnel: Tunnel,
+        recall: &CancellationToken,
+    ) -> io::Result<()> {
         let tls = self.tls.clone().filter(|_| url.tls);
         let (io, security) = admitted(stream, tls, url.is_shared_in(&self.urls)).await?;
-        let client = Client { io, name: CommonName::of(security.certificate.as_ref()).0, has_tls: security.has_tls };
+        let client = Client {
+            io,
+            name: CommonName::of(security.certificate.as_ref()).0,
+            has_tls: security.has_tls,
+        };
         let (journal, at_first) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
         // A position of another journal means nothing to this standby adapter.
-        let served_position =
-            || served::read(&self.data_dir).filter(|(now, _)| *now == journal).map_or(at_first, |(_, served)| served);
-        tunnel.forward(client, served_position, |position| self.record_served(journal, position), recall).await
+        let served_position = || {
+            served::read(&self.data_dir)
+                .filter(|(now, _)| *now == journal)
+                .map_or(at_first, |(_, served)| served)
+        };
+        tunnel
+            .forward(
+                client,
+                served_position,
+                |position| self.record_served(journal, position),
+                recall,
+            )
+            .await
     }
 
-    /// Records that clients are about to see the journal up to `position`, so that neither the next standby adapter nor
-    /// this adapter serves them an older state.
+    /// Records that clients are about to see the journal up to `position`, so that neither the next
+    /// standby adapter nor this adapter serves them an older state.
     fn record_served(&self, journal: u64, position: Position) -> io::Result<()> {
         let mut served_position = self.served_position.lock();
         match &mut *served_position {
             Some(last) if last.journal == journal => last.advance(position),
             _ => served_position
-                .insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?)
+                .insert(ServedPosition::open(
+                    &self.data_dir,
+                    journal,
+                    Writer::Supervisor,
+                )?)
                 .advance(position),
         }
     }

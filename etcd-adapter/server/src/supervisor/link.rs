@@ -1,9 +1,10 @@
-//! The link between the supervisor and its adapter process: a socket that is the adapter process's standard input.
-//! First the supervisor passes the listening sockets, then both send messages, one JSON line each. When one process
-//! closes its end or exits, the other process notices.
+//! The link between the supervisor and its adapter process: a socket that is the adapter process's
+//! standard input. First the supervisor passes the listening sockets, then both send messages, one
+//! JSON line each. When one process closes its end or exits, the other process notices.
 //!
-//! The two processes may be of different releases, because a reload can start an upgraded program under the running
-//! supervisor. So fields may be absent or unknown, and unknown messages are ignored.
+//! The two processes may be of different releases, because a reload can start an upgraded program
+//! under the running supervisor. So fields may be absent or unknown, and unknown messages are
+//! ignored.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::marker::PhantomData;
@@ -14,8 +15,8 @@ use std::os::unix::net::UnixStream;
 use etcd_replica::config::{Url, url};
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -30,8 +31,8 @@ const URLS_BYTES_MAX: usize = 64 << 10;
 /// A message from the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Order {
-    /// Accept clients. If standby adapters are serving the clients (`served_elsewhere`), first apply everything that
-    /// the clients have seen on those adapters.
+    /// Accept clients. If standby adapters are serving the clients (`served_elsewhere`), first
+    /// apply everything that the clients have seen on those adapters.
     Accept {
         #[serde(default)]
         served_elsewhere: bool,
@@ -40,8 +41,8 @@ pub enum Order {
     SendAway,
     /// Stop gracefully.
     Stop,
-    /// The supervisor's statistics. The adapter process shows them, because the supervisor has no metrics page of its
-    /// own.
+    /// The supervisor's statistics. The adapter process shows them, because the supervisor has no
+    /// metrics page of its own.
     Stats(SupervisorStats),
     /// Lines that a member's supervisor adds to `/readyz?verbose`.
     Notes(String),
@@ -51,14 +52,15 @@ pub enum Order {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Report {
-    /// Number of `Accept` and `SendAway` orders executed so far. The supervisor compares it with the number that it
-    /// sent, to tell whether this report already reflects its last order.
+    /// Number of `Accept` and `SendAway` orders executed so far. The supervisor compares it with
+    /// the number that it sent, to tell whether this report already reflects its last order.
     pub orders: u64,
     /// The adapter process accepts clients.
     pub accepts: bool,
     /// The adapter process can serve all requests.
     pub ready: bool,
-    /// The store lacks space on a shared disk. The adapter process fails over once it learns of a standby adapter.
+    /// The store lacks space on a shared disk. The adapter process fails over once it learns of a
+    /// standby adapter.
     pub lacks_space: bool,
     /// The name of the thread that is stuck, or a note that apply is stuck.
     pub stuck: Option<String>,
@@ -94,12 +96,18 @@ impl<Message: DeserializeOwned> Link<Message> {
         stream.set_nonblocking(true)?;
         let out = stream.try_clone()?;
         let lines = BufReader::new(tokio::net::UnixStream::from_std(stream)?).lines();
-        Ok(Link { lines, out, unsent: Vec::new(), message_type: PhantomData })
+        Ok(Link {
+            lines,
+            out,
+            unsent: Vec::new(),
+            message_type: PhantomData,
+        })
     }
 
-    /// Sends a message without blocking. Bytes that do not fit into the socket's buffer are kept, and the next call
-    /// sends them first. If they still do not fit, that next call drops its own message and returns `WouldBlock`,
-    /// because a peer with that much unread data has stopped reading.
+    /// Sends a message without blocking. Bytes that do not fit into the socket's buffer are kept,
+    /// and the next call sends them first. If they still do not fit, that next call drops its own
+    /// message and returns `WouldBlock`, because a peer with that much unread data has stopped
+    /// reading.
     pub fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         self.send_rest()?;
         serde_json::to_writer(&mut self.unsent, message)?;
@@ -118,14 +126,19 @@ impl<Message: DeserializeOwned> Link<Message> {
         Ok(())
     }
 
-    /// Receives the next message. An error means that the other end is gone. Cancel safe: no message is lost.
+    /// Receives the next message. An error means that the other end is gone. Cancel safe: no
+    /// message is lost.
     pub async fn receive(&mut self) -> io::Result<Message> {
         loop {
-            let line = self.lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let line = self
+                .lines
+                .next_line()
+                .await?
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
             match serde_json::from_str(&line) {
                 Ok(message) => return Ok(message),
-                // Ignore the message. An error would lead to a restart of the adapter process, which would not help,
-                // because the two releases would still differ.
+                // Ignore the message. An error would lead to a restart of the adapter process,
+                // which would not help, because the two releases would still differ.
                 Err(error) => tracing::debug!("ignoring a message of another release: {error}"),
             }
         }
@@ -135,15 +148,28 @@ impl<Message: DeserializeOwned> Link<Message> {
 /// Passes the sockets of these listeners to the adapter process.
 pub fn give(link: &UnixStream, listeners: &[impl AsRef<ClientListener>]) -> io::Result<()> {
     let listeners: Vec<_> = listeners.iter().map(AsRef::as_ref).collect();
-    let sockets: Vec<BorrowedFd<'_>> = listeners.iter().filter_map(|listener| listener.descriptor()).collect();
-    let urls: Vec<_> = listeners.iter().map(|listener| (&listener.url.text, listener.role)).collect();
+    let sockets: Vec<BorrowedFd<'_>> = listeners
+        .iter()
+        .filter_map(|listener| listener.descriptor())
+        .collect();
+    let urls: Vec<_> = listeners
+        .iter()
+        .map(|listener| (&listener.url.text, listener.role))
+        .collect();
     let urls = serde_json::to_vec(&urls)?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if urls.len() > URLS_BYTES_MAX || !ancillary.push(SendAncillaryMessage::ScmRights(&sockets)) {
-        return Err(io::Error::other("there are too many addresses to listen at"));
+        return Err(io::Error::other(
+            "there are too many addresses to listen at",
+        ));
     }
-    sendmsg(link, &[IoSlice::new(&urls)], &mut ancillary, SendFlags::empty())?;
+    sendmsg(
+        link,
+        &[IoSlice::new(&urls)],
+        &mut ancillary,
+        SendFlags::empty(),
+    )?;
     Ok(())
 }
 
@@ -152,7 +178,12 @@ pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, Role)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut urls = vec![0; URLS_BYTES_MAX];
-    let received = recvmsg(link, &mut [IoSliceMut::new(&mut urls)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let received = recvmsg(
+        link,
+        &mut [IoSliceMut::new(&mut urls)],
+        &mut ancillary,
+        RecvFlags::CMSG_CLOEXEC,
+    )?;
     let sockets = ancillary.drain().flat_map(|message| match message {
         RecvAncillaryMessage::ScmRights(sockets) => sockets.collect::<Vec<_>>(),
         _ => Vec::new(),
@@ -162,8 +193,9 @@ pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, Role)>> {
     if received.flags.contains(ReturnFlags::CTRUNC) || sockets.len() != urls.len() {
         return Err(io::Error::other("some sockets did not arrive"));
     }
-    let parsed =
-        |(socket, (text, role)): (OwnedFd, (String, Role))| Ok((socket, url(&text).map_err(io::Error::other)?, role));
+    let parsed = |(socket, (text, role)): (OwnedFd, (String, Role))| {
+        Ok((socket, url(&text).map_err(io::Error::other)?, role))
+    };
     sockets.into_iter().zip(urls).map(parsed).collect()
 }
 
@@ -185,25 +217,44 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = format!("unix://{}", dir.path().join("socket").display());
         let urls = [url("http://127.0.0.1:0").unwrap(), url(&path).unwrap()];
-        let listeners: Vec<_> = ClientListener::open_all(&urls).await.unwrap().into_iter().map(Arc::new).collect();
+        let listeners: Vec<_> = ClientListener::open_all(&urls)
+            .await
+            .unwrap()
+            .into_iter()
+            .map(Arc::new)
+            .collect();
         let (ours, theirs) = UnixStream::pair().unwrap();
         give(&ours, &listeners).unwrap();
         let inherited = take(&theirs).unwrap();
-        assert_eq!(inherited.iter().map(|(_, url, _)| url.clone()).collect::<Vec<_>>(), urls);
+        assert_eq!(
+            inherited
+                .iter()
+                .map(|(_, url, _)| url.clone())
+                .collect::<Vec<_>>(),
+            urls
+        );
         for ((socket, url, role), listener) in inherited.into_iter().zip(listeners) {
             let child = ClientListener::inherited(socket, url, role).unwrap();
             assert_eq!(child.address(), listener.address());
             let mut client: Box<dyn journal_client::transport::Io> = match child.address() {
-                path if path.starts_with('/') => Box::new(tokio::net::UnixStream::connect(path).await.unwrap()),
+                path if path.starts_with('/') => {
+                    Box::new(tokio::net::UnixStream::connect(path).await.unwrap())
+                }
                 address => Box::new(tokio::net::TcpStream::connect(address).await.unwrap()),
             };
             client.write_all(b"hello").await.unwrap();
-            let (mut accepted, _) = crate::front::connection::admitted(child.next().await, None, false).await.unwrap();
+            let (mut accepted, _) =
+                crate::front::connection::admitted(child.next().await, None, false)
+                    .await
+                    .unwrap();
             let mut received = [0; 5];
             accepted.read_exact(&mut received).await.unwrap();
             assert_eq!(&received, b"hello");
         }
-        assert!(!dir.path().join("socket").exists(), "dropping the supervisor's listener deletes the socket file");
+        assert!(
+            !dir.path().join("socket").exists(),
+            "dropping the supervisor's listener deletes the socket file"
+        );
     }
 
     #[tokio::test]
@@ -211,9 +262,20 @@ mod tests {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut supervisor: Link<Report> = Link::new(ours).unwrap();
         let mut child: Link<Order> = Link::new(theirs).unwrap();
-        let accept = Order::Accept { served_elsewhere: true };
-        let orders = [accept, Order::Stats(SupervisorStats { children: 2, ..SupervisorStats::default() }), Order::Stop];
-        orders.iter().for_each(|order| supervisor.send(order).unwrap());
+        let accept = Order::Accept {
+            served_elsewhere: true,
+        };
+        let orders = [
+            accept,
+            Order::Stats(SupervisorStats {
+                children: 2,
+                ..SupervisorStats::default()
+            }),
+            Order::Stop,
+        ];
+        orders
+            .iter()
+            .for_each(|order| supervisor.send(order).unwrap());
         for order in orders {
             assert_eq!(child.receive().await.unwrap(), order);
         }
@@ -225,33 +287,59 @@ mod tests {
     async fn messages_of_another_release_are_read_as_far_as_possible() {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let mut child: Link<Order> = Link::new(theirs).unwrap();
-        for line in [r#"{"Stats":{"children":2,"new":3}}"#, r#"{"New":{"field":4}}"#, r#""Stop""#] {
+        for line in [
+            r#"{"Stats":{"children":2,"new":3}}"#,
+            r#"{"New":{"field":4}}"#,
+            r#""Stop""#,
+        ] {
             writeln!(ours, "{line}").unwrap();
         }
-        let stats = SupervisorStats { children: 2, ..SupervisorStats::default() };
+        let stats = SupervisorStats {
+            children: 2,
+            ..SupervisorStats::default()
+        };
         assert_eq!(child.receive().await.unwrap(), Order::Stats(stats));
         assert_eq!(child.receive().await.unwrap(), Order::Stop);
-        let report: Report = serde_json::from_str(r#"{"ready":true,"inside":{"position":7}}"#).unwrap();
-        let inside = Inside { position: 7, ..Inside::default() };
-        assert_eq!(report, Report { ready: true, inside: Some(inside), ..Report::default() });
+        let report: Report =
+            serde_json::from_str(r#"{"ready":true,"inside":{"position":7}}"#).unwrap();
+        let inside = Inside {
+            position: 7,
+            ..Inside::default()
+        };
+        assert_eq!(
+            report,
+            Report {
+                ready: true,
+                inside: Some(inside),
+                ..Report::default()
+            }
+        );
     }
 
-    /// If a message were sent only in part, the next message would continue its line, and the receiver would discard
-    /// both.
+    /// If a message were sent only in part, the next message would continue its line, and the
+    /// receiver would discard both.
     #[tokio::test]
     async fn a_slow_reader_receives_only_whole_messages() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut supervisor: Link<Report> = Link::new(ours).unwrap();
         let mut child: Link<Order> = Link::new(theirs).unwrap();
         let mut sent = 0;
-        while supervisor.send(&Order::Stats(SupervisorStats { children: sent, ..SupervisorStats::default() })).is_ok() {
+        while supervisor
+            .send(&Order::Stats(SupervisorStats {
+                children: sent,
+                ..SupervisorStats::default()
+            }))
+            .is_ok()
+        {
             sent += 1;
         }
         assert!(sent > 100, "{sent} messages fill the buffer");
         for expected in 0..sent {
             // The rest of the last message is sent once the buffer has space.
             let _ = supervisor.send(&Order::Stop);
-            let Order::Stats(stats) = child.receive().await.unwrap() else { panic!("{expected} of {sent} arrived") };
+            let Order::Stats(stats) = child.receive().await.unwrap() else {
+                panic!("{expected} of {sent} arrived")
+            };
             assert_eq!(stats.children, expected);
         }
         assert_eq!(child.receive().await.unwrap(), Order::Stop);

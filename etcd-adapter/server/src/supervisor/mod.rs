@@ -1,17 +1,18 @@
-//! The supervisor: the process that an operator starts. It owns the sockets that clients connect to, and runs the
-//! adapter as a child process on the same sockets. While the adapter process is healthy, there is no proxy between it
-//! and its clients.
+//! The supervisor: the process that an operator starts. It owns the sockets that clients connect
+//! to, and runs the adapter as a child process on the same sockets. While the adapter process is
+//! healthy, there is no proxy between it and its clients.
 //!
-//! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
-//! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
-//! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
-//! [`tunnel`](etcd_replica::failover::tunnel). If no standby adapter is ready, clients wait in the sockets' accept
-//! queues, with one exception: an adapter process that is merely cut off from the journal then keeps its clients, and
-//! serves the requests that work without the journal. `policy` makes these decisions.
+//! Only one of the two processes accepts clients at a time, except during the handover. The adapter
+//! process accepts them while it is ready. While the adapter process is starting, dead, or cut off
+//! from the journal, the supervisor accepts the clients and forwards them to a standby adapter on
+//! another machine. This is the failover; see [`tunnel`](etcd_replica::failover::tunnel). If no
+//! standby adapter is ready, clients wait in the sockets' accept queues, with one exception: an
+//! adapter process that is merely cut off from the journal then keeps its clients, and serves the
+//! requests that work without the journal. `policy` makes these decisions.
 //!
-//! The adapter process is killed only if it makes no progress: it is silent, a thread is stuck, or apply is stuck
-//! although entries are waiting. It is not killed for a journal outage or for an entry that takes long
-//! ([`liveness`](etcd_replica::process::liveness)).
+//! The adapter process is killed only if it makes no progress: it is silent, a thread is stuck, or
+//! apply is stuck although entries are waiting. It is not killed for a journal outage or for an
+//! entry that takes long ([`liveness`](etcd_replica::process::liveness)).
 
 pub(crate) mod failover;
 mod link;
@@ -50,10 +51,11 @@ use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
 use policy::{Restarts, Step, SupervisionPolicy};
 use restart::{Next, Supervised, keep_running};
 
-/// Time between two checks of a silent adapter process, and between two messages with the supervisor's statistics.
+/// Time between two checks of a silent adapter process, and between two messages with the
+/// supervisor's statistics.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How long the adapter process may take to stop before it is killed. This is longer than the time that the process
-/// gives its calls in progress to finish.
+/// How long the adapter process may take to stop before it is killed. This is longer than the time
+/// that the process gives its calls in progress to finish.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// How long forwarded clients may take to finish their calls when the supervisor stops.
 const FORWARDED_MAX: Duration = Duration::from_secs(5);
@@ -61,8 +63,8 @@ const FORWARDED_CHECK_EVERY: Duration = Duration::from_millis(20);
 /// Time between two log lines about the same entry that takes long, in seconds.
 const LONG_LOG_EVERY: u64 = 10;
 
-/// Exit code of an adapter process that must not be restarted, because another adapter has taken its place or its
-/// member was removed.
+/// Exit code of an adapter process that must not be restarted, because another adapter has taken
+/// its place or its member was removed.
 pub const FOR_GOOD: u8 = 3;
 /// Like [`FOR_GOOD`], for the adapter of a removed member of the program `etcd`.
 pub const REMOVED: u8 = 4;
@@ -79,7 +81,11 @@ pub enum SupervisorError {
 
 /// Runs adapter processes until a signal stops the supervisor, or until a restart would be useless.
 pub async fn run(config: Config, launch: Launch) -> Result<(), SupervisorError> {
-    let listeners: Vec<_> = ClientListener::open_all(&config.listen_client).await?.into_iter().map(Arc::new).collect();
+    let listeners: Vec<_> = ClientListener::open_all(&config.listen_client)
+        .await?
+        .into_iter()
+        .map(Arc::new)
+        .collect();
     self_signed::ensure(&config)?;
     let signals = Signals::new().context("cannot handle signals")?;
     run_on(config, launch, listeners, signals, None).await
@@ -89,7 +95,8 @@ pub async fn run(config: Config, launch: Launch) -> Result<(), SupervisorError> 
 pub struct MemberHooks {
     /// Lines for `/readyz?verbose`.
     pub notes: watch::Receiver<String>,
-    /// Set once an adapter process accepts clients, or leaves them to a standby adapter for lack of space.
+    /// Set once an adapter process accepts clients, or leaves them to a standby adapter for lack of
+    /// space.
     pub is_ready: watch::Sender<bool>,
     /// Whether authentication is enabled.
     pub has_users: watch::Sender<bool>,
@@ -97,8 +104,8 @@ pub struct MemberHooks {
     pub stopping: CancellationToken,
 }
 
-/// Like [`run`], for a member, which owns the listeners and handles the signals itself. A message on `stops` acts like
-/// SIGTERM.
+/// Like [`run`], for a member, which owns the listeners and handles the signals itself. A message
+/// on `stops` acts like SIGTERM.
 pub async fn run_in_member(
     config: Config,
     launch: Launch,
@@ -106,7 +113,14 @@ pub async fn run_in_member(
     stops: mpsc::Receiver<()>,
     hooks: MemberHooks,
 ) -> Result<(), SupervisorError> {
-    run_on(config, launch, listeners, Signals::OfMember(stops), Some(hooks)).await
+    run_on(
+        config,
+        launch,
+        listeners,
+        Signals::OfMember(stops),
+        Some(hooks),
+    )
+    .await
 }
 
 async fn run_on(
@@ -119,7 +133,11 @@ async fn run_on(
     let standby_adapters = Arc::new(StandbyAdapters::new(&config).map_err(anyhow::Error::from)?);
     let _probing = standby_adapters.start_probing();
     let restarts = Restarts::new(reached(&config));
-    let for_clients = listeners.iter().filter(|listener| listener.role == Role::Clients).cloned().collect();
+    let for_clients = listeners
+        .iter()
+        .filter(|listener| listener.role == Role::Clients)
+        .cloned()
+        .collect();
     let supervisor = Supervisor {
         failover: Failover::new(&config, for_clients, standby_adapters)?,
         manager: ServiceManager(config.notify_socket.clone()),
@@ -135,11 +153,24 @@ async fn run_on(
         member,
     };
     let policy = SupervisionPolicy::begin(Instant::now());
-    keep_running("adapter", Backoff::RESTART, AdapterProcesses { supervisor, policy, signals }).await
+    keep_running(
+        "adapter",
+        Backoff::RESTART,
+        AdapterProcesses {
+            supervisor,
+            policy,
+            signals,
+        },
+    )
+    .await
 }
 
 enum Signals {
-    OfSystem { terminate: Signal, interrupt: Signal, hang_up: Signal },
+    OfSystem {
+        terminate: Signal,
+        interrupt: Signal,
+        hang_up: Signal,
+    },
     OfMember(mpsc::Receiver<()>),
 }
 
@@ -147,7 +178,8 @@ enum Signals {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SignalRequest {
     Stop,
-    /// A planned restart of the adapter process, with the program and the configuration file that are on disk now.
+    /// A planned restart of the adapter process, with the program and the configuration file that
+    /// are on disk now.
     Renew,
 }
 
@@ -162,7 +194,11 @@ impl Signals {
 
     async fn next(&mut self) -> SignalRequest {
         match self {
-            Signals::OfSystem { terminate, interrupt, hang_up } => tokio::select! {
+            Signals::OfSystem {
+                terminate,
+                interrupt,
+                hang_up,
+            } => tokio::select! {
                 biased;
                 _ = terminate.recv() => SignalRequest::Stop,
                 _ = interrupt.recv() => SignalRequest::Stop,
@@ -187,8 +223,8 @@ struct Supervisor {
     failover: Arc<Failover>,
     /// Set while the supervisor accepts clients.
     forwarding: Option<Forwarding>,
-    /// The adapter has recorded a fork. Its clients are not forwarded, because they have seen another history than the
-    /// standby adapters serve.
+    /// The adapter has recorded a fork. Its clients are not forwarded, because they have seen
+    /// another history than the standby adapters serve.
     is_forked: bool,
     manager: ServiceManager,
     /// An adapter process has been ready since the supervisor started.
@@ -196,12 +232,14 @@ struct Supervisor {
     /// How often the supervisor has tried to start an adapter process.
     children: u64,
     restarts: Restarts,
-    /// The entry that is taking long to apply, with its progress at the time of the last log line about it.
+    /// The entry that is taking long to apply, with its progress at the time of the last log line
+    /// about it.
     inside: Option<Inside>,
     member: Option<MemberHooks>,
 }
 
-/// How far this adapter has got in the journal: the highest served position that any of its processes has recorded.
+/// How far this adapter has got in the journal: the highest served position that any of its
+/// processes has recorded.
 fn reached(config: &Config) -> Position {
     served::read(&config.data_dir).map_or(Position::NONE, |(_, position)| position)
 }
@@ -217,18 +255,28 @@ impl Supervised for AdapterProcesses {
     type Error = SupervisorError;
 
     async fn run_process(&mut self) -> Result<Next<String>, SupervisorError> {
-        let AdapterProcesses { supervisor, policy, signals } = self;
+        let AdapterProcesses {
+            supervisor,
+            policy,
+            signals,
+        } = self;
         supervisor.forward();
         *policy = policy.next(Instant::now());
         supervisor.children += 1;
         let next = match AdapterProcess::start(&supervisor.launch, &supervisor.listeners) {
             Ok(mut child) => supervisor.supervise(&mut child, policy, signals).await?,
-            Err(error) => Next::After(anyhow::Error::new(error).context("it cannot be started").into()),
+            Err(error) => Next::After(
+                anyhow::Error::new(error)
+                    .context("it cannot be started")
+                    .into(),
+            ),
         };
         match next {
             Next::Stop => Ok(Next::Stop),
             Next::AtOnce => Ok(Next::AtOnce),
-            Next::After(why) if may_restart(&why, supervisor.was_ready) => Ok(Next::After(format!("{why:#}"))),
+            Next::After(why) if may_restart(&why, supervisor.was_ready) => {
+                Ok(Next::After(format!("{why:#}")))
+            }
             Next::After(why) => Err(why),
         }
     }
@@ -258,8 +306,9 @@ impl Supervised for AdapterProcesses {
     }
 }
 
-/// Whether the adapter process is started again. While no process has been ready yet, an exit code or a failed start
-/// ends the supervisor, because an operator has to correct the logged problem first.
+/// Whether the adapter process is started again. While no process has been ready yet, an exit code
+/// or a failed start ends the supervisor, because an operator has to correct the logged problem
+/// first.
 fn may_restart(why: &SupervisorError, was_ready: bool) -> bool {
     match why {
         SupervisorError::AdapterExited(status) => match status.code() {
@@ -272,8 +321,9 @@ fn may_restart(why: &SupervisorError, was_ready: bool) -> bool {
 }
 
 impl Supervisor {
-    /// Waits before the next start. A signal for a planned restart ends the pause, because the operator may have fixed
-    /// the cause of the last exit. Returns false if the supervisor must stop.
+    /// Waits before the next start. A signal for a planned restart ends the pause, because the
+    /// operator may have fixed the cause of the last exit. Returns false if the supervisor must
+    /// stop.
     async fn pause(&mut self, pause: Duration, signals: &mut Signals) -> bool {
         let mut over = pin!(sleep(pause));
         loop {
@@ -324,7 +374,8 @@ impl Supervisor {
                         if report.accepts {
                             self.accepted(child, policy);
                         } else if report.lacks_space && self.member.is_some() {
-                            // Its clients may stay at a standby adapter for as long as the disk is full.
+                            // Its clients may stay at a standby adapter for as long as the disk is
+                            // full.
                             self.started();
                         }
                         if let Some(has_users) = report.has_users {
@@ -365,8 +416,11 @@ impl Supervisor {
             match step {
                 Step::Nothing => {}
                 Step::Forward => self.forward(),
-                // The supervisor keeps accepting clients until the adapter process reports that it accepts them.
-                Step::Accept => child.send(Order::Accept { served_elsewhere: self.failover.clients().0 > 0 }),
+                // The supervisor keeps accepting clients until the adapter process reports that it
+                // accepts them.
+                Step::Accept => child.send(Order::Accept {
+                    served_elsewhere: self.failover.clients().0 > 0,
+                }),
                 Step::SendAway => {
                     tracing::warn!(trouble = %Trouble::FAILED_OVER, "clients are sent to another adapter");
                     child.send(Order::SendAway);
@@ -381,30 +435,44 @@ impl Supervisor {
                 self.forward();
                 return Ok(match self.wait(child, signals).await? {
                     None => Next::Stop,
-                    Some(status) if is_killed => Next::After(SupervisorError::AdapterExited(status)),
+                    Some(status) if is_killed => {
+                        Next::After(SupervisorError::AdapterExited(status))
+                    }
                     Some(_) => Next::AtOnce,
                 });
             }
         }
     }
 
-    /// Logs that an entry takes long. The process is not killed, because the next process would have to apply the same
-    /// entry.
+    /// Logs that an entry takes long. The process is not killed, because the next process would
+    /// have to apply the same entry.
     fn log_long_entry(&mut self, inside: Option<Inside>) {
-        let Some(Inside { position, keys, seconds }) = inside else {
+        let Some(Inside {
+            position,
+            keys,
+            seconds,
+        }) = inside
+        else {
             self.inside = None;
             return;
         };
-        let logged = self.inside.filter(|logged| logged.position == position).map_or(0, |logged| logged.seconds);
+        let logged = self
+            .inside
+            .filter(|logged| logged.position == position)
+            .map_or(0, |logged| logged.seconds);
         if seconds >= logged + LONG_LOG_EVERY {
             tracing::warn!(position, keys, seconds, "applying one entry takes long");
             self.inside = inside;
         }
     }
 
-    /// Waits for an adapter process that is about to end, and kills it when [`STOP_MAX`] has passed. Returns `None`
-    /// if the supervisor is to stop, too.
-    async fn wait(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> io::Result<Option<ExitStatus>> {
+    /// Waits for an adapter process that is about to end, and kills it when [`STOP_MAX`] has
+    /// passed. Returns `None` if the supervisor is to stop, too.
+    async fn wait(
+        &mut self,
+        child: &mut AdapterProcess,
+        signals: &mut Signals,
+    ) -> io::Result<Option<ExitStatus>> {
         let mut overdue = pin!(sleep(STOP_MAX));
         let mut killed = false;
         let mut stopping = false;
@@ -413,7 +481,8 @@ impl Supervisor {
                 biased;
                 request = signals.next(), if !stopping => match request {
                     SignalRequest::Stop => stopping = true,
-                    // This process is ending anyway, so only read the configuration for the next one.
+                    // This process is ending anyway, so only read the configuration for the next
+                    // one.
                     SignalRequest::Renew => {
                         self.reload();
                     }
@@ -424,16 +493,16 @@ impl Supervisor {
                     killed = true;
                 }
             }
-            // If the supervisor is to stop, do not wait for the killed process, because a process that hangs in the
-            // kernel may never end.
+            // If the supervisor is to stop, do not wait for the killed process, because a process
+            // that hangs in the kernel may never end.
             if stopping && killed {
                 return Ok(None);
             }
         }
     }
 
-    /// Stops gracefully: this adapter and the standby adapters finish the calls in progress. A second signal stops the
-    /// supervisor at once.
+    /// Stops gracefully: this adapter and the standby adapters finish the calls in progress. A
+    /// second signal stops the supervisor at once.
     async fn stop(&mut self, mut child: Option<&mut AdapterProcess>, signals: &mut Signals) {
         tracing::info!("stop requested, shutting down");
         self.manager.stopping();
@@ -458,8 +527,8 @@ impl Supervisor {
         }
     }
 
-    /// Reads the configuration for the next adapter process. If the configuration is unusable, logs the reason and
-    /// returns false.
+    /// Reads the configuration for the next adapter process. If the configuration is unusable, logs
+    /// the reason and returns false.
     fn reload(&mut self) -> bool {
         match self.reread() {
             Ok(()) => true,
@@ -470,19 +539,31 @@ impl Supervisor {
         }
     }
 
-    /// Rereads the configuration for the next adapter process only. The supervisor keeps its own configuration.
+    /// Rereads the configuration for the next adapter process only. The supervisor keeps its own
+    /// configuration.
     fn reread(&mut self) -> anyhow::Result<()> {
         let next = Config::from_process(self.launch.command_line())?;
         let before = &self.config;
         let changed = [
-            ("listen-client-urls", next.listen_client != before.listen_client),
+            (
+                "listen-client-urls",
+                next.listen_client != before.listen_client,
+            ),
             ("data-dir", next.data_dir != before.data_dir),
             ("name", next.name != before.name),
             ("TLS towards clients", next.tls != before.tls),
             ("the peer settings", next.peers != before.peers),
         ];
-        let changed: Vec<_> = changed.iter().filter(|(_, changed)| *changed).map(|(what, _)| *what).collect();
-        ensure!(changed.is_empty(), "restart the service to change these settings: {}", changed.join(", "));
+        let changed: Vec<_> = changed
+            .iter()
+            .filter(|(_, changed)| *changed)
+            .map(|(what, _)| *what)
+            .collect();
+        ensure!(
+            changed.is_empty(),
+            "restart the service to change these settings: {}",
+            changed.join(", ")
+        );
         Ok(self.launch.keep(next.file.as_deref())?)
     }
 
@@ -492,20 +573,29 @@ impl Supervisor {
             children: self.children,
             unplanned_restarts: self.restarts.unplanned,
             at_one_place: self.restarts.at_one_place,
-            standby_adapters: if self.is_forked { 0 } else { self.failover.standby_adapters.count() as u64 },
+            standby_adapters: if self.is_forked {
+                0
+            } else {
+                self.failover.standby_adapters.count() as u64
+            },
             forwarded,
             forwarded_total,
-            is_stopping: policy.is_renewing() || self.member.as_ref().is_some_and(|it| it.stopping.is_cancelled()),
+            is_stopping: policy.is_renewing()
+                || self
+                    .member
+                    .as_ref()
+                    .is_some_and(|it| it.stopping.is_cancelled()),
             is_forwarding: self.forwarding.is_some(),
         }
     }
 
-    /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded clients from the
-    /// standby adapters.
+    /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded
+    /// clients from the standby adapters.
     fn accepted(&mut self, child: &mut AdapterProcess, policy: &SupervisionPolicy) {
         self.is_forked = false;
         if self.forwarding.take().is_some() {
-            // `/readyz` passes only after this message, so it is sent before the service manager is notified.
+            // `/readyz` passes only after this message, so it is sent before the service manager is
+            // notified.
             child.send(Order::Stats(self.stats(policy)));
         }
         self.started();
@@ -543,8 +633,10 @@ mod tests {
 
     #[test]
     fn the_exit_status_decides_whether_the_adapter_restarts() {
-        let exited = |code: u8| SupervisorError::AdapterExited(ExitStatus::from_raw(i32::from(code) << 8));
-        let killed = SupervisorError::AdapterExited(ExitStatus::from_raw(SentSignal::KILL.as_raw()));
+        let exited =
+            |code: u8| SupervisorError::AdapterExited(ExitStatus::from_raw(i32::from(code) << 8));
+        let killed =
+            SupervisorError::AdapterExited(ExitStatus::from_raw(SentSignal::KILL.as_raw()));
         let not_started = SupervisorError::Failed(anyhow::anyhow!("no such file"));
         for (why, before_ready, after_ready) in [
             (killed, true, true),
@@ -553,17 +645,27 @@ mod tests {
             (exited(FOR_GOOD), false, false),
             (exited(REMOVED), false, false),
         ] {
-            assert_eq!([may_restart(&why, false), may_restart(&why, true)], [before_ready, after_ready], "{why}");
+            assert_eq!(
+                [may_restart(&why, false), may_restart(&why, true)],
+                [before_ready, after_ready],
+                "{why}"
+            );
         }
     }
 
-    /// The pause before a restart may take five minutes. An operator who has installed another program or corrected the
-    /// configuration file should not have to wait that long.
+    /// The pause before a restart may take five minutes. An operator who has installed another
+    /// program or corrected the configuration file should not have to wait that long.
     #[tokio::test]
     async fn a_reload_ends_the_pause_before_a_restart() {
         let listen = "--listen-client-urls=http://127.0.0.1:0";
         let advertise = "--advertise-client-urls=http://127.0.0.1:0";
-        let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", listen, advertise].map(OsString::from);
+        let args = [
+            "etcd-adapter",
+            "--journal-endpoints=127.0.0.1:1",
+            listen,
+            advertise,
+        ]
+        .map(OsString::from);
         let config = Config::from_process(args.clone()).unwrap();
         let standby_adapters = Arc::new(StandbyAdapters::new(&config).unwrap());
         let mut supervisor = Supervisor {
@@ -582,7 +684,11 @@ mod tests {
         };
         let mut signals = Signals::new().unwrap();
         kill_process(getpid(), SentSignal::HUP).unwrap();
-        let paused = timeout(local_cluster::PATIENCE, supervisor.pause(Duration::from_secs(300), &mut signals)).await;
+        let paused = timeout(
+            local_cluster::PATIENCE,
+            supervisor.pause(Duration::from_secs(300), &mut signals),
+        )
+        .await;
         assert_eq!(paused, Ok(true));
     }
 }

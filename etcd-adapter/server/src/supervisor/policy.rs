@@ -1,20 +1,24 @@
-//! The supervisor's policy: decides on failover, restart, and the backoff between restarts, based on the reports of its
-//! adapter process and of other adapters. Pure: the caller passes the time.
+//! The supervisor's policy: decides on failover, restart, and the backoff between restarts, based
+//! on the reports of its adapter process and of other adapters. Pure: the caller passes the time.
 //!
-//! When the journal changes its leader, no adapter is ready for some seconds, and then all become ready almost at once.
-//! A single "ready" answer may thus mean merely that another adapter recovered a moment earlier. So an adapter fails
-//! its clients over only if it stays unready while other adapters answer "ready" twice, some time apart. Otherwise all
-//! adapters would push their clients to each other.
+//! When the journal changes its leader, no adapter is ready for some seconds, and then all become
+//! ready almost at once. A single "ready" answer may thus mean merely that another adapter
+//! recovered a moment earlier. So an adapter fails its clients over only if it stays unready while
+//! other adapters answer "ready" twice, some time apart. Otherwise all adapters would push their
+//! clients to each other.
 //!
-//! A frozen adapter process owns the connections that it has accepted, so its clients can fail over only once it is
-//! killed. A silent process is killed after ten seconds, and after one and a half if all of this holds:
+//! A frozen adapter process owns the connections that it has accepted, so its clients can fail over
+//! only once it is killed. A silent process is killed after ten seconds, and after one and a half
+//! if all of this holds:
 //!
 //! - It accepts clients, so that a kill helps them.
-//! - It neither uses a processor nor waits for one. So a busy machine, or long work on an entry, is no reason.
-//! - Meanwhile, a standby adapter has answered that it is ready and has applied at least as far. So the clients can be
-//!   served, and the writes that the store has not flushed yet are not the last copy. The standby adapter need not be
-//!   further, because a quiet journal has few new entries.
-//! - No process was killed in this way in the last ten minutes (a rate limit), in case the evidence misleads.
+//! - It neither uses a processor nor waits for one. So a busy machine, or long work on an entry, is
+//!   no reason.
+//! - Meanwhile, a standby adapter has answered that it is ready and has applied at least as far. So
+//!   the clients can be served, and the writes that the store has not flushed yet are not the last
+//!   copy. The standby adapter need not be further, because a quiet journal has few new entries.
+//! - No process was killed in this way in the last ten minutes (a rate limit), in case the evidence
+//!   misleads.
 
 use std::time::Duration;
 
@@ -25,25 +29,28 @@ use tokio::time::Instant;
 
 use super::link::Report;
 
-/// Consecutive checks without a report after which the adapter process counts as dead: ten seconds. The supervisor
-/// counts checks instead of seconds because the whole machine may be paused. No reports arrive during such a pause, but
-/// no checks run either, so the pause does not count as silence.
+/// Consecutive checks without a report after which the adapter process counts as dead: ten seconds.
+/// The supervisor counts checks instead of seconds because the whole machine may be paused. No
+/// reports arrive during such a pause, but no checks run either, so the pause does not count as
+/// silence.
 const SILENT_CHECKS_MAX: u32 = 20;
-/// Consecutive checks without a report, and without any work between them, after which the adapter process counts as
-/// frozen: a second and a half. Kubernetes' controllers exit if they cannot renew their lease for ten seconds.
+/// Consecutive checks without a report, and without any work between them, after which the adapter
+/// process counts as frozen: a second and a half. Kubernetes' controllers exit if they cannot renew
+/// their lease for ten seconds.
 const FROZEN_CHECKS: u32 = 3;
-/// Minimum time between two kills of frozen processes. A process that freezes sooner is killed for its silence.
+/// Minimum time between two kills of frozen processes. A process that freezes sooner is killed for
+/// its silence.
 const FROZEN_KILL_EVERY: Duration = Duration::from_secs(600);
-/// How long the adapter process may be unready before its clients are sent to a ready adapter. An adapter that stays
-/// unready ends the streams that require a leader, with the error "no leader". The wait is short enough that the
-/// clients leave before they get that error.
+/// How long the adapter process may be unready before its clients are sent to a ready adapter. An
+/// adapter that stays unready ends the streams that require a leader, with the error "no leader".
+/// The wait is short enough that the clients leave before they get that error.
 const SEND_AWAY_AFTER: Duration = Duration::from_secs(1);
-/// Minimum time between the first and the last "ready" answer from other adapters before the clients are failed over.
-/// When the journal is back after an outage, all adapters notice in less than this time. So an adapter that is still
-/// unready by then has a problem of its own.
+/// Minimum time between the first and the last "ready" answer from other adapters before the
+/// clients are failed over. When the journal is back after an outage, all adapters notice in less
+/// than this time. So an adapter that is still unready by then has a problem of its own.
 const READY_TWICE: Duration = Duration::from_millis(500);
-/// How long the adapter process must be ready after a failover before it gets its clients back. The supervisor waits
-/// because the process may be about to fail again.
+/// How long the adapter process must be ready after a failover before it gets its clients back. The
+/// supervisor waits because the process may be about to fail again.
 const TRUSTED_AFTER: Duration = Duration::from_secs(5);
 /// Age at which another adapter's last "ready" answer expires.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(5);
@@ -75,7 +82,8 @@ pub struct SupervisionPolicy {
     others_since: Option<Instant>,
     /// Number of checks since the last report.
     silent: u32,
-    /// The check since which the silent process has not run, and the number of checks since then, with that one.
+    /// The check since which the silent process has not run, and the number of checks since then,
+    /// with that one.
     still: Option<(Instant, u32)>,
     /// The process is frozen, and a standby adapter can take its place.
     is_replaceable: bool,
@@ -113,7 +121,10 @@ impl SupervisionPolicy {
 
     /// The policy for the next adapter process.
     pub fn next(&self, now: Instant) -> SupervisionPolicy {
-        SupervisionPolicy { killed_frozen: self.killed_frozen, ..SupervisionPolicy::begin(now) }
+        SupervisionPolicy {
+            killed_frozen: self.killed_frozen,
+            ..SupervisionPolicy::begin(now)
+        }
     }
 
     pub fn receive(&mut self, report: Report, now: Instant) {
@@ -124,18 +135,25 @@ impl SupervisionPolicy {
         (self.silent, self.still, self.is_replaceable) = (0, None, false);
     }
 
-    /// A check, to be called after each half second without a report. `has_run` says whether the process has run since
-    /// the last check. `caught_up` is the time of the last "ready" answer from an adapter that had applied as far.
+    /// A check, to be called after each half second without a report. `has_run` says whether the
+    /// process has run since the last check. `caught_up` is the time of the last "ready" answer
+    /// from an adapter that had applied as far.
     pub fn on_silence(&mut self, now: Instant, has_run: bool, caught_up: Option<Instant>) {
         self.silent += 1;
-        let (since, checks) = self.still.filter(|_| !has_run).map_or((now, 1), |(since, checks)| (since, checks + 1));
+        let (since, checks) = self
+            .still
+            .filter(|_| !has_run)
+            .map_or((now, 1), |(since, checks)| (since, checks + 1));
         self.still = Some((since, checks));
         self.is_replaceable = checks >= FROZEN_CHECKS && caught_up.is_some_and(|at| at > since);
     }
 
     /// Begins a planned restart.
     pub fn renew(&mut self, now: Instant) {
-        self.renewal.get_or_insert(Renewal { begun: now, left: None });
+        self.renewal.get_or_insert(Renewal {
+            begun: now,
+            left: None,
+        });
     }
 
     pub fn is_renewing(&self) -> bool {
@@ -156,13 +174,15 @@ impl SupervisionPolicy {
         if self.silent > SILENT_CHECKS_MAX {
             return Step::Kill("it reports nothing any more".into());
         }
-        let may_kill = self.killed_frozen.is_none_or(|at| now.duration_since(at) >= FROZEN_KILL_EVERY);
+        let may_kill = self
+            .killed_frozen
+            .is_none_or(|at| now.duration_since(at) >= FROZEN_KILL_EVERY);
         if self.is_replaceable && self.report.accepts && may_kill {
             self.killed_frozen = Some(now);
             return Step::Kill("it is frozen, and a standby adapter is ready".into());
         }
-        // Only `stuck` gets the process killed. An entry that merely takes long to apply (`report.inside`) does not,
-        // because the next process would have to apply the same entry.
+        // Only `stuck` gets the process killed. An entry that merely takes long to apply
+        // (`report.inside`) does not, because the next process would have to apply the same entry.
         if let Some(stuck) = &self.report.stuck {
             return Step::Kill(format!("its work does not advance: {stuck}"));
         }
@@ -179,10 +199,13 @@ impl SupervisionPolicy {
         let others_are_better = is_ready_since(self.others_since.unwrap_or(now) + READY_TWICE);
         let others_serve = other.is_some_and(|at| now.duration_since(at) < ANSWER_AGE_MAX);
         let step = match &mut self.renewal {
-            Some(Renewal { left: Some(left), .. }) if now.duration_since(*left) < SPREAD && others_serve => {
-                Step::Forward
-            }
-            Some(Renewal { begun, left: left @ None }) if accepts && now.duration_since(*begun) < ANSWER_MAX => {
+            Some(Renewal {
+                left: Some(left), ..
+            }) if now.duration_since(*left) < SPREAD && others_serve => Step::Forward,
+            Some(Renewal {
+                begun,
+                left: left @ None,
+            }) if accepts && now.duration_since(*begun) < ANSWER_MAX => {
                 if !is_ready_since(*begun) {
                     return Step::Nothing;
                 }
@@ -192,11 +215,15 @@ impl SupervisionPolicy {
             Some(_) => Step::End,
             None => match (accepts, ready) {
                 (false, true)
-                    if !self.sent_away || !others_serve || now.duration_since(self.since) >= TRUSTED_AFTER =>
+                    if !self.sent_away
+                        || !others_serve
+                        || now.duration_since(self.since) >= TRUSTED_AFTER =>
                 {
                     Step::Accept
                 }
-                (true, false) if now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better => {
+                (true, false)
+                    if now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better =>
+                {
                     self.sent_away = true;
                     Step::SendAway
                 }
@@ -209,11 +236,12 @@ impl SupervisionPolicy {
     }
 }
 
-/// Longest pause between restarts when processes keep exiting at the same position of the journal. It is long because
-/// each restart costs the journal a replay, and an operator has to investigate anyway.
+/// Longest pause between restarts when processes keep exiting at the same position of the journal.
+/// It is long because each restart costs the journal a replay, and an operator has to investigate
+/// anyway.
 const PAUSE_AT_ONE_PLACE_MAX: Duration = Duration::from_secs(300);
-/// The backoff is reset if a process ran for this long and got further in the journal than its predecessor, because it
-/// then probably died of a different cause.
+/// The backoff is reset if a process ran for this long and got further in the journal than its
+/// predecessor, because it then probably died of a different cause.
 const LIVED_LONG: Duration = Duration::from_secs(60);
 
 /// Counts the restarts, and adjusts their backoff.
@@ -228,10 +256,15 @@ pub struct Restarts {
 
 impl Restarts {
     pub fn new(reached: Position) -> Restarts {
-        Restarts { reached, at_one_place: 0, unplanned: 0 }
+        Restarts {
+            reached,
+            at_one_place: 0,
+            unplanned: 0,
+        }
     }
 
-    /// Records that a process ended by itself or was killed. Returns how long to wait before the next start.
+    /// Records that a process ended by itself or was killed. Returns how long to wait before the
+    /// next start.
     pub fn died(&mut self, backoff: &mut Backoff, reached: Position, lived: Duration) -> Duration {
         if reached > self.reached {
             (self.reached, self.at_one_place) = (reached, 0);
@@ -241,7 +274,11 @@ impl Restarts {
         }
         self.at_one_place += 1;
         self.unplanned += 1;
-        let longest = if self.at_one_place > 1 { PAUSE_AT_ONE_PLACE_MAX } else { Backoff::RESTART.longest() };
+        let longest = if self.at_one_place > 1 {
+            PAUSE_AT_ONE_PLACE_MAX
+        } else {
+            Backoff::RESTART.longest()
+        };
         *backoff = backoff.up_to(longest);
         backoff.next_delay()
     }
@@ -263,7 +300,12 @@ mod tests {
     impl Scene {
         fn begin() -> Scene {
             let begun = Instant::now();
-            Scene { begun, policy: SupervisionPolicy::begin(begun), report: Report::default(), other: None }
+            Scene {
+                begun,
+                policy: SupervisionPolicy::begin(begun),
+                report: Report::default(),
+                other: None,
+            }
         }
 
         /// A scene whose adapter process is serving.
@@ -282,7 +324,9 @@ mod tests {
             let now = self.after(millis);
             self.report.ready = ready;
             self.policy.receive(self.report.clone(), now);
-            let step = self.policy.decide(now, self.other.map(|other| self.after(other)));
+            let step = self
+                .policy
+                .decide(now, self.other.map(|other| self.after(other)));
             if let Step::Accept | Step::SendAway = step {
                 self.report.accepts = step == Step::Accept;
                 self.report.orders += 1;
@@ -290,8 +334,9 @@ mod tests {
             step
         }
 
-        /// The process is silent from `millis` on. For each check, `evidence` says whether the process has run, and
-        /// whether a standby adapter then answers that it has caught up. Returns the milliseconds until the kill.
+        /// The process is silent from `millis` on. For each check, `evidence` says whether the
+        /// process has run, and whether a standby adapter then answers that it has caught up.
+        /// Returns the milliseconds until the kill.
         fn silent_from(&mut self, millis: u64, evidence: impl Fn(u64) -> (bool, bool)) -> u64 {
             let mut caught_up = Some(self.after(millis));
             let kills = |silence: &u64| {
@@ -314,7 +359,10 @@ mod tests {
         assert_eq!(scene.at(0, false), Step::Forward);
         assert_eq!(scene.at(5000, true), Step::Accept);
         // Nothing else is decided until the order is executed.
-        let report = Report { ready: true, ..Report::default() };
+        let report = Report {
+            ready: true,
+            ..Report::default()
+        };
         scene.policy.receive(report, scene.after(5100));
         assert_eq!(scene.policy.decide(scene.after(5100), None), Step::Nothing);
     }
@@ -335,26 +383,39 @@ mod tests {
         assert_eq!(scene.at(61_000, false), Step::SendAway);
         assert_eq!(scene.at(61_100, false), Step::Forward);
         scene.other = Some(62_000);
-        assert_eq!(scene.at(62_000, true), Step::Forward, "the adapter may be about to fail again");
+        assert_eq!(
+            scene.at(62_000, true),
+            Step::Forward,
+            "the adapter may be about to fail again"
+        );
         scene.other = Some(67_000);
         assert_eq!(scene.at(67_000, true), Step::Accept);
     }
 
-    /// In each case, this adapter becomes unready after one second, because the journal changes its leader or because
-    /// the adapter itself fails. Each moment lists the time, whether this adapter is ready, and when another adapter
-    /// last answered "ready". The last field of a case says whether the clients must be sent away.
+    /// In each case, this adapter becomes unready after one second, because the journal changes its
+    /// leader or because the adapter itself fails. Each moment lists the time, whether this adapter
+    /// is ready, and when another adapter last answered "ready". The last field of a case says
+    /// whether the clients must be sent away.
     #[test]
     fn clients_leave_only_to_adapters_that_stay_ready() {
         type Moment = (u64, bool, Option<u64>);
         let scenes: [(&str, &[Moment], bool); 6] = [
             (
                 "all are back within a moment",
-                &[(5000, false, None), (5100, false, Some(5050)), (5300, true, Some(5050))],
+                &[
+                    (5000, false, None),
+                    (5100, false, Some(5050)),
+                    (5300, true, Some(5050)),
+                ],
                 false,
             ),
             (
                 "two others are back first",
-                &[(5100, false, Some(5050)), (5200, false, Some(5150)), (5400, true, None)],
+                &[
+                    (5100, false, Some(5050)),
+                    (5200, false, Some(5150)),
+                    (5400, true, None),
+                ],
                 false,
             ),
             (
@@ -364,11 +425,23 @@ mod tests {
             ),
             (
                 "another one was ready, and is not",
-                &[(5100, false, Some(5050)), (6100, false, None), (7100, false, Some(7050))],
+                &[
+                    (5100, false, Some(5050)),
+                    (6100, false, None),
+                    (7100, false, Some(7050)),
+                ],
                 false,
             ),
-            ("it is cut off", &[(2100, false, Some(1100)), (2200, false, Some(2150))], true),
-            ("it stays away after a failover", &[(5100, false, Some(5050)), (6100, false, Some(6050))], true),
+            (
+                "it is cut off",
+                &[(2100, false, Some(1100)), (2200, false, Some(2150))],
+                true,
+            ),
+            (
+                "it stays away after a failover",
+                &[(5100, false, Some(5050)), (6100, false, Some(6050))],
+                true,
+            ),
         ];
         for (name, moments, leaves) in scenes {
             let mut scene = Scene::serving();
@@ -377,7 +450,11 @@ mod tests {
                 scene.other = *other;
                 scene.at(*at, *ready)
             });
-            assert_eq!(steps.collect::<Vec<_>>().contains(&Step::SendAway), leaves, "{name}");
+            assert_eq!(
+                steps.collect::<Vec<_>>().contains(&Step::SendAway),
+                leaves,
+                "{name}"
+            );
         }
     }
 
@@ -430,22 +507,51 @@ mod tests {
     fn only_a_silent_or_stuck_adapter_process_is_killed() {
         let mut scene = Scene::serving();
         for second in 1..100 {
-            assert_eq!(scene.at(1000 * second, false), Step::Nothing, "the journal may be away for long");
+            assert_eq!(
+                scene.at(1000 * second, false),
+                Step::Nothing,
+                "the journal may be away for long"
+            );
         }
-        assert_eq!(scene.silent_from(100_000, |_| (false, false)), 10_500, "an earlier answer does not count");
+        assert_eq!(
+            scene.silent_from(100_000, |_| (false, false)),
+            10_500,
+            "an earlier answer does not count"
+        );
         scene.report.stuck = Some("serve-1".into());
         assert!(matches!(scene.at(120_000, true), Step::Kill(why) if why.ends_with("serve-1")));
     }
 
     #[test]
     fn only_a_frozen_process_with_a_standby_is_killed_early() {
-        let killed_after = |evidence: fn(u64) -> (bool, bool)| Scene::serving().silent_from(100, evidence);
+        let killed_after =
+            |evidence: fn(u64) -> (bool, bool)| Scene::serving().silent_from(100, evidence);
         assert_eq!(killed_after(|_| (false, true)), 1500);
-        assert_eq!(killed_after(|_| (true, true)), 10_500, "it is busy or starved");
-        assert_eq!(killed_after(|silence| (silence <= 3000, true)), 4000, "it freezes after long work");
-        assert_eq!(killed_after(|silence| (false, silence >= 3000)), 3500, "the standby adapter was behind");
-        assert_eq!(killed_after(|silence| (silence <= 3000, silence < 3000)), 10_500, "it may have applied more");
-        assert_eq!(Scene::begin().silent_from(0, |_| (false, true)), 10_500, "it has no clients");
+        assert_eq!(
+            killed_after(|_| (true, true)),
+            10_500,
+            "it is busy or starved"
+        );
+        assert_eq!(
+            killed_after(|silence| (silence <= 3000, true)),
+            4000,
+            "it freezes after long work"
+        );
+        assert_eq!(
+            killed_after(|silence| (false, silence >= 3000)),
+            3500,
+            "the standby adapter was behind"
+        );
+        assert_eq!(
+            killed_after(|silence| (silence <= 3000, silence < 3000)),
+            10_500,
+            "it may have applied more"
+        );
+        assert_eq!(
+            Scene::begin().silent_from(0, |_| (false, true)),
+            10_500,
+            "it has no clients"
+        );
     }
 
     /// The supervisor wakes before its child, and runs one check.
@@ -463,8 +569,17 @@ mod tests {
     #[test]
     fn one_frozen_process_in_ten_minutes_is_killed_early() {
         let mut scene = Scene::serving();
-        for (millis, killed_after) in [(1000, 1500), (60_000, 10_500), (580_000, 10_500), (602_000, 1500)] {
-            assert_eq!(scene.silent_from(millis, |_| (false, true)), killed_after, "at {millis}");
+        for (millis, killed_after) in [
+            (1000, 1500),
+            (60_000, 10_500),
+            (580_000, 10_500),
+            (602_000, 1500),
+        ] {
+            assert_eq!(
+                scene.silent_from(millis, |_| (false, true)),
+                killed_after,
+                "at {millis}"
+            );
             let now = scene.after(millis + killed_after);
             (scene.policy, scene.report) = (scene.policy.next(now), Report::default());
             assert_eq!(scene.at(millis + killed_after, true), Step::Accept);
@@ -472,12 +587,17 @@ mod tests {
         }
     }
 
-    /// Killing the process would not help, because the next process would have to apply the same entry.
+    /// Killing the process would not help, because the next process would have to apply the same
+    /// entry.
     #[test]
     fn a_long_entry_never_gets_the_process_killed() {
         let mut scene = Scene::serving();
         for second in 1..10_000 {
-            scene.report.inside = Some(Inside { position: 7, keys: second, seconds: second });
+            scene.report.inside = Some(Inside {
+                position: 7,
+                keys: second,
+                seconds: second,
+            });
             assert_eq!(scene.at(1000 * second, true), Step::Nothing);
         }
     }
@@ -486,13 +606,21 @@ mod tests {
     fn repeated_crashes_at_one_position_are_backed_off() {
         let mut restarts = Restarts::new(Position(5));
         let mut backoff = Backoff::RESTART;
-        let pauses =
-            [9, 9, 9, 9].map(|reached| restarts.died(&mut backoff, Position(reached), Duration::from_secs(90)));
-        assert!(pauses.is_sorted() && pauses[3] == Duration::from_millis(800), "{pauses:?}");
+        let pauses = [9, 9, 9, 9]
+            .map(|reached| restarts.died(&mut backoff, Position(reached), Duration::from_secs(90)));
+        assert!(
+            pauses.is_sorted() && pauses[3] == Duration::from_millis(800),
+            "{pauses:?}"
+        );
         assert_eq!(restarts.at_one_place, 4);
-        let longest = (0..20).map(|_| restarts.died(&mut backoff, Position(9), Duration::ZERO)).max();
+        let longest = (0..20)
+            .map(|_| restarts.died(&mut backoff, Position(9), Duration::ZERO))
+            .max();
         assert_eq!(longest, Some(PAUSE_AT_ONE_PLACE_MAX));
-        assert_eq!(restarts.died(&mut backoff, Position(10), Duration::from_secs(90)), Duration::from_millis(100));
+        assert_eq!(
+            restarts.died(&mut backoff, Position(10), Duration::from_secs(90)),
+            Duration::from_millis(100)
+        );
         assert_eq!(restarts.at_one_place, 1);
     }
 
@@ -500,8 +628,13 @@ mod tests {
     fn progress_ends_the_long_backoff() {
         let mut restarts = Restarts::new(Position(5));
         let mut backoff = Backoff::RESTART;
-        let longest = (0..20).map(|_| restarts.died(&mut backoff, Position(5), Duration::ZERO)).max();
+        let longest = (0..20)
+            .map(|_| restarts.died(&mut backoff, Position(5), Duration::ZERO))
+            .max();
         assert_eq!(longest, Some(PAUSE_AT_ONE_PLACE_MAX));
-        assert_eq!(restarts.died(&mut backoff, Position(6), Duration::ZERO), Backoff::RESTART.longest());
+        assert_eq!(
+            restarts.died(&mut backoff, Position(6), Duration::ZERO),
+            Backoff::RESTART.longest()
+        );
     }
 }

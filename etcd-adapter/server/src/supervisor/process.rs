@@ -1,5 +1,6 @@
-//! The supervisor's handle on its child, the adapter process. The supervisor starts the child, and exchanges orders and
-//! reports with it over a Unix socket (the link). If the supervisor dies, the kernel kills the child.
+//! The supervisor's handle on its child, the adapter process. The supervisor starts the child, and
+//! exchanges orders and reports with it over a Unix socket (the link). If the supervisor dies, the
+//! kernel kills the child.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -18,8 +19,9 @@ use super::link::{self, Link, Order, Report};
 use crate::front::listen::ClientListener;
 use crate::front::passed;
 
-/// The first argument that makes the program run as an adapter process instead of a supervisor. The argument must be
-/// the same in all releases, because a supervisor may start a program that was upgraded meanwhile.
+/// The first argument that makes the program run as an adapter process instead of a supervisor. The
+/// argument must be the same in all releases, because a supervisor may start a program that was
+/// upgraded meanwhile.
 pub const CHILD: &str = "child";
 
 /// The program, arguments and configuration with which each adapter process is started.
@@ -27,8 +29,9 @@ pub struct Launch {
     /// A path, not an open file, so that a restart runs a program that was upgraded meanwhile.
     program: PathBuf,
     args: Vec<OsString>,
-    /// An in-memory copy of the configuration file, which adapter processes read instead of the file on disk. So edits
-    /// on disk take effect only when a signal asks for a planned restart, which renews the copy.
+    /// An in-memory copy of the configuration file, which adapter processes read instead of the
+    /// file on disk. So edits on disk take effect only when a signal asks for a planned restart,
+    /// which renews the copy.
     file: Option<File>,
     /// Set for the adapter of a member.
     member: Option<MemberLaunch>,
@@ -37,22 +40,34 @@ pub struct Launch {
 /// How a member starts its adapter processes.
 pub struct MemberLaunch {
     pub command: Box<dyn Fn() -> Command + Send + Sync>,
-    /// The queues of connections to the member's other children. They are passed before the listeners.
+    /// The queues of connections to the member's other children. They are passed before the
+    /// listeners.
     pub queues: Vec<OwnedFd>,
 }
 
 impl Launch {
-    /// Reuses the arguments that this process was started with. `config` is the configuration that they produced.
+    /// Reuses the arguments that this process was started with. `config` is the configuration that
+    /// they produced.
     pub fn again(command_line: Vec<OsString>, config: &Config) -> io::Result<Launch> {
         let mut args = command_line.into_iter();
         let program = program(args.next().unwrap_or_default().as_ref())?;
-        let mut launch = Launch { program, args: args.collect(), file: None, member: None };
+        let mut launch = Launch {
+            program,
+            args: args.collect(),
+            file: None,
+            member: None,
+        };
         launch.keep(config.file.as_deref())?;
         Ok(launch)
     }
 
     pub fn of_member(member: MemberLaunch) -> Launch {
-        Launch { program: PathBuf::new(), args: Vec::new(), file: None, member: Some(member) }
+        Launch {
+            program: PathBuf::new(),
+            args: Vec::new(),
+            file: None,
+            member: Some(member),
+        }
     }
 
     /// The command line, with the program first.
@@ -81,40 +96,63 @@ pub struct AdapterProcess {
 }
 
 impl AdapterProcess {
-    /// Must be called by a thread that lives as long as the supervisor, because the kernel kills the adapter process
-    /// when the thread that started it ends.
+    /// Must be called by a thread that lives as long as the supervisor, because the kernel kills
+    /// the adapter process when the thread that started it ends.
     pub fn start(launch: &Launch, listeners: &[Arc<ClientListener>]) -> io::Result<AdapterProcess> {
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = match &launch.member {
             Some(member) => {
-                member.queues.iter().try_for_each(|queue| passed::send(&ours, queue, 0))?;
+                member
+                    .queues
+                    .iter()
+                    .try_for_each(|queue| passed::send(&ours, queue, 0))?;
                 (member.command)()
             }
             None => Command::new(&launch.program),
         };
         link::give(&ours, listeners)?;
-        command.arg(CHILD).args(&launch.args).stdin(OwnedFd::from(theirs)).kill_on_drop(true);
+        command
+            .arg(CHILD)
+            .args(&launch.args)
+            .stdin(OwnedFd::from(theirs))
+            .kill_on_drop(true);
         if let Some(file) = &launch.file {
             command.arg(format!("--config-file=/proc/self/fd/{}", file.as_raw_fd()));
         }
-        Ok(AdapterProcess { process: command.spawn()?, link: Link::new(ours)?, ticks: 0 })
+        Ok(AdapterProcess {
+            process: command.spawn()?,
+            link: Link::new(ours)?,
+            ticks: 0,
+        })
     }
 
     pub fn send(&mut self, order: Order) {
         if let Err(error) = self.link.send(&order) {
-            // Logging is enough, because the task that waits for this process's reports will notice that the process
-            // has ended or is silent.
+            // Logging is enough, because the task that waits for this process's reports will notice
+            // that the process has ended or is silent.
             tracing::debug!(?order, "the adapter process cannot receive this: {error}");
         }
     }
 
-    /// Whether the process has used a processor since the last call, or waits for one. Such a process is busy or
-    /// starved, and not frozen. Also true if the kernel does not tell.
+    /// Whether the process has used a processor since the last call, or waits for one. Such a
+    /// process is busy or starved, and not frozen. Also true if the kernel does not tell.
     pub fn has_run(&mut self) -> bool {
         let read = |dir: PathBuf| activity(&std::fs::read_to_string(dir.join("stat")).ok()?);
-        let Some(dir) = self.process.id().map(|id| PathBuf::from(format!("/proc/{id}"))) else { return true };
-        let Some(((_, ticks), threads)) = read(dir.clone()).zip(dir.join("task").read_dir().ok()) else { return true };
-        let waits = threads.flatten().filter_map(|thread| read(thread.path())).any(|(is_runnable, _)| is_runnable);
+        let Some(dir) = self
+            .process
+            .id()
+            .map(|id| PathBuf::from(format!("/proc/{id}")))
+        else {
+            return true;
+        };
+        let Some(((_, ticks), threads)) = read(dir.clone()).zip(dir.join("task").read_dir().ok())
+        else {
+            return true;
+        };
+        let waits = threads
+            .flatten()
+            .filter_map(|thread| read(thread.path()))
+            .any(|(is_runnable, _)| is_runnable);
         std::mem::replace(&mut self.ticks, ticks) != ticks || waits
     }
 
@@ -129,7 +167,8 @@ impl AdapterProcess {
     }
 }
 
-/// Reads from the file `stat` of a thread or a process whether that thread is runnable, and its time in user and kernel mode.
+/// Reads from the file `stat` of a thread or a process whether that thread is runnable, and its
+/// time in user and kernel mode.
 fn activity(stat: &str) -> Option<(bool, u64)> {
     // The name of the process, in parentheses, may contain any character.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
@@ -151,16 +190,28 @@ mod tests {
             command.args(["-c", "while :; do :; done"]);
             command
         });
-        let launch = Launch::of_member(MemberLaunch { command, queues: Vec::new() });
+        let launch = Launch::of_member(MemberLaunch {
+            command,
+            queues: Vec::new(),
+        });
         let mut child = AdapterProcess::start(&launch, &[]).unwrap();
-        eventually("the busy process has run", async || child.has_run() && child.ticks > 0).await.unwrap();
+        eventually("the busy process has run", async || {
+            child.has_run() && child.ticks > 0
+        })
+        .await
+        .unwrap();
         let id = Pid::from_raw(child.process.id().unwrap().try_into().unwrap()).unwrap();
         kill_process(id, Signal::STOP).unwrap();
-        eventually("the stopped process has not run", async || !child.has_run()).await.unwrap();
+        eventually("the stopped process has not run", async || !child.has_run())
+            .await
+            .unwrap();
     }
 
     #[test]
     fn a_starved_process_is_runnable() {
-        assert_eq!(activity("7 (a) b) R 1 7 7 0 -1 4194304 90 0 0 0 30 12 0 0 20 0 9"), Some((true, 42)));
+        assert_eq!(
+            activity("7 (a) b) R 1 7 7 0 -1 4194304 90 0 0 0 30 12 0 0 20 0 9"),
+            Some((true, 42))
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The restart loop, with its backoff. It keeps the adapter process running, and also a member's node and archiver.
+//! The restart loop, with its backoff. It keeps the adapter process running, and also a member's
+//! node and archiver.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ pub enum Next<Why> {
     Stop,
     /// Restart at once, because the end was planned.
     AtOnce,
-    /// Restart after a pause, because the process ended by itself, was killed, or could not be started.
+    /// Restart after a pause, because the process ended by itself, was killed, or could not be
+    /// started.
     After(Why),
 }
 
@@ -22,8 +24,8 @@ pub trait Supervised {
     /// Runs one process to its end. Fails if a restart would be useless.
     fn run_process(&mut self) -> impl Future<Output = Result<Next<String>, Self::Error>> + Send;
 
-    /// The pause after a process that has failed after running for `lived`. By default, a process that ran for the
-    /// longest pause counts as having started, and resets the backoff.
+    /// The pause after a process that has failed after running for `lived`. By default, a process
+    /// that ran for the longest pause counts as having started, and resets the backoff.
     fn next_pause(&mut self, backoff: &mut Backoff, lived: Duration) -> Duration {
         if lived >= backoff.longest() {
             backoff.reset();
@@ -31,12 +33,18 @@ pub trait Supervised {
         backoff.next_delay()
     }
 
-    /// Waits before the next start. Returns false if the child must stay down, because a stop was requested.
+    /// Waits before the next start. Returns false if the child must stay down, because a stop was
+    /// requested.
     fn pause(&mut self, pause: Duration) -> impl Future<Output = bool> + Send;
 }
 
-/// Runs the processes of `child` one after the other, until a stop is requested or a restart would be useless.
-pub async fn keep_running<C: Supervised>(name: &str, mut backoff: Backoff, mut child: C) -> Result<(), C::Error> {
+/// Runs the processes of `child` one after the other, until a stop is requested or a restart would
+/// be useless.
+pub async fn keep_running<C: Supervised>(
+    name: &str,
+    mut backoff: Backoff,
+    mut child: C,
+) -> Result<(), C::Error> {
     loop {
         let began = Instant::now();
         let why = match child.run_process().await? {
@@ -59,7 +67,8 @@ mod tests {
 
     use super::*;
 
-    /// A child whose processes fail after these numbers of seconds. The one after them cannot be started at all.
+    /// A child whose processes fail after these numbers of seconds. The one after them cannot be
+    /// started at all.
     struct Failing<'a> {
         lives: std::slice::Iter<'a, u64>,
         pauses_ms: &'a mut Vec<u128>,
@@ -83,8 +92,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_process_that_ran_long_resets_the_backoff() {
         let mut pauses_ms = Vec::new();
-        let child = Failing { lives: [0, 9, 0, 10, 0].iter(), pauses_ms: &mut pauses_ms };
-        assert_eq!(keep_running("child", Backoff::RESTART, child).await, Err("useless"));
+        let child = Failing {
+            lives: [0, 9, 0, 10, 0].iter(),
+            pauses_ms: &mut pauses_ms,
+        };
+        assert_eq!(
+            keep_running("child", Backoff::RESTART, child).await,
+            Err("useless")
+        );
         assert_eq!(pauses_ms, [100, 200, 400, 100, 200]);
     }
 }

@@ -1,4 +1,5 @@
-//! One client floods its socket with HTTP/2 frames of one kind, while a second client makes ordinary calls.
+//! One client floods its socket with HTTP/2 frames of one kind, while a second client makes
+//! ordinary calls.
 
 use etcd_http2::fuzz::frame::{self, PREFACE, Reason, flag, kind, setting};
 use etcd_http2::fuzz::{self, hpack};
@@ -17,8 +18,9 @@ const BYTES: usize = 10_000_000;
 const PIECE_BYTES: usize = 64 << 10;
 /// The memory budget of the adapter.
 const MEMORY_BYTES: usize = 128 << 20;
-/// The most memory that one connection may use. All connections together may use a quarter of the budget. A single
-/// connection may use a quarter of what is still free in that share, and another quarter of it for large messages.
+/// The most memory that one connection may use. All connections together may use a quarter of the
+/// budget. A single connection may use a quarter of what is still free in that share, and another
+/// quarter of it for large messages.
 const CONNECTION_BYTES_MAX: usize = MEMORY_BYTES / 4 / 2;
 const HELD: &str = "adapter_memory_bytes{part=\"connections\"}";
 
@@ -28,21 +30,35 @@ type Frames = fn(stream: u32, out: &mut Vec<u8>);
 const KINDS: [(&str, Frames); 8] = [
     ("DATA", data),
     ("HEADERS and CONTINUATION", headers),
-    ("SETTINGS", |stream, out| frame::write_settings(&[(setting::INITIAL_WINDOW_SIZE, stream)], out)),
+    ("SETTINGS", |stream, out| {
+        frame::write_settings(&[(setting::INITIAL_WINDOW_SIZE, stream)], out)
+    }),
     ("PING", |_, out| frame::write_ping(0, [0; 8], out)),
     ("RST_STREAM", |stream, out| {
         // A read of the key `k`.
         fuzz::write_call(stream, "/etcdserverpb.KV/Range", b"\x0a\x01k", out);
         frame::write_reset(stream, Reason::NoError, out);
     }),
-    ("WINDOW_UPDATE", |_, out| frame::write_window_update(0, 1, out)),
-    ("PRIORITY", |stream, out| fuzz::write(kind::PRIORITY, 0, stream, &[0; 5], out)),
-    ("an unknown type", |stream, out| fuzz::write(0xfa, 0xff, stream, b"unknown", out)),
+    ("WINDOW_UPDATE", |_, out| {
+        frame::write_window_update(0, 1, out)
+    }),
+    ("PRIORITY", |stream, out| {
+        fuzz::write(kind::PRIORITY, 0, stream, &[0; 5], out)
+    }),
+    ("an unknown type", |stream, out| {
+        fuzz::write(0xfa, 0xff, stream, b"unknown", out)
+    }),
 ];
 
 /// A put of a megabyte that arrives byte by byte, and never completely.
 fn data(stream: u32, out: &mut Vec<u8>) {
-    fuzz::write(kind::HEADERS, flag::END_HEADERS, stream, &fuzz::request("/etcdserverpb.KV/Put"), out);
+    fuzz::write(
+        kind::HEADERS,
+        flag::END_HEADERS,
+        stream,
+        &fuzz::request("/etcdserverpb.KV/Put"),
+        out,
+    );
     fuzz::write(kind::DATA, 0, stream, &[0, 0, 0x10, 0, 0], out);
     (0..60_000).for_each(|_| fuzz::write(kind::DATA, 0, stream, b"x", out));
 }
@@ -55,7 +71,11 @@ fn headers(stream: u32, out: &mut Vec<u8>) {
     fuzz::write(kind::HEADERS, 0, stream, first, out);
     let mut rest = rest.chunks(4096).peekable();
     while let Some(part) = rest.next() {
-        let end = if rest.peek().is_none() { flag::END_HEADERS } else { 0 };
+        let end = if rest.peek().is_none() {
+            flag::END_HEADERS
+        } else {
+            0
+        };
         fuzz::write(kind::CONTINUATION, end, stream, part, out);
     }
 }
@@ -66,7 +86,8 @@ async fn attack(address: String, frames: Frames) {
     while sent < BYTES {
         let (mut read, mut write) = TcpStream::connect(&address).await.unwrap().into_split();
         // Read all answers, because the adapter stops reading from a client that reads none.
-        let answers = tokio::spawn(async move { tokio::io::copy(&mut read, &mut tokio::io::sink()).await });
+        let answers =
+            tokio::spawn(async move { tokio::io::copy(&mut read, &mut tokio::io::sink()).await });
         let mut out = PREFACE.to_vec();
         frame::write_settings(&[], &mut out);
         let mut stream = 1;
@@ -86,25 +107,42 @@ async fn attack(address: String, frames: Frames) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_kind_of_frame_stops_others_or_takes_their_memory() {
-    let config = Config { memory_bytes: MEMORY_BYTES, ..config(&[], "http://127.0.0.1:0") };
+    let config = Config {
+        memory_bytes: MEMORY_BYTES,
+        ..config(&[], "http://127.0.0.1:0")
+    };
     let mut world = World::of(config).await;
     world.put("k", "v").await;
     for (kind, frames) in KINDS {
-        // Wait until the adapter has noticed that the previous attacker's connection ended, and has released its
-        // memory.
+        // Wait until the adapter has noticed that the previous attacker's connection ended, and has
+        // released its memory.
         let released = async || gauge(&world, HELD).await <= PIECE_BYTES;
-        eventually(&format!("the memory is released before {kind}"), released).await.unwrap();
+        eventually(&format!("the memory is released before {kind}"), released)
+            .await
+            .unwrap();
         let attack = tokio::spawn(attack(world.adapter.addresses[0].clone(), frames));
         let mut most = 0;
-        eventually(&format!("the adapter has taken {BYTES} bytes of {kind}"), async || {
-            let got = world.range(RangeRequest { key: bytes("k"), ..Default::default() }).await.unwrap();
-            assert_eq!(got.count, 1);
-            most = most.max(gauge(&world, HELD).await);
-            attack.is_finished()
-        })
+        eventually(
+            &format!("the adapter has taken {BYTES} bytes of {kind}"),
+            async || {
+                let got = world
+                    .range(RangeRequest {
+                        key: bytes("k"),
+                        ..Default::default()
+                    })
+                    .await
+                    .unwrap();
+                assert_eq!(got.count, 1);
+                most = most.max(gauge(&world, HELD).await);
+                attack.is_finished()
+            },
+        )
         .await
         .unwrap();
         attack.await.unwrap();
-        assert!(most <= CONNECTION_BYTES_MAX, "{kind}: one client holds {most} bytes");
+        assert!(
+            most <= CONNECTION_BYTES_MAX,
+            "{kind}: one client holds {most} bytes"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `/metrics` has everything that etcd's stock dashboards and alerts use, with the same names and types.
+//! `/metrics` has everything that etcd's stock dashboards and alerts use, with the same names and
+//! types.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,8 +10,8 @@ use journal_service::metrics::PROCESS;
 use local_cluster::PATIENCE;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
-    HashKvRequest, HashRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
-    request_op,
+    HashKvRequest, HashRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+    StatusRequest, TxnRequest, request_op,
 };
 
 use crate::transport::ask_http1;
@@ -83,11 +84,17 @@ const EXTRAS: &[(&str, &str)] = &[
     ("etcd_network_snapshot_send_success", "counter"),
     ("etcd_network_snapshot_send_failures", "counter"),
     ("etcd_network_snapshot_send_inflights_total", "gauge"),
-    ("etcd_network_snapshot_send_total_duration_seconds", "histogram"),
+    (
+        "etcd_network_snapshot_send_total_duration_seconds",
+        "histogram",
+    ),
     ("etcd_network_snapshot_receive_success", "counter"),
     ("etcd_network_snapshot_receive_failures", "counter"),
     ("etcd_network_snapshot_receive_inflights_total", "gauge"),
-    ("etcd_network_snapshot_receive_total_duration_seconds", "histogram"),
+    (
+        "etcd_network_snapshot_receive_total_duration_seconds",
+        "histogram",
+    ),
     ("etcd_debugging_mvcc_keys_total", "gauge"),
     ("etcd_debugging_mvcc_watcher_total", "gauge"),
     ("etcd_debugging_mvcc_watch_stream_total", "gauge"),
@@ -99,8 +106,14 @@ const EXTRAS: &[(&str, &str)] = &[
     ("etcd_debugging_mvcc_total_put_size_in_bytes", "gauge"),
     ("etcd_debugging_mvcc_db_compaction_keys_total", "counter"),
     ("etcd_debugging_mvcc_db_compaction_last", "gauge"),
-    ("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "histogram"),
-    ("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "histogram"),
+    (
+        "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+        "histogram",
+    ),
+    (
+        "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+        "histogram",
+    ),
     ("etcd_debugging_lease_granted_total", "counter"),
     ("etcd_debugging_lease_revoked_total", "counter"),
     ("etcd_debugging_lease_renewed_total", "counter"),
@@ -108,10 +121,22 @@ const EXTRAS: &[(&str, &str)] = &[
     ("etcd_debugging_server_lease_expired_total", "counter"),
     ("etcd_debugging_server_alarms", "gauge"),
     ("etcd_debugging_auth_revision", "gauge"),
-    ("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "histogram"),
-    ("etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", "histogram"),
-    ("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "histogram"),
-    ("etcd_debugging_server_watch_send_loop_progress_duration_seconds", "histogram"),
+    (
+        "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
+        "histogram",
+    ),
+    (
+        "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
+        "histogram",
+    ),
+    (
+        "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
+        "histogram",
+    ),
+    (
+        "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
+        "histogram",
+    ),
     ("promhttp_metric_handler_requests_total", "counter"),
     ("promhttp_metric_handler_requests_in_flight", "gauge"),
     ("os_fd_used", "gauge"),
@@ -133,73 +158,130 @@ struct Page {
 async fn scrape(world: &World) -> Page {
     let answer = ask_http1(&world.adapter.addresses[0], "/metrics").await;
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
-    let mut page = Page { helps: BTreeMap::new(), types: BTreeMap::new(), values: BTreeMap::new() };
+    let mut page = Page {
+        helps: BTreeMap::new(),
+        types: BTreeMap::new(),
+        values: BTreeMap::new(),
+    };
     for line in body.lines() {
-        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
+        if let Some((name, help)) = line
+            .strip_prefix("# HELP ")
+            .and_then(|rest| rest.split_once(' '))
+        {
             page.helps.insert(name.into(), help.into());
             continue;
         }
         if let Some(declaration) = line.strip_prefix("# TYPE ") {
             let (name, kind) = declaration.split_once(' ').unwrap();
             assert!(page.helps.contains_key(name), "{name} has no HELP line");
-            assert!(page.types.insert(name.into(), kind.into()).is_none(), "{name} has two TYPE lines");
+            assert!(
+                page.types.insert(name.into(), kind.into()).is_none(),
+                "{name} has two TYPE lines"
+            );
             continue;
         }
-        let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("no metric: {line}"));
-        let value = value.parse().unwrap_or_else(|_| panic!("no number: {line}"));
+        let (name, value) = line
+            .rsplit_once(' ')
+            .unwrap_or_else(|| panic!("no metric: {line}"));
+        let value = value
+            .parse()
+            .unwrap_or_else(|_| panic!("no number: {line}"));
         let bare = name.split('{').next().unwrap();
         let parts = ["", "_bucket", "_sum", "_count"];
-        let known = parts.iter().filter_map(|part| bare.strip_suffix(part)).any(|name| page.types.contains_key(name));
+        let known = parts
+            .iter()
+            .filter_map(|part| bare.strip_suffix(part))
+            .any(|name| page.types.contains_key(name));
         assert!(known, "a metric without a type: {line}");
-        assert!(page.values.insert(name.into(), value).is_none(), "twice: {line}");
+        assert!(
+            page.values.insert(name.into(), value).is_none(),
+            "twice: {line}"
+        );
     }
     page
 }
 
 #[tokio::test]
 async fn srv_3_metrics_of_the_stock_dashboards_exist() {
-    // An adapter shows its supervisor's metrics only after the supervisor has sent statistics. This test has no
-    // supervisor, so it supplies empty statistics itself.
+    // An adapter shows its supervisor's metrics only after the supervisor has sent statistics. This
+    // test has no supervisor, so it supplies empty statistics itself.
     SupervisorStats::default().keep();
     let world = World::with(&["--metrics=extensive"]).await;
     let page = scrape(&world).await;
     for (name, kind) in STOCK.iter().chain(EXTRAS) {
-        assert_eq!(page.types.get(*name).map(String::as_str), Some(*kind), "{name}");
+        assert_eq!(
+            page.types.get(*name).map(String::as_str),
+            Some(*kind),
+            "{name}"
+        );
     }
     // The page has exactly the declared metrics, apart from two that only a starting adapter shows.
     let declared = [ADAPTER, SUPERVISOR, ETCD, PROCESS].concat();
-    let starting = ["adapter_checkpoint_bytes", "adapter_checkpoint_loaded_bytes"];
-    let declared = declared.iter().filter(|metric| !starting.contains(&metric.name));
-    let helps: BTreeMap<_, _> = declared.map(|metric| (metric.name.to_owned(), metric.help.to_owned())).collect();
+    let starting = [
+        "adapter_checkpoint_bytes",
+        "adapter_checkpoint_loaded_bytes",
+    ];
+    let declared = declared
+        .iter()
+        .filter(|metric| !starting.contains(&metric.name));
+    let helps: BTreeMap<_, _> = declared
+        .map(|metric| (metric.name.to_owned(), metric.help.to_owned()))
+        .collect();
     assert_eq!(page.helps, helps);
-    // Adapters must export every metric that our alerts and panels use. Otherwise the alert would never fire, or the
-    // panel would stay empty.
+    // Adapters must export every metric that our alerts and panels use. Otherwise the alert would
+    // never fire, or the panel would stay empty.
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-    let texts = ["alerts.yaml", "dashboard.json"].map(|text| std::fs::read_to_string(deploy.join(text)).unwrap());
-    let words = texts.iter().flat_map(|text| text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
+    let texts = ["alerts.yaml", "dashboard.json"]
+        .map(|text| std::fs::read_to_string(deploy.join(text)).unwrap());
+    let words = texts
+        .iter()
+        .flat_map(|text| text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
     let words = words.map(|word| word.trim_end_matches("_bucket"));
     let named = words.filter(|word| word.starts_with("adapter_") || word.starts_with("etcd_"));
-    let unknown: Vec<_> = named.filter(|name| !page.types.contains_key(*name)).collect();
+    let unknown: Vec<_> = named
+        .filter(|name| !page.types.contains_key(*name))
+        .collect();
     assert!(unknown.is_empty(), "no adapter exports {unknown:?}");
-    let buckets = |name: &str| page.values.keys().filter(|line| line.starts_with(&format!("{name}_bucket"))).count();
+    let buckets = |name: &str| {
+        page.values
+            .keys()
+            .filter(|line| line.starts_with(&format!("{name}_bucket")))
+            .count()
+    };
     assert_eq!(buckets("etcd_disk_wal_fsync_duration_seconds"), 15);
     assert_eq!(buckets("etcd_network_peer_round_trip_time_seconds"), 17);
 }
 
-/// The series must exist from the start, so that the panel of failed calls has data even before the first failure.
+/// The series must exist from the start, so that the panel of failed calls has data even before the
+/// first failure.
 #[tokio::test]
 async fn srv_3_each_method_has_a_series_for_each_code() {
     let page = scrape(&World::new().await).await;
-    let series = |name: &str| page.values.keys().filter(|line| line.starts_with(name)).count();
-    assert_eq!(series("grpc_server_handled_total"), 17 * series("grpc_server_started_total"));
+    let series = |name: &str| {
+        page.values
+            .keys()
+            .filter(|line| line.starts_with(name))
+            .count()
+    };
+    assert_eq!(
+        series("grpc_server_handled_total"),
+        17 * series("grpc_server_started_total")
+    );
 }
 
-/// The value for "no quota" must be the same as etcd's, because a stock alert divides the database size by it.
+/// The value for "no quota" must be the same as etcd's, because a stock alert divides the database
+/// size by it.
 #[tokio::test]
 async fn an_unlimited_quota_is_shown_as_by_etcd() {
     let world = World::with(&["--quota-backend-bytes=-1"]).await;
-    assert_eq!(scrape(&world).await.values["etcd_server_quota_backend_bytes"], -1.0);
-    let status = MaintenanceClient::new(world.channel.clone()).status(StatusRequest {}).await.unwrap();
+    assert_eq!(
+        scrape(&world).await.values["etcd_server_quota_backend_bytes"],
+        -1.0
+    );
+    let status = MaintenanceClient::new(world.channel.clone())
+        .status(StatusRequest {})
+        .await
+        .unwrap();
     assert_eq!(status.into_inner().db_size_quota, -1);
 }
 
@@ -207,15 +289,41 @@ async fn an_unlimited_quota_is_shown_as_by_etcd() {
 async fn what_clients_do_is_counted_as_etcd_counts_it() {
     let mut world = World::new().await;
     let before = scrape(&world).await;
-    assert!(!before.types.contains_key("grpc_server_handling_seconds"), "this needs --metrics=extensive");
+    assert!(
+        !before.types.contains_key("grpc_server_handling_seconds"),
+        "this needs --metrics=extensive"
+    );
     world.put("a", "1").await;
     world.put("b", "22").await;
     world.delete("a").await;
-    world.range(RangeRequest { key: bytes("b"), ..Default::default() }).await.unwrap();
-    let put = PutRequest { key: bytes("c"), value: bytes("333"), ..Default::default() };
-    let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
-    world.kv.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
-    world.lease.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
+    world
+        .range(RangeRequest {
+            key: bytes("b"),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let put = PutRequest {
+        key: bytes("c"),
+        value: bytes("333"),
+        ..Default::default()
+    };
+    let success = vec![RequestOp {
+        request: Some(request_op::Request::RequestPut(put)),
+    }];
+    world
+        .kv
+        .txn(TxnRequest {
+            success,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    world
+        .lease
+        .lease_grant(LeaseGrantRequest { ttl: 60, id: 0 })
+        .await
+        .unwrap();
     let page = scrape(&world).await;
     let increase = |name: &str| page.values[name] - before.values[name];
     assert_eq!(increase("etcd_mvcc_put_total"), 3.0);
@@ -235,17 +343,36 @@ async fn what_clients_do_is_counted_as_etcd_counts_it() {
 async fn srv_3_calls_are_measured_under_etcds_metric_names() {
     let mut world = World::new().await;
     world.put("a", "1").await;
-    world.range(RangeRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
+    world
+        .range(RangeRequest {
+            key: bytes("a"),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     world.kv.txn(TxnRequest::default()).await.unwrap();
-    let mut versioned = tonic::Request::new(RangeRequest { key: bytes("a"), ..Default::default() });
-    versioned.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
+    let mut versioned = tonic::Request::new(RangeRequest {
+        key: bytes("a"),
+        ..Default::default()
+    });
+    versioned
+        .metadata_mut()
+        .insert("client-api-version", "3.7".parse().unwrap());
     world.kv.range(versioned).await.unwrap();
-    let mut malformed = tonic::Request::new(RangeRequest { key: bytes("a"), ..Default::default() });
-    malformed.metadata_mut().insert("client-api-version", "3.7\"} 1".parse().unwrap());
+    let mut malformed = tonic::Request::new(RangeRequest {
+        key: bytes("a"),
+        ..Default::default()
+    });
+    malformed
+        .metadata_mut()
+        .insert("client-api-version", "3.7\"} 1".parse().unwrap());
     world.kv.range(malformed).await.unwrap();
     let mut maintenance = MaintenanceClient::new(world.channel.clone());
     maintenance.hash(HashRequest {}).await.unwrap();
-    maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
+    maintenance
+        .hash_kv(HashKvRequest { revision: 0 })
+        .await
+        .unwrap();
     let mut watching = world.watch().await;
     watching.create(from("a", 0)).await;
     world.put("a", "2").await;
@@ -257,22 +384,58 @@ async fn srv_3_calls_are_measured_under_etcds_metric_names() {
     }
     let page = scrape(&world).await;
     for (line, value) in [
-        ("etcd_server_request_duration_seconds_count{type=\"Put\",success=\"true\"}", 2.0),
-        ("etcd_server_request_duration_seconds_count{type=\"Range\",success=\"true\"}", 3.0),
-        ("etcd_server_request_duration_seconds_count{type=\"ReadonlyTxn\",success=\"true\"}", 1.0),
-        ("etcd_server_client_requests_total{type=\"unary\",client_api_version=\"3.7\"}", 1.0),
-        ("etcd_server_client_requests_total{type=\"unary\",client_api_version=\"unknown\"}", 7.0),
-        ("etcd_server_client_requests_total{type=\"stream\",client_api_version=\"unknown\"}", 1.0),
+        (
+            "etcd_server_request_duration_seconds_count{type=\"Put\",success=\"true\"}",
+            2.0,
+        ),
+        (
+            "etcd_server_request_duration_seconds_count{type=\"Range\",success=\"true\"}",
+            3.0,
+        ),
+        (
+            "etcd_server_request_duration_seconds_count{type=\"ReadonlyTxn\",success=\"true\"}",
+            1.0,
+        ),
+        (
+            "etcd_server_client_requests_total{type=\"unary\",client_api_version=\"3.7\"}",
+            1.0,
+        ),
+        (
+            "etcd_server_client_requests_total{type=\"unary\",client_api_version=\"unknown\"}",
+            7.0,
+        ),
+        (
+            "etcd_server_client_requests_total{type=\"stream\",client_api_version=\"unknown\"}",
+            1.0,
+        ),
         ("etcd_server_health_success", 1.0),
         ("etcd_server_health_failures", 0.0),
-        ("etcd_server_healthcheck{type=\"readyz\",name=\"linearizable_read\"}", 1.0),
-        ("etcd_server_healthchecks_total{type=\"readyz\",name=\"linearizable_read\",status=\"success\"}", 2.0),
-        ("etcd_server_healthchecks_total{type=\"readyz\",name=\"linearizable_read\",status=\"error\"}", 0.0),
+        (
+            "etcd_server_healthcheck{type=\"readyz\",name=\"linearizable_read\"}",
+            1.0,
+        ),
+        (
+            "etcd_server_healthchecks_total{type=\"readyz\",name=\"linearizable_read\",status=\"success\"}",
+            2.0,
+        ),
+        (
+            "etcd_server_healthchecks_total{type=\"readyz\",name=\"linearizable_read\",status=\"error\"}",
+            0.0,
+        ),
         ("etcd_mvcc_hash_duration_seconds_count", 1.0),
         ("etcd_mvcc_hash_rev_duration_seconds_count", 1.0),
-        ("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds_count", 1.0),
-        ("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds_count", 1.0),
-        ("etcd_debugging_server_watch_send_loop_progress_duration_seconds_count", 1.0),
+        (
+            "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds_count",
+            1.0,
+        ),
+        (
+            "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds_count",
+            1.0,
+        ),
+        (
+            "etcd_debugging_server_watch_send_loop_progress_duration_seconds_count",
+            1.0,
+        ),
         ("promhttp_metric_handler_requests_in_flight", 1.0),
         ("etcd_network_peer_sent_bytes_total{To=\"journal\"}", 0.0),
     ] {
@@ -280,6 +443,7 @@ async fn srv_3_calls_are_measured_under_etcds_metric_names() {
     }
     // The first two panels of the dashboard need these series.
     assert_eq!(page.values["adapter_kv_calls_failed_total"], 0.0);
-    let within_15_ms = "etcd_server_request_duration_seconds_bucket{type=\"Put\",success=\"true\",le=\"0.015\"}";
+    let within_15_ms =
+        "etcd_server_request_duration_seconds_bucket{type=\"Put\",success=\"true\",le=\"0.015\"}";
     assert!(page.values.contains_key(within_15_ms));
 }

@@ -1,5 +1,5 @@
-//! Fault injection: corrupts or withholds the entries that one adapter receives from the journal. Tests then check the
-//! effect on that adapter and on the others.
+//! Fault injection: corrupts or withholds the entries that one adapter receives from the journal.
+//! Tests then check the effect on that adapter and on the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,15 +11,16 @@ use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{Command, decode, encode};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason, Refusal, Registered,
-    Run, Tail, TailStream, Ticket, TrimPolicy,
+    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason,
+    Refusal, Registered, Run, Tail, TailStream, Ticket, TrimPolicy,
 };
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// One adapter's connection to a journal, into which a test can inject faults. Clones share the faults.
+/// One adapter's connection to a journal, into which a test can inject faults. Clones share the
+/// faults.
 #[derive(Clone)]
 pub struct FaultyJournal {
     journal: Arc<dyn Journal>,
@@ -33,12 +34,13 @@ pub struct FaultyJournal {
     round_trip: Arc<Mutex<Duration>>,
     /// Whether `journal` holds the pieces of a checkpoint.
     has_pieces: bool,
-    /// The next piece of a checkpoint is stored with a flipped bit. The entry's checksum is computed after the flip, so
-    /// the journal does not notice.
+    /// The next piece of a checkpoint is stored with a flipped bit. The entry's checksum is
+    /// computed after the flip, so the journal does not notice.
     corrupts_piece: Arc<AtomicBool>,
     /// The next put arrives with a different value than was written.
     corrupts_put: Arc<AtomicBool>,
-    /// Number of calls to `silence_tails`. A tail stream goes silent if this number rises after the stream was opened.
+    /// Number of calls to `silence_tails`. A tail stream goes silent if this number rises after the
+    /// stream was opened.
     silenced: watch::Sender<u64>,
     /// Traffic is held in both directions, and delivered once the hold ends.
     held: watch::Sender<bool>,
@@ -48,7 +50,8 @@ pub struct FaultyJournal {
     pauses_after_run: Arc<AtomicBool>,
     /// `check_tail` fails with `Error::Shorter`, as if the journal had lost its last entries.
     shorter: Arc<AtomicBool>,
-    /// The journal reports `TrimPolicy::Free`, which lets any client trim it. Adapters need `TrimPolicy::Checkpointed`.
+    /// The journal reports `TrimPolicy::Free`, which lets any client trim it. Adapters need
+    /// `TrimPolicy::Checkpointed`.
     any_trim: Arc<AtomicBool>,
     /// The journal has no space for any entry.
     full: Arc<AtomicBool>,
@@ -141,7 +144,8 @@ impl FaultyJournal {
         *self.round_trip.lock() = round_trip;
     }
 
-    /// Whether traffic is held. After `hold_at` or `hold_at_put`, this shows that the adapter has got that far.
+    /// Whether traffic is held. After `hold_at` or `hold_at_put`, this shows that the adapter has
+    /// got that far.
     pub fn is_held(&self) -> bool {
         *self.held.borrow()
     }
@@ -159,7 +163,9 @@ impl FaultyJournal {
 
     fn corrupt_run(&self, mut run: Run) -> Run {
         for entry in &mut run.entries {
-            let Ok(mut body) = decode(entry.payload.clone()) else { continue };
+            let Ok(mut body) = decode(entry.payload.clone()) else {
+                continue;
+            };
             let put = body.commands.iter_mut().find_map(|command| match command {
                 Command::Put(put) => Some(put),
                 _ => None,
@@ -185,7 +191,11 @@ impl ReadJournal for FaultyJournal {
             let faulty = faulty.clone();
             async move {
                 faulty.wait_while_held().await;
-                let _ = faulty.tails_paused.subscribe().wait_for(|tails_paused| !tails_paused).await;
+                let _ = faulty
+                    .tails_paused
+                    .subscribe()
+                    .wait_for(|tails_paused| !tails_paused)
+                    .await;
                 if faulty.pauses_after_run.swap(false, Ordering::SeqCst) {
                     faulty.pause_tails(true);
                 }
@@ -202,15 +212,25 @@ impl ReadJournal for FaultyJournal {
         self.wait_while_held().await;
         let actual = self.journal.check_tail().await?;
         if self.shorter.load(Ordering::SeqCst) {
-            Err(Error::Shorter { tail: actual.start, seen: actual.tail })
+            Err(Error::Shorter {
+                tail: actual.start,
+                seen: actual.tail,
+            })
         } else {
             Ok(actual)
         }
     }
 
     async fn describe(&self) -> Result<Description, Error> {
-        let policy = if self.any_trim.load(Ordering::SeqCst) { TrimPolicy::Free } else { TrimPolicy::Checkpointed };
-        Ok(Description { policy, ..self.journal.describe().await? })
+        let policy = if self.any_trim.load(Ordering::SeqCst) {
+            TrimPolicy::Free
+        } else {
+            TrimPolicy::Checkpointed
+        };
+        Ok(Description {
+            policy,
+            ..self.journal.describe().await?
+        })
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
@@ -228,9 +248,16 @@ impl Journal for FaultyJournal {
         self.wait_while_held().await;
         let inner = self.journal.appender().await?;
         if self.has_pieces {
-            return Ok(Box::new(Pieces { faulty: self.clone(), inner, busy_until: Mutex::new(Instant::now()) }));
+            return Ok(Box::new(Pieces {
+                faulty: self.clone(),
+                inner,
+                busy_until: Mutex::new(Instant::now()),
+            }));
         }
-        Ok(Box::new(Stream { faulty: self.clone(), inner }))
+        Ok(Box::new(Stream {
+            faulty: self.clone(),
+            inner,
+        }))
     }
 
     async fn appender_at(&self, _: Position) -> Result<Box<dyn Appender>, Error> {
@@ -241,7 +268,11 @@ impl Journal for FaultyJournal {
         self.journal.trim(before).await
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
+    async fn begin_checkpoint(
+        &self,
+        replaces: Option<JournalId>,
+        bytes_max: u64,
+    ) -> Result<JournalId, Error> {
         let begun = self.journal.begin_checkpoint(replaces, bytes_max).await;
         self.reach_step(Step::Begin).await;
         begun
@@ -253,7 +284,11 @@ impl Journal for FaultyJournal {
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        Arc::new(FaultyJournal { journal: self.journal.checkpoint(id), has_pieces: true, ..self.clone() })
+        Arc::new(FaultyJournal {
+            journal: self.journal.checkpoint(id),
+            has_pieces: true,
+            ..self.clone()
+        })
     }
 }
 
@@ -270,14 +305,22 @@ impl Appender for Pieces {
     async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
         let mut tickets = Vec::new();
         for mut entry in entries {
-            let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
-            self.faulty.reach_step(if is_manifest { Step::Manifest } else { Step::Piece }).await;
+            let is_manifest =
+                Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
+            self.faulty
+                .reach_step(if is_manifest {
+                    Step::Manifest
+                } else {
+                    Step::Piece
+                })
+                .await;
             if self.faulty.corrupts_piece.swap(false, Ordering::SeqCst) {
                 let mut piece = entry.payload.to_vec();
                 piece[entry.payload.len() / 2] ^= 1;
                 entry = Entry::new(piece);
             }
-            let written = Instant::now().max(*self.busy_until.lock()) + *self.faulty.piece_takes.lock();
+            let written =
+                Instant::now().max(*self.busy_until.lock()) + *self.faulty.piece_takes.lock();
             *self.busy_until.lock() = written;
             let answered = written + *self.faulty.round_trip.lock();
             let outcome = self.inner.append(vec![entry]).await.remove(0);
@@ -315,7 +358,8 @@ impl Appender for Stream {
         }
         self.faulty.wait_while_held().await;
         if self.faulty.full.load(Ordering::SeqCst) {
-            let refused = || AppendError::Rejected(Refusal::new(Reason::OutOfSpace, "the disks are full"));
+            let refused =
+                || AppendError::Rejected(Refusal::new(Reason::OutOfSpace, "the disks are full"));
             let answered = entries.iter().map(|_| {
                 let (answer, ticket) = Ticket::new();
                 answer.send(Err(refused())).unwrap();

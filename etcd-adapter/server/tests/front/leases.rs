@@ -20,19 +20,45 @@ use crate::transport::ask_http1;
 use crate::world::{World, bytes, config};
 
 async fn grant(world: &mut World, id: i64, ttl: i64) -> LeaseGrantResponse {
-    world.lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner()
+    world
+        .lease
+        .lease_grant(LeaseGrantRequest { id, ttl })
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 #[tokio::test(start_paused = true)]
 async fn ls_1_grants_are_bounded_and_ids_unique() {
     let mut world = World::simulated(&[]).await;
-    assert_eq!(grant(&mut world, 7, 0).await.ttl, 2, "the least TTL is derived from the election timeout");
+    assert_eq!(
+        grant(&mut world, 7, 0).await.ttl,
+        2,
+        "the least TTL is derived from the election timeout"
+    );
     assert!(grant(&mut world, 0, 100).await.id > 0);
     assert_eq!(grant(&mut world, -5, 100).await.id, -5);
-    let taken = world.lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 9 }).await.unwrap_err();
-    assert_eq!((taken.code(), taken.message()), (Code::FailedPrecondition, "etcdserver: lease already exists"));
-    let long = world.lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 9_000_000_001 }).await.unwrap_err();
-    assert_eq!((long.code(), long.message()), (Code::OutOfRange, "etcdserver: too large lease TTL"));
+    let taken = world
+        .lease
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 9 })
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (taken.code(), taken.message()),
+        (Code::FailedPrecondition, "etcdserver: lease already exists")
+    );
+    let long = world
+        .lease
+        .lease_grant(LeaseGrantRequest {
+            id: 0,
+            ttl: 9_000_000_001,
+        })
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (long.code(), long.message()),
+        (Code::OutOfRange, "etcdserver: too large lease TTL")
+    );
 }
 
 #[tokio::test]
@@ -43,27 +69,43 @@ async fn ls_3_an_unknown_lease_gets_ttl_zero_on_an_open_stream() {
     for id in [99, 7, 98] {
         requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
     }
-    let mut answers = world.lease.lease_keep_alive(ReceiverStream::new(stream)).await.unwrap().into_inner();
+    let mut answers = world
+        .lease
+        .lease_keep_alive(ReceiverStream::new(stream))
+        .await
+        .unwrap()
+        .into_inner();
     for expected in [(99, 0), (7, 60), (98, 0)] {
         let answer = answers.message().await.unwrap().unwrap();
         assert_eq!((answer.id, answer.ttl), expected);
     }
 }
 
-/// A client with many leases sends all their renewals on one stream, and repeats a renewal if the answer takes more
-/// than half a second. So the adapter must batch the renewals into few entries, instead of waiting for the journal once
-/// for each renewal.
+/// A client with many leases sends all their renewals on one stream, and repeats a renewal if the
+/// answer takes more than half a second. So the adapter must batch the renewals into few entries,
+/// instead of waiting for the journal once for each renewal.
 #[tokio::test]
 async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     let journal = MemoryJournal::new("leases");
     let faulty = FaultyJournal::wrap(&journal);
     let config = config(&[], "http://127.0.0.1:0");
-    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
-    let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
+        .await
+        .unwrap();
+    let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0]))
+        .unwrap()
+        .connect_lazy();
     let mut lease = LeaseClient::new(channel);
-    lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
+    lease
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
+        .await
+        .unwrap();
     let (requests, stream) = tokio::sync::mpsc::channel(100);
-    let mut answers = lease.lease_keep_alive(ReceiverStream::new(stream)).await.unwrap().into_inner();
+    let mut answers = lease
+        .lease_keep_alive(ReceiverStream::new(stream))
+        .await
+        .unwrap()
+        .into_inner();
     let before = journal.check_tail().await.unwrap().tail;
     faulty.hold(true);
     for id in 1..=100 {
@@ -72,9 +114,12 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     let has_all = async || {
         let page = ask_http1(&adapter.addresses[0], "/metrics").await;
         let metric = "grpc_server_msg_received_total{grpc_method=\"LeaseKeepAlive\"";
-        page.lines().any(|line| line.starts_with(metric) && line.ends_with(" 100"))
+        page.lines()
+            .any(|line| line.starts_with(metric) && line.ends_with(" 100"))
     };
-    eventually("the adapter has read all renewals", has_all).await.unwrap();
+    eventually("the adapter has read all renewals", has_all)
+        .await
+        .unwrap();
     faulty.hold(false);
     for id in 1..=100 {
         let answer = answers.message().await.unwrap().unwrap();
@@ -89,20 +134,38 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
 async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("leases"));
     let config = config(&[], "http://127.0.0.1:0");
-    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
-    let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
+        .await
+        .unwrap();
+    let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0]))
+        .unwrap()
+        .connect_lazy();
     let mut lease = LeaseClient::new(channel.clone());
-    lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
+    lease
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
+        .await
+        .unwrap();
     faulty.hold(true);
-    // Cause backpressure. The adapter limits the bytes of the commands that it has sent to the journal, and of those
-    // that wait to be sent. It counts a put with `ignore_value` as large, because the existing value may be large. So
-    // one of these Txns reaches the first limit, and a few more reach the second.
+    // Cause backpressure. The adapter limits the bytes of the commands that it has sent to the
+    // journal, and of those that wait to be sent. It counts a put with `ignore_value` as large,
+    // because the existing value may be large. So one of these Txns reaches the first limit, and a
+    // few more reach the second.
     let put = |key: u32| {
-        let put = PutRequest { key: bytes(&key.to_string()), ignore_value: true, ..Default::default() };
-        RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+        let put = PutRequest {
+            key: bytes(&key.to_string()),
+            ignore_value: true,
+            ..Default::default()
+        };
+        RequestOp {
+            request: Some(request_op::Request::RequestPut(put)),
+        }
     };
     let puts: Vec<_> = (0..128).map(put).collect();
-    let txn = TxnRequest { success: puts.clone(), failure: puts, ..Default::default() };
+    let txn = TxnRequest {
+        success: puts.clone(),
+        failure: puts,
+        ..Default::default()
+    };
     let mut txns = JoinSet::new();
     for _ in 0..6 {
         let mut kv = KvClient::new(channel.clone());
@@ -110,23 +173,50 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
         txns.spawn(async move { kv.txn(txn).await });
     }
     let refused = txns.join_next().await.unwrap().unwrap().unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unknown, "etcdserver: too many requests"));
+    assert_eq!(
+        (refused.code(), refused.message()),
+        (Code::Unknown, "etcdserver: too many requests")
+    );
     let once = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }]);
-    let refused = lease.lease_keep_alive(once).await.unwrap().into_inner().message().await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: too many renewals wait"));
+    let refused = lease
+        .lease_keep_alive(once)
+        .await
+        .unwrap()
+        .into_inner()
+        .message()
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (refused.code(), refused.message()),
+        (Code::Unavailable, "etcdserver: too many renewals wait")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn ls_5_time_to_live_of_an_existing_and_a_missing_lease() {
     let mut world = World::simulated(&[]).await;
     grant(&mut world, 7, 60).await;
-    let put = PutRequest { key: bytes("leased"), lease: 7, ..Default::default() };
+    let put = PutRequest {
+        key: bytes("leased"),
+        lease: 7,
+        ..Default::default()
+    };
     world.kv.put(put).await.unwrap();
     let ask = |id, keys| LeaseTimeToLiveRequest { id, keys };
-    let left = world.lease.lease_time_to_live(ask(7, true)).await.unwrap().into_inner();
+    let left = world
+        .lease
+        .lease_time_to_live(ask(7, true))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((left.granted_ttl, left.keys), (60, vec![bytes("leased")]));
     assert!((57..60).contains(&left.ttl), "{}", left.ttl);
-    let none = world.lease.lease_time_to_live(ask(8, true)).await.unwrap().into_inner();
+    let none = world
+        .lease
+        .lease_time_to_live(ask(8, true))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((none.ttl, none.granted_ttl, none.id), (-1, 0, 8));
 }
 
@@ -138,7 +228,15 @@ async fn ls_7_8_keys_end_with_their_lease_in_one_revision() {
     let mut watching = world.watch().await;
     watching.create(crate::world::from("l/", 0)).await;
     for key in ["l/b", "l/a"] {
-        world.kv.put(PutRequest { key: bytes(key), lease: 7, ..Default::default() }).await.unwrap();
+        world
+            .kv
+            .put(PutRequest {
+                key: bytes(key),
+                lease: 7,
+                ..Default::default()
+            })
+            .await
+            .unwrap();
     }
     watching.events(2).await;
     let keep = async {
@@ -147,14 +245,27 @@ async fn ls_7_8_keys_end_with_their_lease_in_one_revision() {
             tokio::time::sleep(Duration::from_millis(300)).await;
             sent = Instant::now();
             let once = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }]);
-            let mut answers = world.lease.lease_keep_alive(once).await.unwrap().into_inner();
+            let mut answers = world
+                .lease
+                .lease_keep_alive(once)
+                .await
+                .unwrap()
+                .into_inner();
             assert_eq!(answers.message().await.unwrap().unwrap().ttl, 2);
         }
         sent
     };
     let renewed = keep.await;
     let deleted = watching.next().await;
-    assert!(renewed.elapsed() > Duration::from_millis(1900), "expired {:?} after a renewal", renewed.elapsed());
-    let keys: Vec<_> = deleted.events.iter().map(|event| event.kv.clone().unwrap().key).collect();
+    assert!(
+        renewed.elapsed() > Duration::from_millis(1900),
+        "expired {:?} after a renewal",
+        renewed.elapsed()
+    );
+    let keys: Vec<_> = deleted
+        .events
+        .iter()
+        .map(|event| event.kv.clone().unwrap().key)
+        .collect();
     assert_eq!(keys, ["l/a", "l/b"]);
 }

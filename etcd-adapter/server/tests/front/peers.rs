@@ -1,5 +1,5 @@
-//! The peer port: when it is open, whom it admits, and which members count as standby adapters. The tests speak the
-//! tunnel's protocol themselves, as an attacker would.
+//! The peer port: when it is open, whom it admits, and which members count as standby adapters. The
+//! tests speak the tunnel's protocol themselves, as an attacker would.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -14,14 +14,19 @@ use local_cluster::{PATIENCE, eventually};
 use openssl::ssl::SslVersion;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;
-use proto::etcd::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest};
+use proto::etcd::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest,
+};
 
 use crate::certificates::{CA, Certified, Kind, USUAL, flags, handshake};
 use crate::faulty_journal::FaultyJournal;
 use crate::world::calm;
 
 /// The usages of a peer's certificate. Kamaji gives them to its tenants, too.
-const BOTH: Kind = Kind { usages: &["clientAuth", "serverAuth"], ..USUAL };
+const BOTH: Kind = Kind {
+    usages: &["clientAuth", "serverAuth"],
+    ..USUAL
+};
 
 struct Member {
     adapter: Adapter,
@@ -39,8 +44,14 @@ impl Member {
         let args = args.map(|arg| arg.replace("DIR/", &format!("{}/", dir.path().display())));
         let config = calm(args);
         let journal = FaultyJournal::wrap(journal);
-        let adapter = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
-        Member { adapter, journal, dir }
+        let adapter = Adapter::start_on(config, Some(Arc::new(journal.clone())))
+            .await
+            .unwrap();
+        Member {
+            adapter,
+            journal,
+            dir,
+        }
     }
 
     fn connect(&self) -> Option<UnixStream> {
@@ -49,21 +60,27 @@ impl Member {
         Some(stream)
     }
 
-    /// Opens a tunnel on a new connection. `None` if the adapter refuses it. Waits while the adapter is not ready, which
-    /// it is for a moment after the machine has stalled.
+    /// Opens a tunnel on a new connection. `None` if the adapter refuses it. Waits while the
+    /// adapter is not ready, which it is for a moment after the machine has stalled.
     fn open<S: Read + Write>(&self, connect: impl Fn() -> Option<S>) -> Option<S> {
         let journal = self.adapter.shared.replica.journal_key;
         let deadline = Instant::now() + PATIENCE;
         loop {
             let mut stream = connect()?;
             let mut answer = [0];
-            stream.write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat()).ok()?;
+            stream
+                .write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat())
+                .ok()?;
             stream.read_exact(&mut answer).ok()?;
             if answer != [Answer::NotReady as u8] {
-                return (answer == [Answer::Ready as u8] && stream.read_exact(&mut [0; 8]).is_ok()).then_some(stream);
+                return (answer == [Answer::Ready as u8] && stream.read_exact(&mut [0; 8]).is_ok())
+                    .then_some(stream);
             }
             assert!(Instant::now() < deadline, "the adapter stays unready");
-            #[expect(clippy::disallowed_methods, reason = "OpenSSL's streams block, and `eventually` is asynchronous")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "OpenSSL's streams block, and `eventually` is asynchronous"
+            )]
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -84,7 +101,12 @@ fn words(text: &str) -> Vec<String> {
 /// The flags of an adapter with TLS on its peer port, and these further flags.
 fn with_peers(dir: &Path, trusted: &[&Certified], more: &str) -> Vec<String> {
     let own = BOTH.make("own", trusted.first().copied());
-    [flags(dir, "peer-", &own, trusted), words("--listen-peer-urls=unixs://DIR/peer"), words(more)].concat()
+    [
+        flags(dir, "peer-", &own, trusted),
+        words("--listen-peer-urls=unixs://DIR/peer"),
+        words(more),
+    ]
+    .concat()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -93,13 +115,22 @@ async fn the_peer_port_admits_only_certificates_of_members() {
     let ca = CA.make("ca", None);
     let urls = "--initial-advertise-peer-urls=https://10.0.0.1:2380 --initial-cluster=new=https://10.0.0.3:2380";
     let standby = Member::start(&journal, |dir| with_peers(dir, &[&ca], urls)).await;
-    let admits = |host| standby.tunnel(Some(&Kind { host, ..BOTH }.make("tenant", Some(&ca)))).is_some();
+    let admits = |host| {
+        standby
+            .tunnel(Some(&Kind { host, ..BOTH }.make("tenant", Some(&ca))))
+            .is_some()
+    };
     assert!(admits(Some("10.0.0.3")), "a peer of --initial-cluster");
     assert!(!admits(None), "a tenant");
     assert!(!admits(Some("10.0.0.2")), "no member yet");
 
-    let other = "--name=other --initial-advertise-peer-urls=https://10.0.0.2:2380,http://127.0.0.1:2380";
-    Member::start(&journal, |_| words(other)).await.adapter.shutdown().await;
+    let other =
+        "--name=other --initial-advertise-peer-urls=https://10.0.0.2:2380,http://127.0.0.1:2380";
+    Member::start(&journal, |_| words(other))
+        .await
+        .adapter
+        .shutdown()
+        .await;
     standby.adapter.shared.confirm().await.unwrap();
     assert!(admits(Some("10.0.0.2")), "a member whose adapter is down");
     assert!(!admits(Some("127.0.0.1")), "the host of an http URL");
@@ -109,7 +140,10 @@ async fn the_peer_port_admits_only_certificates_of_members() {
 async fn a_list_of_peers_replaces_the_members_hosts() {
     let journal = MemoryJournal::new("peers");
     let ca = CA.make("ca", None);
-    let standby = Member::start(&journal, |dir| with_peers(dir, &[&ca], "--peer-cert-allowed-cn=peer")).await;
+    let standby = Member::start(&journal, |dir| {
+        with_peers(dir, &[&ca], "--peer-cert-allowed-cn=peer")
+    })
+    .await;
     let admits = |name| standby.tunnel(Some(&BOTH.make(name, Some(&ca)))).is_some();
     assert!(admits("peer") && !admits("tenant"));
 }
@@ -123,8 +157,16 @@ async fn the_host_of_a_forwarded_request_without_tls_is_checked() {
     let status = |had_tls: bool| {
         let mut tunnel = standby.tunnel(Some(&BOTH.make("peer", Some(&ca)))).unwrap();
         let request = b"GET /version HTTP/1.1\r\nHost: other.example\r\n\r\n";
-        let head = [&[0; 8][..], &[u8::from(had_tls) << 7, 0], &(request.len() as u32).to_be_bytes(), &[0; 8]].concat();
-        tunnel.write_all(&[&head[..], &request[..]].concat()).unwrap();
+        let head = [
+            &[0; 8][..],
+            &[u8::from(had_tls) << 7, 0],
+            &(request.len() as u32).to_be_bytes(),
+            &[0; 8],
+        ]
+        .concat();
+        tunnel
+            .write_all(&[&head[..], &request[..]].concat())
+            .unwrap();
         let mut answer = [0; 24];
         tunnel.read_exact(&mut answer).unwrap();
         String::from_utf8_lossy(&answer[12..]).into_owned()
@@ -142,14 +184,33 @@ async fn a_forwarded_serializable_read_shows_the_last_answer() {
     let mut tunnel = standby.plain_tunnel().unwrap();
     tunnel.write_all(&[0; 10]).unwrap();
     standby.journal.silence_tails();
-    let mut kv = KvClient::connect(format!("http://{}", own.adapter.addresses[0])).await.unwrap();
-    kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
+    let mut kv = KvClient::connect(format!("http://{}", own.adapter.addresses[0]))
+        .await
+        .unwrap();
+    kv.put(PutRequest {
+        key: "a".into(),
+        ..Default::default()
+    })
+    .await
+    .unwrap();
 
     let body = r#"{"key":"YQ==","serializable":true}"#;
-    let headers = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
+    let headers = format!(
+        "Host: localhost\r\nConnection: close\r\nContent-Length: {}",
+        body.len()
+    );
     let request = format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{body}");
     let served = own.adapter.shared.replica.view.applied().0.to_be_bytes();
-    tunnel.write_all(&[&(request.len() as u32).to_be_bytes()[..], &served, request.as_bytes()].concat()).unwrap();
+    tunnel
+        .write_all(
+            &[
+                &(request.len() as u32).to_be_bytes()[..],
+                &served,
+                request.as_bytes(),
+            ]
+            .concat(),
+        )
+        .unwrap();
     let mut answer = Vec::new();
     tunnel.read_to_end(&mut answer).unwrap();
     let answer = String::from_utf8_lossy(&answer);
@@ -163,8 +224,16 @@ async fn a_member_that_does_not_listen_is_no_standby() {
     let _silent = Member::start(&journal, |_| words("--name=silent")).await;
     let urls = "--name=listening --listen-peer-urls=unix://DIR/peer --initial-advertise-peer-urls=http://a:2380";
     let _listening = Member::start(&journal, |_| words(urls)).await;
-    let found = async || first.adapter.shared.others().filter(|others| others.contains(&"http://a:2380".to_owned()));
-    let others = eventually("the listening member is a standby", found).await.unwrap();
+    let found = async || {
+        first
+            .adapter
+            .shared
+            .others()
+            .filter(|others| others.contains(&"http://a:2380".to_owned()))
+    };
+    let others = eventually("the listening member is a standby", found)
+        .await
+        .unwrap();
     assert_eq!(others.len(), 1);
 }
 
@@ -172,33 +241,74 @@ async fn a_member_that_does_not_listen_is_no_standby() {
 async fn srv_5_unauthenticated_peers_beside_tls_mean_no_peer_port() {
     let ca = CA.make("ca", None);
     let plain = "--listen-peer-urls=unix://DIR/peer";
-    for (peers, trusted) in [(plain, &[][..]), (plain, &[&ca][..]), ("--listen-peer-urls=unixs://DIR/peer", &[&ca][..])]
-    {
+    for (peers, trusted) in [
+        (plain, &[][..]),
+        (plain, &[&ca][..]),
+        ("--listen-peer-urls=unixs://DIR/peer", &[&ca][..]),
+    ] {
         let more = format!("{peers} --peer-auto-tls --listen-client-urls=https://127.0.0.1:0");
-        let flags = |dir: &Path| [flags(dir, "", &USUAL.make("server", Some(&ca)), trusted), words(&more)].concat();
-        assert!(Member::start(&MemoryJournal::new("peers"), flags).await.connect().is_none(), "{peers}");
+        let flags = |dir: &Path| {
+            [
+                flags(dir, "", &USUAL.make("server", Some(&ca)), trusted),
+                words(&more),
+            ]
+            .concat()
+        };
+        assert!(
+            Member::start(&MemoryJournal::new("peers"), flags)
+                .await
+                .connect()
+                .is_none(),
+            "{peers}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn srv_5_unauthenticated_peers_serve_unauthenticated_clients() {
-    let start = async |flags: &str| Member::start(&MemoryJournal::new("peers"), |_| words(flags)).await;
-    let sockets = start("--listen-peer-urls=unix://DIR/peer --listen-client-urls=unix://DIR/client").await;
+    let start =
+        async |flags: &str| Member::start(&MemoryJournal::new("peers"), |_| words(flags)).await;
+    let sockets =
+        start("--listen-peer-urls=unix://DIR/peer --listen-client-urls=unix://DIR/client").await;
     assert!(sockets.plain_tunnel().is_some());
-    assert!(start("--listen-peer-urls=unixs://DIR/peer --peer-auto-tls").await.tunnel(None).is_some());
-    let without_ca = Member::start(&MemoryJournal::new("peers"), |dir| with_peers(dir, &[], "")).await;
+    assert!(
+        start("--listen-peer-urls=unixs://DIR/peer --peer-auto-tls")
+            .await
+            .tunnel(None)
+            .is_some()
+    );
+    let without_ca =
+        Member::start(&MemoryJournal::new("peers"), |dir| with_peers(dir, &[], "")).await;
     assert!(without_ca.tunnel(None).is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn unauthenticated_peers_are_refused_once_there_are_users() {
-    let standby = Member::start(&MemoryJournal::new("peers"), |_| words("--listen-peer-urls=unix://DIR/peer")).await;
+    let standby = Member::start(&MemoryJournal::new("peers"), |_| {
+        words("--listen-peer-urls=unix://DIR/peer")
+    })
+    .await;
     assert!(standby.plain_tunnel().is_some());
-    let mut auth = AuthClient::connect(format!("http://{}", standby.adapter.addresses[0])).await.unwrap();
+    let mut auth = AuthClient::connect(format!("http://{}", standby.adapter.addresses[0]))
+        .await
+        .unwrap();
     let root = || "root".to_owned();
-    auth.user_add(AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
-    auth.role_add(AuthRoleAddRequest { name: root() }).await.unwrap();
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
+    auth.user_add(AuthUserAddRequest {
+        name: root(),
+        password: root(),
+        ..Default::default()
+    })
+    .await
+    .unwrap();
+    auth.role_add(AuthRoleAddRequest { name: root() })
+        .await
+        .unwrap();
+    auth.user_grant_role(AuthUserGrantRoleRequest {
+        user: root(),
+        role: root(),
+    })
+    .await
+    .unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     assert!(standby.plain_tunnel().is_none());
 }

@@ -1,6 +1,7 @@
 //! Each partition has its own share of the write path, so a flood in one partition delays no other.
 //!
-//! Most tests withhold the journal's entries from the adapter. Whatever is then in the journal is in flight.
+//! Most tests withhold the journal's entries from the adapter. Whatever is then in the journal is
+//! in flight.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,15 +50,35 @@ impl Partitioned {
         // The election timeout makes the request timeout longer than any test.
         let flags = [CHEAP_BCRYPT, memory, "--election-timeout=50000"];
         let config = config(&flags, "http://127.0.0.1:0");
-        let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
-        let store = Partitioned { client: connect(&adapter), adapter, journal, faulty };
+        let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
+            .await
+            .unwrap();
+        let store = Partitioned {
+            client: connect(&adapter),
+            adapter,
+            journal,
+            faulty,
+        };
         assert_eq!(store.client.put(KUBERNETES_KEY).await, "");
-        eventually("the table is in force", async || store.partition_of(EVENT).is_some()).await.unwrap();
+        eventually("the table is in force", async || {
+            store.partition_of(EVENT).is_some()
+        })
+        .await
+        .unwrap();
         store
     }
 
     fn partition_of(&self, key: &str) -> Option<String> {
-        Some(self.adapter.shared.replica.partitions.in_force()?.of_key(key.as_bytes()).name.to_string())
+        Some(
+            self.adapter
+                .shared
+                .replica
+                .partitions
+                .in_force()?
+                .of_key(key.as_bytes())
+                .name
+                .to_string(),
+        )
     }
 
     /// Withholds all entries from the adapter, and returns the position of the first one.
@@ -75,7 +96,11 @@ impl Partitioned {
         while next < end {
             let run = runs.next().await.unwrap().unwrap();
             next = run.to;
-            for command in run.entries.into_iter().flat_map(|entry| decode(entry.payload).unwrap().commands) {
+            for command in run
+                .entries
+                .into_iter()
+                .flat_map(|entry| decode(entry.payload).unwrap().commands)
+            {
                 writes(&command, &mut |write| match write {
                     Write::Put(put) if put.key == key => bytes += put.value.len(),
                     _ => {}
@@ -85,8 +110,9 @@ impl Partitioned {
         bytes
     }
 
-    /// Floods one key through `client`'s connection with 12 MiB, twice its share of the least memory. A renewal and
-    /// the compactor's put on the same connection must still reach the journal, behind at most a mebibyte.
+    /// Floods one key through `client`'s connection with 12 MiB, twice its share of the least
+    /// memory. A renewal and the compactor's put on the same connection must still reach the
+    /// journal, behind at most a mebibyte.
     async fn flood_and_renew(&self, client: &Client, key: &'static str) {
         let from = self.pause().await;
         let mut flood = JoinSet::new();
@@ -95,25 +121,43 @@ impl Partitioned {
                 let client = client.clone();
                 flood.spawn(async move { client.error_of("KV/Put", put(key, 8 * KIB)).await });
             }
-            // Let these arrive, because messages that are half received take memory before their key is known.
-            let read = RangeRequest { key: bytes(key), serializable: true, ..Default::default() };
+            // Let these arrive, because messages that are half received take memory before their
+            // key is known.
+            let read = RangeRequest {
+                key: bytes(key),
+                serializable: true,
+                ..Default::default()
+            };
             assert_eq!(client.error_of("KV/Range", read).await, "", "{key}");
         }
         let mut essential = JoinSet::new();
         for essential_key in [NODE_LEASE, COMPACTOR_KEY] {
             let client = client.clone();
-            essential.spawn(async move { client.error_of("KV/Put", put(essential_key, 600)).await });
-            eventually("the put is in flight", async || self.appended(from, essential_key).await > 0).await.unwrap();
+            essential
+                .spawn(async move { client.error_of("KV/Put", put(essential_key, 600)).await });
+            eventually("the put is in flight", async || {
+                self.appended(from, essential_key).await > 0
+            })
+            .await
+            .unwrap();
         }
         let ahead = self.appended(from, key).await;
-        assert!((MIB / 2..=MIB).contains(&ahead), "{key}: {ahead} bytes are in flight");
+        assert!(
+            (MIB / 2..=MIB).contains(&ahead),
+            "{key}: {ahead} bytes are in flight"
+        );
 
         self.faulty.pause_tails(false);
         assert_eq!(essential.join_all().await, ["", ""], "{key}");
         let mut errors = flood.join_all().await;
         let in_force = self.adapter.shared.replica.partitions.in_force().unwrap();
         let refused = errors.iter().filter(|error| !error.is_empty()).count();
-        assert_eq!(in_force.of_key(key.as_bytes()).overloads(), refused as u64, "{key}: {:?}", errors.last());
+        assert_eq!(
+            in_force.of_key(key.as_bytes()).overloads(),
+            refused as u64,
+            "{key}: {:?}",
+            errors.last()
+        );
         errors.sort();
         errors.dedup();
         assert_eq!(errors, ["", "etcdserver: too many requests"], "{key}");
@@ -121,7 +165,11 @@ impl Partitioned {
 }
 
 fn put(key: &str, value_bytes: usize) -> PutRequest {
-    PutRequest { key: bytes(key), value: vec![7; value_bytes].into(), ..Default::default() }
+    PutRequest {
+        key: bytes(key),
+        value: vec![7; value_bytes].into(),
+        ..Default::default()
+    }
 }
 
 /// A Txn whose comparison fails, so that it stores nothing and uses no quota.
@@ -132,8 +180,14 @@ fn failing(put: PutRequest) -> TxnRequest {
         target_union: Some(compare::TargetUnion::ModRevision(1)),
         ..Default::default()
     };
-    let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
-    TxnRequest { compare: vec![compare], success, failure: Vec::new() }
+    let success = vec![RequestOp {
+        request: Some(request_op::Request::RequestPut(put)),
+    }];
+    TxnRequest {
+        compare: vec![compare],
+        success,
+        failure: Vec::new(),
+    }
 }
 
 #[tokio::test]
@@ -142,7 +196,10 @@ async fn node_leases_and_compaction_pass_a_flood() {
     for key in ["/registry/minions/node-1", "/registry/leases/tenant/lock"] {
         store.flood_and_renew(&store.client, key).await;
     }
-    let compaction = CompactionRequest { revision: store.adapter.shared.replica.view.revision(), physical: false };
+    let compaction = CompactionRequest {
+        revision: store.adapter.shared.replica.view.revision(),
+        physical: false,
+    };
     assert_eq!(store.client.error_of("KV/Compact", compaction).await, "");
 }
 
@@ -152,8 +209,15 @@ async fn a_users_flood_does_not_hold_up_its_node_leases() {
     // With less memory, the partition's queue is full before the user has reached its limit.
     let store = Partitioned::with_memory("--max-client-memory-bytes=512MiB").await;
     let (root, alice) = store.client.enable_auth().await;
-    let perm = Some(Permission { perm_type: Type::Readwrite.into(), key: bytes("/r"), range_end: bytes("z") });
-    let grant = AuthRoleGrantPermissionRequest { name: "a".into(), perm };
+    let perm = Some(Permission {
+        perm_type: Type::Readwrite.into(),
+        key: bytes("/r"),
+        range_end: bytes("z"),
+    });
+    let grant = AuthRoleGrantPermissionRequest {
+        name: "a".into(),
+        perm,
+    };
     assert_eq!(root.error_of("Auth/RoleGrantPermission", grant).await, "");
     store.flood_and_renew(&alice, EVENT).await;
 }
@@ -186,8 +250,12 @@ async fn canceled_and_failing_writes_count_until_they_are_applied() {
         let in_flight = store.appended(from, EVENT).await;
         assert!(in_flight <= MIB, "{in_flight} bytes are in flight");
         store.faulty.pause_tails(false);
-        // A put of this size is admitted only once every other permit of its partition has come back.
-        assert_eq!(store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await, "");
+        // A put of this size is admitted only once every other permit of its partition has come
+        // back.
+        assert_eq!(
+            store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await,
+            ""
+        );
     }
 }
 
@@ -199,13 +267,22 @@ async fn callers_that_are_not_polled_keep_no_share() {
     store.pause().await;
     let mut stalled = Vec::new();
     for _ in 0..20 {
-        let mut call = Box::pin(tokio::task::unconstrained(store.adapter.shared.put(&client, put(EVENT, 100 * KIB))));
+        let mut call = Box::pin(tokio::task::unconstrained(
+            store.adapter.shared.put(&client, put(EVENT, 100 * KIB)),
+        ));
         assert!(futures::poll!(&mut call).is_pending());
         stalled.push(call);
     }
     store.faulty.pause_tails(false);
-    eventually("no command waits", async || store.adapter.shared.replica.proposer.depth().1 == 0).await.unwrap();
-    assert_eq!(store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await, "");
+    eventually("no command waits", async || {
+        store.adapter.shared.replica.proposer.depth().1 == 0
+    })
+    .await
+    .unwrap();
+    assert_eq!(
+        store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await,
+        ""
+    );
 }
 
 #[tokio::test]
@@ -215,8 +292,16 @@ async fn a_new_table_loses_no_waiting_write_and_no_permit() {
     // The third of these writers always waits in its partition's queue.
     let flood = async || {
         while !is_done.load(Ordering::Relaxed) {
-            store.adapter.shared.txn(&Credentials::default(), failing(put(EVENT, 400 * KIB))).await.unwrap();
-            #[expect(clippy::disallowed_methods, reason = "limits the bytes that the flood adds to the journal")]
+            store
+                .adapter
+                .shared
+                .txn(&Credentials::default(), failing(put(EVENT, 400 * KIB)))
+                .await
+                .unwrap();
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "limits the bytes that the flood adds to the journal"
+            )]
             sleep(Duration::from_millis(5)).await;
         }
     };
@@ -227,13 +312,21 @@ async fn a_new_table_loses_no_waiting_write_and_no_permit() {
             ("", None),
             ("events default /registry/events/", Some("events")),
         ] {
-            let table = PutRequest { value: bytes(table), ..put(TABLE_KEY, 0) };
+            let table = PutRequest {
+                value: bytes(table),
+                ..put(TABLE_KEY, 0)
+            };
             assert_eq!(store.client.error_of("KV/Put", table).await, "");
             let is_in_force = async || store.partition_of(EVENT).as_deref() == partition;
-            eventually("the table is in force", is_in_force).await.unwrap();
+            eventually("the table is in force", is_in_force)
+                .await
+                .unwrap();
         }
         is_done.store(true, Ordering::Relaxed);
     };
     tokio::join!(flood(), flood(), flood(), change);
-    assert_eq!(store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await, "");
+    assert_eq!(
+        store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await,
+        ""
+    );
 }

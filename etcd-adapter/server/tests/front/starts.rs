@@ -1,5 +1,5 @@
-//! Tests of an adapter's start: which state the adapter continues from, which requests it answers while it starts, and
-//! when it refuses to start.
+//! Tests of an adapter's start: which state the adapter continues from, which requests it answers
+//! while it starts, and when it refuses to start.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
@@ -25,17 +25,33 @@ use crate::simulated::Simulated;
 use crate::transport::{ask, ask_http1};
 use crate::world::{bytes, calm, noise};
 
-/// The configuration of an adapter with its store in this directory. The journal is passed separately.
+/// The configuration of an adapter with its store in this directory. The journal is passed
+/// separately.
 fn config(dir: &Path, flag: &str) -> Config {
     let data = dir.display().to_string();
     let listen = "http://127.0.0.1:0";
-    let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, flag];
-    let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
+    let args = [
+        "etcd-adapter",
+        "--journal-endpoints=127.0.0.1:1",
+        "--data-dir",
+        &data,
+        flag,
+    ];
+    let args = args.into_iter().chain([
+        "--listen-client-urls",
+        listen,
+        "--advertise-client-urls",
+        listen,
+    ]);
     calm(args)
 }
 
 async fn connect(socket: &Path) -> UnixStream {
-    eventually("the adapter listens", async || UnixStream::connect(socket).await).await.unwrap()
+    eventually("the adapter listens", async || {
+        UnixStream::connect(socket).await
+    })
+    .await
+    .unwrap()
 }
 
 async fn refusal(flag: &str, faulty: FaultyJournal) -> String {
@@ -49,24 +65,41 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
     let journal = MemoryJournal::new("starts");
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "--name=one");
-    let start =
-        async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
+    let start = async || {
+        Adapter::start_on(
+            config.clone(),
+            Some(Arc::new(FaultyJournal::wrap(&journal))),
+        )
+        .await
+        .unwrap()
+    };
     let adapter = start().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap();
     let mut kv = KvClient::new(endpoint.connect_lazy());
     for _ in 0..100 {
-        kv.put(PutRequest { key: bytes("k"), ..Default::default() }).await.unwrap();
+        kv.put(PutRequest {
+            key: bytes("k"),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     }
     adapter.shutdown().await;
     let adapter = start().await;
     let page = ask_http1(&adapter.addresses[0], "/metrics").await;
-    let applied = page.lines().find_map(|line| line.strip_prefix("adapter_entries_applied_total ")).unwrap();
-    assert!(applied.parse::<u32>().unwrap() < 50, "{applied} entries were applied");
+    let applied = page
+        .lines()
+        .find_map(|line| line.strip_prefix("adapter_entries_applied_total "))
+        .unwrap();
+    assert!(
+        applied.parse::<u32>().unwrap() < 50,
+        "{applied} entries were applied"
+    );
 }
 
-/// The identity (a random number in the data directory) shows that the restarted adapter is the one that crashed, so it
-/// gets its name back at once. An adapter with the same name but another identity would wait 3.5 s to find out whether
-/// the crashed adapter still runs.
+/// The identity (a random number in the data directory) shows that the restarted adapter is the one
+/// that crashed, so it gets its name back at once. An adapter with the same name but another
+/// identity would wait 3.5 s to find out whether the crashed adapter still runs.
 #[tokio::test(start_paused = true)]
 #[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
@@ -76,7 +109,12 @@ async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     for (store, has_identity) in [(crashed.kept, true), (Arc::default(), false)] {
         let began = Instant::now();
         let next = Simulated::start(&journal, "one", store, &[]).await;
-        assert_eq!(began.elapsed() < Duration::from_secs(1), has_identity, "{:?}", began.elapsed());
+        assert_eq!(
+            began.elapsed() < Duration::from_secs(1),
+            has_identity,
+            "{:?}",
+            began.elapsed()
+        );
         next.adapter.abandon().await;
     }
 }
@@ -88,7 +126,12 @@ async fn the_identity_in_the_data_directory_survives_a_crash() {
     let config = config(dir.path(), "--name=one");
     let mut identities = Vec::new();
     for _ in 0..2 {
-        let adapter = Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
+        let adapter = Adapter::start_on(
+            config.clone(),
+            Some(Arc::new(FaultyJournal::wrap(&journal))),
+        )
+        .await
+        .unwrap();
         let answer = ask_http1(&adapter.addresses[0], "/readyz").await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         adapter.abandon().await;
@@ -97,7 +140,8 @@ async fn the_identity_in_the_data_directory_survives_a_crash() {
     assert_eq!(identities[0], identities[1]);
 }
 
-/// A data directory whose store opens only when the test permits it. Opening fails if the permission takes too long.
+/// A data directory whose store opens only when the test permits it. Opening fails if the
+/// permission takes too long.
 struct Slow(Mutex<Option<mpsc::Receiver<()>>>, InMemory);
 
 impl DataDirectory for Slow {
@@ -126,16 +170,22 @@ impl DataDirectory for Slow {
     }
 }
 
-/// Opening a store may take long, and the adapter must answer liveness probes meanwhile. Otherwise the kubelet or
-/// systemd would kill the adapter again and again before the store is open.
+/// Opening a store may take long, and the adapter must answer liveness probes meanwhile. Otherwise
+/// the kubelet or systemd would kill the adapter again and again before the store is open.
 #[tokio::test]
 async fn probes_are_answered_while_the_store_opens_slowly() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
-    let config = config(dir.path(), &format!("--listen-metrics-urls=unix://{}", socket.display()));
+    let config = config(
+        dir.path(),
+        &format!("--listen-metrics-urls=unix://{}", socket.display()),
+    );
     let (permit, permission) = mpsc::channel();
     let env = Env {
-        data_directory: Some(Arc::new(Slow(Mutex::new(Some(permission)), InMemory::default()))),
+        data_directory: Some(Arc::new(Slow(
+            Mutex::new(Some(permission)),
+            InMemory::default(),
+        ))),
         ..Env::default()
     };
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
@@ -143,46 +193,76 @@ async fn probes_are_answered_while_the_store_opens_slowly() {
     let stream = connect(&socket).await;
     let alive = ask(stream, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");
-    permit.send(()).expect("the store must still wait for the permission");
+    permit
+        .send(())
+        .expect("the store must still wait for the permission");
     starting.await.unwrap().unwrap();
 }
 
-/// While an adapter loads a checkpoint, `/metrics` and `/readyz` show its progress. The adapter also logs the progress
-/// line that `/readyz` shows.
+/// While an adapter loads a checkpoint, `/metrics` and `/readyz` show its progress. The adapter
+/// also logs the progress line that `/readyz` shows.
 #[tokio::test]
 async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let journal = MemoryJournal::new("starts");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let one = Adapter::start_on(config(dirs[0].path(), "--name=one"), Some(Arc::new(FaultyJournal::wrap(&journal))))
+    let one = Adapter::start_on(
+        config(dirs[0].path(), "--name=one"),
+        Some(Arc::new(FaultyJournal::wrap(&journal))),
+    )
+    .await
+    .unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", one.addresses[0])).unwrap();
+    // The value is so large that the checkpoint's pieces arrive in more than one run (batch of
+    // entries).
+    let put = PutRequest {
+        key: bytes("k"),
+        value: noise(1_400_000),
+        ..Default::default()
+    };
+    KvClient::new(endpoint.connect_lazy())
+        .put(put)
         .await
         .unwrap();
-    let endpoint = Endpoint::from_shared(format!("http://{}", one.addresses[0])).unwrap();
-    // The value is so large that the checkpoint's pieces arrive in more than one run (batch of entries).
-    let put = PutRequest { key: bytes("k"), value: noise(1_400_000), ..Default::default() };
-    KvClient::new(endpoint.connect_lazy()).put(put).await.unwrap();
     let position = checkpoints.register().await;
 
     let socket = dirs[1].path().join("metrics");
-    let config = config(dirs[1].path(), &format!("--listen-metrics-urls=unix://{}", socket.display()));
+    let config = config(
+        dirs[1].path(),
+        &format!("--listen-metrics-urls=unix://{}", socket.display()),
+    );
     let faulty = FaultyJournal::wrap(&journal);
     faulty.pause_tails(true);
     let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(faulty.clone()))));
     let page = async |path: &str| ask(connect(&socket).await, path).await;
     let checkpoint = journal.describe().await.unwrap().checkpoints.remove(0);
     let Registered { bytes, end, .. } = checkpoint.registered.unwrap();
-    let mut runs = journal.checkpoint(checkpoint.id).tail(Position(1)).await.unwrap();
+    let mut runs = journal
+        .checkpoint(checkpoint.id)
+        .tail(Position(1))
+        .await
+        .unwrap();
     let mut loaded = 0;
     loop {
         let metrics = format!("adapter_checkpoint_loaded_bytes {loaded}\n");
-        eventually(&metrics, async || page("/metrics").await.contains(&metrics)).await.unwrap();
-        assert!(page("/metrics").await.contains(&format!("adapter_checkpoint_bytes {bytes}\n")));
+        eventually(&metrics, async || page("/metrics").await.contains(&metrics))
+            .await
+            .unwrap();
+        assert!(
+            page("/metrics")
+                .await
+                .contains(&format!("adapter_checkpoint_bytes {bytes}\n"))
+        );
         let [part, all] = [loaded, bytes].map(|bytes| format!("{:.0}", bytes as f64 / 1e6));
         let line = format!("starting: loading the checkpoint at {position}: {part} of {all} MB, ");
         assert!(page("/readyz").await.contains(&line), "{line}");
 
         let run = runs.next().await.unwrap().unwrap();
-        loaded += run.entries.iter().map(|piece| piece.payload.len() as u64).sum::<u64>();
+        loaded += run
+            .entries
+            .iter()
+            .map(|piece| piece.payload.len() as u64)
+            .sum::<u64>();
         if run.to == end {
             break;
         }
@@ -198,10 +278,21 @@ async fn lm_1_max_request_bytes_is_bounded_by_the_journal_entry() {
     let dir = tempfile::tempdir().unwrap();
     let journal = FaultyJournal::wrap(&MemoryJournal::with_entry_bytes_max("starts", 256 << 10));
     let config = config(dir.path(), "--max-request-bytes=104857600");
-    let adapter = Adapter::start_on(config, Some(Arc::new(journal))).await.unwrap();
-    let mut kv = KvClient::connect(format!("http://{}", adapter.addresses[0])).await.unwrap();
-    let put = |length| PutRequest { key: bytes("k"), value: noise(length), ..Default::default() };
-    assert_eq!(kv.put(put(256 << 10)).await.unwrap_err().message(), "etcdserver: request is too large");
+    let adapter = Adapter::start_on(config, Some(Arc::new(journal)))
+        .await
+        .unwrap();
+    let mut kv = KvClient::connect(format!("http://{}", adapter.addresses[0]))
+        .await
+        .unwrap();
+    let put = |length| PutRequest {
+        key: bytes("k"),
+        value: noise(length),
+        ..Default::default()
+    };
+    assert_eq!(
+        kv.put(put(256 << 10)).await.unwrap_err().message(),
+        "etcdserver: request is too large"
+    );
     kv.put(put(192 << 10)).await.unwrap();
 }
 
@@ -210,5 +301,8 @@ async fn no_cluster_begins_on_a_journal_that_its_users_may_trim() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
     faulty.allow_any_trim();
     let refused = refusal("--name=one", faulty).await;
-    assert!(refused.contains("journal create starts --policy checkpointed"), "{refused}");
+    assert!(
+        refused.contains("journal create starts --policy checkpointed"),
+        "{refused}"
+    );
 }

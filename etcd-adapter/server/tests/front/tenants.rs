@@ -1,4 +1,5 @@
-//! One client cannot starve another, or interfere with its leases: logins, writes and watches are served in turn.
+//! One client cannot starve another, or interfere with its leases: logins, writes and watches are
+//! served in turn.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,17 +25,25 @@ use crate::users::{ANONYMOUS, CHEAP_BCRYPT, Client, DENIED, certified, connect};
 use crate::world::{Watching, World, bytes, config, from};
 
 fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
+    RequestOp {
+        request: Some(request),
+    }
 }
 
 fn put_of(key: &str) -> PutRequest {
-    PutRequest { key: bytes(key), ..Default::default() }
+    PutRequest {
+        key: bytes(key),
+        ..Default::default()
+    }
 }
 
 /// A Txn of empty Txns names no key, so no permission on keys refuses it.
 #[tokio::test]
 async fn only_users_can_append_to_the_journal() {
-    let empty = TxnRequest { success: vec![op(Request::RequestTxn(TxnRequest::default()))], ..Default::default() };
+    let empty = TxnRequest {
+        success: vec![op(Request::RequestTxn(TxnRequest::default()))],
+        ..Default::default()
+    };
     let world = World::with(&[CHEAP_BCRYPT]).await;
     let anonymous = connect(&world.adapter);
     let (_, alice) = anonymous.enable_auth().await;
@@ -46,16 +55,29 @@ async fn only_users_can_append_to_the_journal() {
         authority.issue(file, file);
     }
     let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP_BCRYPT]).await;
-    certified(&adapter, &authority, "root").await.enable_auth().await;
+    certified(&adapter, &authority, "root")
+        .await
+        .enable_auth()
+        .await;
     let nobody = certified(&adapter, &authority, "nobody").await;
     assert_eq!(nobody.error_of("KV/Txn", empty).await, DENIED);
-    assert_eq!(nobody.error_of("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 9 }).await, DENIED);
+    assert_eq!(
+        nobody
+            .error_of("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 9 })
+            .await,
+        DENIED
+    );
 }
 
-/// An adapter with little memory, and clients of `root` and of the tenants `alice` and `bob`, each with a connection.
+/// An adapter with little memory, and clients of `root` and of the tenants `alice` and `bob`, each
+/// with a connection.
 async fn with_tenants(flags: &[&str]) -> (World, [Client; 3]) {
     let config = config(&[&[CHEAP_BCRYPT], flags].concat(), "http://127.0.0.1:0");
-    let world = World::of(Config { memory_bytes: 32 << 20, ..config }).await;
+    let world = World::of(Config {
+        memory_bytes: 32 << 20,
+        ..config
+    })
+    .await;
     let (root, _) = connect(&world.adapter).enable_auth().await;
     root.add_user("bob", "a").await;
     let log_in = async |name| connect(&world.adapter).log_in(name, name).await.unwrap();
@@ -63,19 +85,35 @@ async fn with_tenants(flags: &[&str]) -> (World, [Client; 3]) {
     (world, clients)
 }
 
-/// The quota holds a thousand leases. The store has no partitions, so all writes would stop if the leases filled it.
+/// The quota holds a thousand leases. The store has no partitions, so all writes would stop if the
+/// leases filled it.
 #[tokio::test]
 async fn the_leases_of_a_tenant_leave_some_for_the_others() {
     let (world, [root, alice, bob]) = with_tenants(&["--quota-backend-bytes=320000"]).await;
-    let grant =
-        async |client: &Client, id| client.error_of("Lease/LeaseGrant", LeaseGrantRequest { id, ttl: 600 }).await;
+    let grant = async |client: &Client, id| {
+        client
+            .error_of("Lease/LeaseGrant", LeaseGrantRequest { id, ttl: 600 })
+            .await
+    };
     for id in 1..=100 {
         assert_eq!(grant(&alice, id).await, "");
     }
-    assert_eq!([grant(&alice, 0).await, grant(&bob, 0).await, grant(&root, 0).await], [NO_SPACE, "", ""]);
+    assert_eq!(
+        [
+            grant(&alice, 0).await,
+            grant(&bob, 0).await,
+            grant(&root, 0).await
+        ],
+        [NO_SPACE, "", ""]
+    );
     assert_eq!(world.adapter.shared.replica.view.logical_bytes(), 102 * 320);
     for id in 1..=2 {
-        assert_eq!(alice.error_of("Lease/LeaseRevoke", LeaseRevokeRequest { id }).await, "");
+        assert_eq!(
+            alice
+                .error_of("Lease/LeaseRevoke", LeaseRevokeRequest { id })
+                .await,
+            ""
+        );
     }
     assert_eq!(grant(&alice, 0).await, "");
 }
@@ -85,7 +123,10 @@ async fn the_streams_of_a_tenant_leave_memory_for_those_of_others() {
     let (world, [_, alice, bob]) = with_tenants(&[]).await;
     let mut streams = Vec::new();
     while !world.adapter.shared.memory.connections.is_full() {
-        let alice = Client { channel: connect(&world.adapter).channel, ..alice.clone() };
+        let alice = Client {
+            channel: connect(&world.adapter).channel,
+            ..alice.clone()
+        };
         assert_eq!(alice.put("a/1").await, "");
         while let Ok(stream) = Watching::with_token(&alice.channel, alice.token.as_deref()).await {
             streams.push(stream);
@@ -94,7 +135,11 @@ async fn the_streams_of_a_tenant_leave_memory_for_those_of_others() {
     assert_eq!(bob.put("a/1").await, "");
     // Any connection may open ten.
     for _ in 0..20 {
-        streams.push(Watching::with_token(&bob.channel, bob.token.as_deref()).await.unwrap());
+        streams.push(
+            Watching::with_token(&bob.channel, bob.token.as_deref())
+                .await
+                .unwrap(),
+        );
     }
 }
 
@@ -104,13 +149,32 @@ async fn a_tenant_at_its_limit_for_events_misses_none() {
     const KEYS: usize = 100;
     const WATCHERS: usize = 500;
     let (world, [_, alice, _]) = with_tenants(&[]).await;
-    let success = (0..KEYS).map(|number| op(Request::RequestPut(put_of(&format!("a/{number}"))))).collect();
-    assert_eq!(alice.error_of("KV/Txn", TxnRequest { success, ..Default::default() }).await, "");
-    let mut watching = Watching::with_token(&alice.channel, alice.token.as_deref()).await.unwrap();
+    let success = (0..KEYS)
+        .map(|number| op(Request::RequestPut(put_of(&format!("a/{number}")))))
+        .collect();
+    assert_eq!(
+        alice
+            .error_of(
+                "KV/Txn",
+                TxnRequest {
+                    success,
+                    ..Default::default()
+                }
+            )
+            .await,
+        ""
+    );
+    let mut watching = Watching::with_token(&alice.channel, alice.token.as_deref())
+        .await
+        .unwrap();
     for _ in 0..WATCHERS {
         assert!(!watching.create(from("a/", 0)).await.canceled);
     }
-    let delete = DeleteRangeRequest { key: bytes("a/"), range_end: bytes("a0"), prev_kv: false };
+    let delete = DeleteRangeRequest {
+        key: bytes("a/"),
+        range_end: bytes("a0"),
+        prev_kv: false,
+    };
     assert_eq!(alice.error_of("KV/DeleteRange", delete).await, "");
     let mut served = std::collections::BTreeSet::new();
     while served.len() < WATCHERS {
@@ -127,7 +191,9 @@ async fn the_watchers_of_a_tenant_leave_memory_for_those_of_others() {
     let mut streams = Vec::new();
     // Creates watchers on a new stream until one is refused, and returns how many it got.
     let mut fill = async |client: &Client| {
-        let mut watching = Watching::with_token(&client.channel, client.token.as_deref()).await.unwrap();
+        let mut watching = Watching::with_token(&client.channel, client.token.as_deref())
+            .await
+            .unwrap();
         let mut count = 0;
         while !watching.create(long.clone()).await.canceled {
             count += 1;
@@ -151,7 +217,10 @@ async fn the_watchers_of_a_tenant_leave_memory_for_those_of_others() {
 async fn only_root_may_send_a_txn_that_keeps_apply_busy() {
     let world = World::with(&[CHEAP_BCRYPT]).await;
     let (root, alice) = connect(&world.adapter).enable_auth().await;
-    let put = PutRequest { value: vec![7; 1 << 20].into(), ..put_of("a/large") };
+    let put = PutRequest {
+        value: vec![7; 1 << 20].into(),
+        ..put_of("a/large")
+    };
     assert_eq!(alice.error_of("KV/Put", put).await, "");
     // Comparing this value costs as much as visiting 65,536 keys.
     let compare = Compare {
@@ -166,7 +235,10 @@ async fn only_root_may_send_a_txn_that_keeps_apply_busy() {
         ..Default::default()
     };
     assert_eq!(alice.error_of("KV/Txn", txn(15)).await, "");
-    assert_eq!(alice.error_of("KV/Txn", txn(16)).await, "etcdserver: too many keys in the ranges of txn request");
+    assert_eq!(
+        alice.error_of("KV/Txn", txn(16)).await,
+        "etcdserver: too many keys in the ranges of txn request"
+    );
     assert_eq!(root.error_of("KV/Txn", txn(128)).await, "");
 }
 
@@ -176,13 +248,27 @@ async fn a_write_does_not_wait_behind_another_users_queue() {
     const QUEUED: i64 = 200;
     let world = World::with(&[CHEAP_BCRYPT]).await;
     let (root, alice) = connect(&world.adapter).enable_auth().await;
-    let [root, alice] =
-        [root, alice].map(|client| Credentials { token: client.token.map(Into::into), ..Default::default() });
+    let [root, alice] = [root, alice].map(|client| Credentials {
+        token: client.token.map(Into::into),
+        ..Default::default()
+    });
     let put = async |client: &Credentials, request: PutRequest| {
-        world.adapter.shared.put(client, request).await.unwrap().message.header.unwrap().revision
+        world
+            .adapter
+            .shared
+            .put(client, request)
+            .await
+            .unwrap()
+            .message
+            .header
+            .unwrap()
+            .revision
     };
     let before = put(&alice, put_of("a/1")).await;
-    let again = PutRequest { ignore_value: true, ..put_of("a/1") };
+    let again = PutRequest {
+        ignore_value: true,
+        ..put_of("a/1")
+    };
     let mut waiting = Vec::new();
     for _ in 0..QUEUED {
         let mut one = Box::pin(tokio::task::unconstrained(put(&alice, again.clone())));
@@ -191,7 +277,10 @@ async fn a_write_does_not_wait_behind_another_users_queue() {
         }
     }
     let ahead = put(&root, put_of("b")).await - before - 1;
-    assert!(ahead < QUEUED / 2, "{ahead} puts of the other user came first");
+    assert!(
+        ahead < QUEUED / 2,
+        "{ahead} puts of the other user came first"
+    );
     futures::future::join_all(waiting).await;
 }
 
@@ -200,14 +289,31 @@ async fn a_write_does_not_wait_behind_another_users_queue() {
 async fn a_canceled_write_counts_until_it_is_applied() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("tenants"));
     let config = config(&[CHEAP_BCRYPT], "http://127.0.0.1:0");
-    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
+        .await
+        .unwrap();
     let (_, alice) = connect(&adapter).enable_auth().await;
-    let alice = Credentials { token: alice.token.map(Into::into), ..Default::default() };
-    let put = async |request: PutRequest| adapter.shared.put(&alice, request).await.unwrap().message.header.unwrap();
+    let alice = Credentials {
+        token: alice.token.map(Into::into),
+        ..Default::default()
+    };
+    let put = async |request: PutRequest| {
+        adapter
+            .shared
+            .put(&alice, request)
+            .await
+            .unwrap()
+            .message
+            .header
+            .unwrap()
+    };
     let before = put(put_of("a/1")).await.revision;
     faulty.pause_tails(true);
     for _ in 0..20 {
-        let canceled = put(PutRequest { ignore_value: true, ..put_of("a/1") });
+        let canceled = put(PutRequest {
+            ignore_value: true,
+            ..put_of("a/1")
+        });
         let _ = tokio::time::timeout(Duration::from_millis(10), canceled).await;
     }
     faulty.pause_tails(false);
@@ -218,7 +324,10 @@ async fn a_canceled_write_counts_until_it_is_applied() {
 /// A client whose connections come from this address.
 fn connect_from(adapter: &Adapter, address: &str) -> Client {
     let endpoint = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap();
-    Client { channel: endpoint.local_address(address.parse().ok()).connect_lazy(), token: None }
+    Client {
+        channel: endpoint.local_address(address.parse().ok()).connect_lazy(),
+        token: None,
+    }
 }
 
 #[tokio::test]
@@ -241,37 +350,76 @@ async fn wrong_logins_do_not_delay_other_addresses_or_users() {
     for _ in 0..5 {
         logins.join_next().await.unwrap().unwrap();
     }
-    connect_from(&world.adapter, "127.0.0.2").log_in("root", "root").await.unwrap();
-    connect_from(&world.adapter, "127.0.0.1").log_in("alice", "alice").await.unwrap();
+    connect_from(&world.adapter, "127.0.0.2")
+        .log_in("root", "root")
+        .await
+        .unwrap();
+    connect_from(&world.adapter, "127.0.0.1")
+        .log_in("alice", "alice")
+        .await
+        .unwrap();
     let ended = ended.load(Ordering::Relaxed);
-    assert!(ended < count / 2, "{ended} of {count} wrong logins came first");
+    assert!(
+        ended < count / 2,
+        "{ended} of {count} wrong logins came first"
+    );
 }
 
-/// A user that knows the id of another's new lease can attach a key to it. The owner then loses the lease, because
-/// using a lease needs write permission on all its keys.
+/// A user that knows the id of another's new lease can attach a key to it. The owner then loses the
+/// lease, because using a lease needs write permission on all its keys.
 #[tokio::test]
 async fn ls_1_a_user_cannot_find_out_the_id_of_anothers_lease() {
     let world = World::with(&[CHEAP_BCRYPT]).await;
     let (root, alice) = connect(&world.adapter).enable_auth().await;
     let grant = async |client: &Client| {
-        client.ask::<LeaseGrantResponse>("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 600 }).await.unwrap().id
+        client
+            .ask::<LeaseGrantResponse>("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 600 })
+            .await
+            .unwrap()
+            .id
     };
     let own = grant(&alice).await;
     let other = grant(&root).await;
-    assert!(own > 0 && other > 0 && own.abs_diff(other) > 1 << 20, "{own} and {other}");
+    assert!(
+        own > 0 && other > 0 && own.abs_diff(other) > 1 << 20,
+        "{own} and {other}"
+    );
 
     // The ids that the state machine would derive, from numbers that every user can see.
-    let status: StatusResponse = alice.ask("Maintenance/Status", StatusRequest {}).await.unwrap();
-    let ResponseHeader { cluster_id, revision, .. } = status.header.unwrap();
+    let status: StatusResponse = alice
+        .ask("Maintenance/Status", StatusRequest {})
+        .await
+        .unwrap();
+    let ResponseHeader {
+        cluster_id,
+        revision,
+        ..
+    } = status.header.unwrap();
     let mut derived = (0..=status.raft_index + 1).map(|position| {
-        let from = [cluster_id, revision as u64, position, 0, 0].map(u64::to_le_bytes).concat();
+        let from = [cluster_id, revision as u64, position, 0, 0]
+            .map(u64::to_le_bytes)
+            .concat();
         xxhash_rust::xxh3::xxh3_64(&from) as i64 & i64::MAX
     });
     assert!(derived.all(|id| id != other), "the id can be computed");
 
-    assert_eq!(alice.error_of("KV/Put", PutRequest { lease: own, ..put_of("a/1") }).await, "");
+    assert_eq!(
+        alice
+            .error_of(
+                "KV/Put",
+                PutRequest {
+                    lease: own,
+                    ..put_of("a/1")
+                }
+            )
+            .await,
+        ""
+    );
     let listed = async |client: &Client| -> Vec<i64> {
-        let answer: LeaseLeasesResponse = client.ask("Lease/LeaseLeases", LeaseLeasesRequest {}).await.unwrap();
+        let answer: LeaseLeasesResponse = client
+            .ask("Lease/LeaseLeases", LeaseLeasesRequest {})
+            .await
+            .unwrap();
         answer.leases.iter().map(|lease| lease.id).collect()
     };
     assert_eq!(listed(&alice).await, [own]);
@@ -285,17 +433,27 @@ fn key(name: &str) -> Keys {
 /// A stream with a watcher of one key, from a past revision.
 fn watch(hub: &Hub, name: &str, from: i64) -> Session {
     let mut session = Session::open(hub);
-    session.create(0, WatchOptions { from, ..WatchOptions::plain(key(name)) });
+    session.create(
+        0,
+        WatchOptions {
+            from,
+            ..WatchOptions::plain(key(name))
+        },
+    );
     session
 }
 
-/// Whether the stream gets events within a few turns of the catch-up reader. `disturb` runs before each turn.
+/// Whether the stream gets events within a few turns of the catch-up reader. `disturb` runs before
+/// each turn.
 fn is_served(hub: &Hub, stream: &Session, mut disturb: impl FnMut()) -> bool {
     let mut reader = CatchUpReader::new(hub.clone());
     (0..8).any(|_| {
         disturb();
         reader.turn().unwrap();
-        stream.take().iter().any(|item| matches!(item, Item::Events { .. }))
+        stream
+            .take()
+            .iter()
+            .any(|item| matches!(item, Item::Events { .. }))
     })
 }
 
@@ -308,7 +466,10 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
     }
     let revision = world.put("b", "").await;
     // The ring of a new hub is empty, so all events come from the store.
-    let hub = Hub::new(world.adapter.shared.replica.view.clone(), Pool::new(4 << 20));
+    let hub = Hub::new(
+        world.adapter.shared.replica.view.clone(),
+        Pool::new(4 << 20),
+    );
     let stream = watch(&hub, "b", revision);
     let mut others = Vec::new();
     assert!(is_served(&hub, &stream, || others.push(watch(&hub, "a", 2))));
@@ -319,7 +480,13 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
     stream.set_user("bob".into());
     let renew = || {
         for other in &mut others {
-            other.create(0, WatchOptions { from: 2, ..WatchOptions::plain(key("a")) });
+            other.create(
+                0,
+                WatchOptions {
+                    from: 2,
+                    ..WatchOptions::plain(key("a"))
+                },
+            );
         }
     };
     assert!(is_served(&hub, &stream, renew));
@@ -329,14 +496,30 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
 #[tokio::test]
 async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
     let world = World::new().await;
-    let hub = Hub::new(world.adapter.shared.replica.view.clone(), Pool::new(usize::MAX));
-    let row = Row { at: At::start_of(2), key: b"b"[..].into(), value: Bytes::new(), create: 2, version: 1, lease: 0 };
+    let hub = Hub::new(
+        world.adapter.shared.replica.view.clone(),
+        Pool::new(usize::MAX),
+    );
+    let row = Row {
+        at: At::start_of(2),
+        key: b"b"[..].into(),
+        value: Bytes::new(),
+        create: 2,
+        version: 1,
+        lease: 0,
+    };
     hub.publish(vec![row], 2).unwrap();
     let mut other = Session::open(&hub);
     let stream = watch(&hub, "b", 2);
     assert!(is_served(&hub, &stream, || {
         for _ in 0..1000 {
-            other.create(0, WatchOptions { from: 2, ..WatchOptions::plain(key("a")) });
+            other.create(
+                0,
+                WatchOptions {
+                    from: 2,
+                    ..WatchOptions::plain(key("a"))
+                },
+            );
         }
     }));
 }

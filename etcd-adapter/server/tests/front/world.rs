@@ -23,8 +23,9 @@ use tonic::{Status, Streaming};
 use crate::simulated::Simulated;
 use crate::transport::ask_http1;
 
-/// Raises the request timeout from 7 s to 45 s, so that a slow machine fails no call. The least TTL of a lease rises to
-/// 30 s. A test of either value gives the flag again, or uses a [`Simulated`] adapter.
+/// Raises the request timeout from 7 s to 45 s, so that a slow machine fails no call. The least TTL
+/// of a lease rises to 30 s. A test of either value gives the flag again, or uses a [`Simulated`]
+/// adapter.
 pub const CALM: &str = "--election-timeout=20000";
 
 pub struct World {
@@ -53,7 +54,13 @@ impl World {
 
     /// An adapter for a test that pauses the clock.
     pub async fn simulated(flags: &[&str]) -> World {
-        let simulated = Simulated::start(&MemoryJournal::new("simulated"), "one", Arc::default(), flags).await;
+        let simulated = Simulated::start(
+            &MemoryJournal::new("simulated"),
+            "one",
+            Arc::default(),
+            flags,
+        )
+        .await;
         World::on(simulated.adapter, simulated.channel)
     }
 
@@ -68,21 +75,51 @@ impl World {
 
     /// Puts a key, and returns the revision.
     pub async fn put(&mut self, key: &str, value: &str) -> i64 {
-        let request = PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
-        self.kv.put(request).await.unwrap().into_inner().header.unwrap().revision
+        let request = PutRequest {
+            key: bytes(key),
+            value: bytes(value),
+            ..Default::default()
+        };
+        self.kv
+            .put(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .header
+            .unwrap()
+            .revision
     }
 
     pub async fn delete(&mut self, key: &str) -> i64 {
-        let request = DeleteRangeRequest { key: bytes(key), ..Default::default() };
-        self.kv.delete_range(request).await.unwrap().into_inner().header.unwrap().revision
+        let request = DeleteRangeRequest {
+            key: bytes(key),
+            ..Default::default()
+        };
+        self.kv
+            .delete_range(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .header
+            .unwrap()
+            .revision
     }
 
     pub async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        self.kv.range(request).await.map(tonic::Response::into_inner)
+        self.kv
+            .range(request)
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     pub async fn compact(&mut self, revision: i64) {
-        self.kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+        self.kv
+            .compact(CompactionRequest {
+                revision,
+                physical: false,
+            })
+            .await
+            .unwrap();
     }
 
     pub async fn watch(&self) -> Watching {
@@ -95,7 +132,14 @@ pub async fn start(flags: &[&str], listen: &str) -> Adapter {
 }
 
 pub fn config(flags: &[&str], listen: &str) -> Config {
-    let args = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
+    let args = [
+        "etcd-adapter",
+        "--ephemeral",
+        "--listen-client-urls",
+        listen,
+        "--advertise-client-urls",
+        listen,
+    ];
     calm(args.iter().chain(flags).copied())
 }
 
@@ -112,20 +156,34 @@ pub async fn until_started(adapter: &Adapter, method: &str, count: usize) {
     let value = format!(" {count}");
     let has_started = async || {
         let page = ask_http1(&adapter.addresses[0], "/metrics").await;
-        page.lines().any(|line| line.starts_with(&metric) && line.ends_with(&value))
+        page.lines()
+            .any(|line| line.starts_with(&metric) && line.ends_with(&value))
     };
-    eventually(&format!("call {count} of {method} has started"), has_started).await.unwrap();
+    eventually(
+        &format!("call {count} of {method} has started"),
+        has_started,
+    )
+    .await
+    .unwrap();
 }
 
-/// Waits until the adapter has applied a status report of every running adapter about its present state or a later one.
+/// Waits until the adapter has applied a status report of every running adapter about its present
+/// state or a later one.
 pub async fn until_reported(adapter: &Adapter) {
     let view = &adapter.shared.replica.view;
     let present = view.applied();
     let all_reported = |state: &State| {
-        let mut reports = state.producers().values().map(|producer| producer.status_report);
+        let mut reports = state
+            .producers()
+            .values()
+            .map(|producer| producer.status_report);
         reports.all(|report| report.is_some_and(|report| report.applied >= present))
     };
-    eventually("all adapters have reported", async || view.with_state(all_reported)).await.unwrap();
+    eventually("all adapters have reported", async || {
+        view.with_state(all_reported)
+    })
+    .await
+    .unwrap();
 }
 
 pub fn bytes(text: &str) -> Bytes {
@@ -136,7 +194,9 @@ pub fn bytes(text: &str) -> Bytes {
 pub fn noise(bytes: usize) -> Bytes {
     let mut n = 1u64;
     let next = |_| {
-        n = n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        n = n
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (n >> 56) as u8
     };
     (0..bytes).map(next).collect()
@@ -152,7 +212,12 @@ pub struct Watching {
 pub fn from(prefix: &str, start_revision: i64) -> WatchCreateRequest {
     let mut end = prefix.as_bytes().to_vec();
     *end.last_mut().unwrap() += 1;
-    WatchCreateRequest { key: bytes(prefix), range_end: end.into(), start_revision, ..Default::default() }
+    WatchCreateRequest {
+        key: bytes(prefix),
+        range_end: end.into(),
+        start_revision,
+        ..Default::default()
+    }
 }
 
 impl Watching {
@@ -165,14 +230,24 @@ impl Watching {
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let mut request = tonic::Request::new(ReceiverStream::new(stream));
         if let Some(token) = token {
-            request.metadata_mut().insert("token", token.parse().unwrap());
+            request
+                .metadata_mut()
+                .insert("token", token.parse().unwrap());
         }
         let responses = client.watch(request).await?.into_inner();
-        Ok(Watching { requests, responses })
+        Ok(Watching {
+            requests,
+            responses,
+        })
     }
 
     async fn send(&self, request: RequestUnion) {
-        self.requests.send(WatchRequest { request_union: Some(request) }).await.unwrap();
+        self.requests
+            .send(WatchRequest {
+                request_union: Some(request),
+            })
+            .await
+            .unwrap();
     }
 
     /// Creates a watch, and returns the first response.
@@ -188,30 +263,38 @@ impl Watching {
     }
 
     pub async fn cancel(&self, watch_id: i64) {
-        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })).await;
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+            .await;
     }
 
     pub async fn ask_progress(&self) {
-        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
+            .await;
     }
 
     pub async fn next(&mut self) -> WatchResponse {
         let next = tokio::time::timeout(PATIENCE, self.responses.message()).await;
-        next.expect("one more response").unwrap().expect("the stream must stay open")
+        next.expect("one more response")
+            .unwrap()
+            .expect("the stream must stay open")
     }
 
     /// Waits for the stream to end, and returns its status.
     pub async fn end(&mut self) -> Status {
         let end = tokio::time::timeout(PATIENCE, self.responses.message()).await;
-        end.expect("the stream must end").expect_err("the stream must end with an error")
+        end.expect("the stream must end")
+            .expect_err("the stream must end with an error")
     }
 
     /// Whether no response arrives for a while.
     pub async fn is_silent(&mut self) -> bool {
-        tokio::time::timeout(Duration::from_millis(200), self.responses.message()).await.is_err()
+        tokio::time::timeout(Duration::from_millis(200), self.responses.message())
+            .await
+            .is_err()
     }
 
-    /// Reads `count` events, from as many responses as needed. Returns the key, value and revision of each.
+    /// Reads `count` events, from as many responses as needed. Returns the key, value and revision
+    /// of each.
     pub async fn events(&mut self, count: usize) -> Vec<(String, String, i64)> {
         let mut events = Vec::new();
         while events.len() < count {

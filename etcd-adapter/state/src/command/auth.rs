@@ -1,26 +1,31 @@
-//! The authentication data in entries: the caller of a command, and changes of users, roles and logins.
+//! The authentication data in entries: the caller of a command, and changes of users, roles and
+//! logins.
 
 use std::fmt;
 
 use bytes::Bytes;
 
-/// The client that sent a command, as identified by the receiving adapter. The state machine checks the client's
-/// permissions when it applies the command.
+/// The client that sent a command, as identified by the receiving adapter. The state machine checks
+/// the client's permissions when it applies the command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,
-    /// The auth revision (etcd's counter of changes to users and roles) at which the adapter identified the client. If
-    /// the client presented a signed token, this is the auth revision that the token names. 0 if the client presented
-    /// neither a token nor a certificate.
+    /// The auth revision (etcd's counter of changes to users and roles) at which the adapter
+    /// identified the client. If the client presented a signed token, this is the auth revision
+    /// that the token names. 0 if the client presented neither a token nor a certificate.
     pub revision: u64,
-    /// The adapter admitted the command as essential, so it passes the NOSPACE alarm. The entry carries this decision,
-    /// because apply never reads the partition table.
+    /// The adapter admitted the command as essential, so it passes the NOSPACE alarm. The entry
+    /// carries this decision, because apply never reads the partition table.
     pub is_essential: bool,
 }
 
 impl Caller {
     pub fn new(user: impl Into<String>, revision: u64) -> Caller {
-        Caller { user: user.into(), revision, is_essential: false }
+        Caller {
+            user: user.into(),
+            revision,
+            is_essential: false,
+        }
     }
 }
 
@@ -64,9 +69,10 @@ pub enum AuthCommand {
         key: Bytes,
         range_end: Bytes,
     },
-    /// A user has logged in. An adapter has verified the password at the auth revision `revision`, and gives the client
-    /// a token. `token` is only the digest of that token, so that a reader of the journal cannot use the token. `now`
-    /// is the time on that adapter's clock, and `until` is when the token expires, both in milliseconds since 1970.
+    /// A user has logged in. An adapter has verified the password at the auth revision `revision`,
+    /// and gives the client a token. `token` is only the digest of that token, so that a reader of
+    /// the journal cannot use the token. `now` is the time on that adapter's clock, and `until` is
+    /// when the token expires, both in milliseconds since 1970.
     Login {
         user: String,
         revision: u64,
@@ -92,8 +98,8 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// What a role may do with a range of keys. As in other ranges, an empty end means only `key`, and a single zero byte
-/// means everything from `key` on.
+/// What a role may do with a range of keys. As in other ranges, an empty end means only `key`, and
+/// a single zero byte means everything from `key` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
     pub access: Access,

@@ -1,6 +1,6 @@
-//! Conversion between etcd's messages and the commands of journal entries, both for client requests and for the entries
-//! of etcd's own log. It validates nothing: enum values that etcd does not know stay unknown, and validation refuses
-//! them later.
+//! Conversion between etcd's messages and the commands of journal entries, both for client requests
+//! and for the entries of etcd's own log. It validates nothing: enum values that etcd does not know
+//! stay unknown, and validation refuses them later.
 
 use bytes::Bytes;
 use proto::authpb;
@@ -10,18 +10,40 @@ use proto::etcd::range_request::{SortOrder as WireOrder, SortTarget as WireSort}
 use proto::etcd::request_op::Request;
 
 use super::{
-    Access, AlarmKind, Compare, CompareResult, CompareTarget, DeleteRange, Op, Permission, Put, Range, SortOrder,
-    SortTarget, Txn,
+    Access, AlarmKind, Compare, CompareResult, CompareTarget, DeleteRange, Op, Permission, Put,
+    Range, SortOrder, SortTarget, Txn,
 };
 
 pub fn put(request: wire::PutRequest) -> Put {
-    let wire::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
-    Put { key, value, lease, prev_kv, ignore_value, ignore_lease }
+    let wire::PutRequest {
+        key,
+        value,
+        lease,
+        prev_kv,
+        ignore_value,
+        ignore_lease,
+    } = request;
+    Put {
+        key,
+        value,
+        lease,
+        prev_kv,
+        ignore_value,
+        ignore_lease,
+    }
 }
 
 pub fn delete_range(request: wire::DeleteRangeRequest) -> DeleteRange {
-    let wire::DeleteRangeRequest { key, range_end, prev_kv } = request;
-    DeleteRange { key, range_end, prev_kv }
+    let wire::DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv,
+    } = request;
+    DeleteRange {
+        key,
+        range_end,
+        prev_kv,
+    }
 }
 
 pub fn range(request: wire::RangeRequest) -> Range {
@@ -53,8 +75,8 @@ pub fn range(request: wire::RangeRequest) -> Range {
     }
 }
 
-/// Converts a Txn. The recursion is bounded, because the protobuf decoder refuses messages that are nested more than a
-/// hundred levels deep.
+/// Converts a Txn. The recursion is bounded, because the protobuf decoder refuses messages that are
+/// nested more than a hundred levels deep.
 pub fn txn(request: wire::TxnRequest) -> Txn {
     Txn {
         compare: request.compare.into_iter().map(compare).collect(),
@@ -73,9 +95,9 @@ fn op(request: wire::RequestOp) -> Op {
     }
 }
 
-/// Converts a comparison. The request names its target (version, value and so on) in `target`, and carries the operand
-/// separately in `target_union`. If the operand is missing, or is meant for a different target, it counts as zero or
-/// empty.
+/// Converts a comparison. The request names its target (version, value and so on) in `target`, and
+/// carries the operand separately in `target_union`. If the operand is missing, or is meant for a
+/// different target, it counts as zero or empty.
 fn compare(request: wire::Compare) -> Compare {
     let with = request.target_union;
     let target = match WireTarget::try_from(request.target) {
@@ -129,7 +151,11 @@ pub fn permission_of(permission: authpb::Permission) -> Option<Permission> {
         authpb::permission::Type::Write => Access::Write,
         authpb::permission::Type::Readwrite => Access::ReadWrite,
     };
-    Some(Permission { access, key: permission.key, range_end: permission.range_end })
+    Some(Permission {
+        access,
+        key: permission.key,
+        range_end: permission.range_end,
+    })
 }
 
 pub fn permission(permission: &Permission) -> authpb::Permission {
@@ -139,5 +165,9 @@ pub fn permission(permission: &Permission) -> authpb::Permission {
         Access::ReadWrite => authpb::permission::Type::Readwrite,
     };
     let Permission { key, range_end, .. } = permission.clone();
-    authpb::Permission { perm_type: access.into(), key, range_end }
+    authpb::Permission {
+        perm_type: access.into(),
+        key,
+        range_end,
+    }
 }

@@ -1,7 +1,9 @@
-//! The wire format primitives of entries, rows and meta records: variable-length integers and length-prefixed bytes.
+//! The wire format primitives of entries, rows and meta records: variable-length integers and
+//! length-prefixed bytes.
 //!
-//! A reader consumes a slice of known length and never trusts a length field in it. Malformed input is an error and not
-//! a panic, and the reader never reserves more memory than there are bytes left to read.
+//! A reader consumes a slice of known length and never trusts a length field in it. Malformed input
+//! is an error and not a panic, and the reader never reserves more memory than there are bytes left
+//! to read.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -49,7 +51,8 @@ pub fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
     }
 }
 
-/// Reads the fields that the functions above write. Byte strings are slices of the input buffer, not copies.
+/// Reads the fields that the functions above write. Byte strings are slices of the input buffer,
+/// not copies.
 pub struct FieldReader<B = Bytes> {
     rest: B,
 }
@@ -85,9 +88,13 @@ impl<B: Buf> FieldReader<B> {
             }
             n |= bits << shift;
             if byte & 0x80 == 0 {
-                // A last byte of 0 after other bytes is only padding. Refuse it, so that each number has one valid
-                // encoding, and decoded data encodes to the same bytes again.
-                return if byte == 0 && shift > 0 { Err(Malformed::Number) } else { Ok(n) };
+                // A last byte of 0 after other bytes is only padding. Refuse it, so that each
+                // number has one valid encoding, and decoded data encodes to the same bytes again.
+                return if byte == 0 && shift > 0 {
+                    Err(Malformed::Number)
+                } else {
+                    Ok(n)
+                };
             }
         }
         Err(Malformed::Number)
@@ -108,11 +115,14 @@ impl<B: Buf> FieldReader<B> {
 
     fn length(&mut self) -> Result<usize, Malformed> {
         let length = self.uint()?;
-        usize::try_from(length).ok().filter(|length| *length <= self.left()).ok_or(Malformed::Short)
+        usize::try_from(length)
+            .ok()
+            .filter(|length| *length <= self.left())
+            .ok_or(Malformed::Short)
     }
 
-    /// Reads the number of items in a list. Fails if the number exceeds the bytes that are left, so use it only for
-    /// lists whose items take at least one byte each.
+    /// Reads the number of items in a list. Fails if the number exceeds the bytes that are left, so
+    /// use it only for lists whose items take at least one byte each.
     pub fn count(&mut self) -> Result<usize, Malformed> {
         self.length()
     }
@@ -174,15 +184,27 @@ mod tests {
 
     #[test]
     fn an_overlong_varint_is_malformed() {
-        assert_eq!(FieldReader::new(Bytes::from_static(&[0x80, 0x00])).uint(), Err(Malformed::Number));
-        assert_eq!(FieldReader::new(Bytes::from_static(&[0xff; 11])).uint(), Err(Malformed::Number));
+        assert_eq!(
+            FieldReader::new(Bytes::from_static(&[0x80, 0x00])).uint(),
+            Err(Malformed::Number)
+        );
+        assert_eq!(
+            FieldReader::new(Bytes::from_static(&[0xff; 11])).uint(),
+            Err(Malformed::Number)
+        );
     }
 
     #[test]
     fn a_length_beyond_the_end_allocates_no_memory() {
         let mut out = Vec::new();
         put_uint(&mut out, u64::MAX);
-        assert_eq!(FieldReader::new(Bytes::from(out.clone())).bytes(), Err(Malformed::Short));
-        assert_eq!(FieldReader::new(Bytes::from(out)).texts(), Err(Malformed::Short));
+        assert_eq!(
+            FieldReader::new(Bytes::from(out.clone())).bytes(),
+            Err(Malformed::Short)
+        );
+        assert_eq!(
+            FieldReader::new(Bytes::from(out)).texts(),
+            Err(Malformed::Short)
+        );
     }
 }

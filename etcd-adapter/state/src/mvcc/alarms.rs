@@ -1,7 +1,8 @@
-//! Raised alarms and the writes that they block: `NOSPACE` blocks every write that may grow the store and is not
-//! essential, `CORRUPT` blocks every write.
+//! Raised alarms and the writes that they block: `NOSPACE` blocks every write that may grow the
+//! store and is not essential, `CORRUPT` blocks every write.
 //!
-//! Alarms are part of the replicated state, so an alarm takes effect at the same position on all adapters.
+//! Alarms are part of the replicated state, so an alarm takes effect at the same position on all
+//! adapters.
 
 use std::collections::BTreeSet;
 
@@ -36,8 +37,8 @@ pub(super) fn check(alarms: &Alarms, command: &Command, is_essential: bool) -> R
     Ok(())
 }
 
-/// The answer to an alarm request: the alarm that it raises or clears. The list is empty if the request clears an alarm
-/// that is not raised.
+/// The answer to an alarm request: the alarm that it raises or clears. The list is empty if the
+/// request clears an alarm that is not raised.
 pub(super) fn answer(alarms: &Alarms, action: AlarmAction, alarm: Alarm) -> Answer {
     let concerned = action == AlarmAction::Activate || alarms.contains(&alarm);
     Answer::Alarms(if concerned { vec![alarm] } else { vec![] })

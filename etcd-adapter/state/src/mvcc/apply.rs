@@ -1,14 +1,17 @@
-//! Applies one entry (the state machine): admits or skips the entry, decides each command, and commits its changes.
+//! Applies one entry (the state machine): admits or skips the entry, decides each command, and
+//! commits its changes.
 //!
-//! Each command has two phases. `decide` computes the command's result and changes from the state, without modifying
-//! the state. A panic in `decide` becomes the command's result. `commit` then makes the changes. `commit` has no
-//! checks, because it must always succeed. Nothing here depends on which adapter applies the entry, on which other
-//! entries it applies together with this one, or on the time.
+//! Each command has two phases. `decide` computes the command's result and changes from the state,
+//! without modifying the state. A panic in `decide` becomes the command's result. `commit` then
+//! makes the changes. `commit` has no checks, because it must always succeed. Nothing here depends
+//! on which adapter applies the entry, on which other entries it applies together with this one, or
+//! on the time.
 //!
-//! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock of the state can be
-//! released. A decision that may visit many keys needs only a read lock, and a large set of changes is made in batches.
-//! The result does not depend on the steps. Between two steps, reads at an earlier revision see nothing of the entry.
-//! But a lease has only one list of keys, which the steps change in place. So a reader may return that list only while
+//! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock
+//! of the state can be released. A decision that may visit many keys needs only a read lock, and a
+//! large set of changes is made in batches. The result does not depend on the steps. Between two
+//! steps, reads at an earlier revision see nothing of the entry. But a lease has only one list of
+//! keys, which the steps change in place. So a reader may return that list only while
 //! [`State::is_whole`] is true, which means that no command is partly applied.
 
 use std::collections::BTreeSet;
@@ -21,16 +24,19 @@ use super::members::RegistryChange;
 use super::meta::MetaKey;
 use super::state::State;
 use super::txn::{Draft, Stop};
-use super::types::{Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLost, Values, Version};
+use super::types::{
+    Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLost, Values, Version,
+};
 use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
-/// A lease revocation is quick to decide if the lease has at most this many keys. A Txn is quick if it has no ranges
-/// and at most this many operations. A quick command is decided under the write lock, without a separate
-/// [`Step::Decide`].
+/// A lease revocation is quick to decide if the lease has at most this many keys. A Txn is quick if
+/// it has no ranges and at most this many operations. A quick command is decided under the write
+/// lock, without a separate [`Step::Decide`].
 const FEW_KEYS: usize = 100;
 
-/// A restore must keep the revision below this value, so that enough revisions remain for later writes.
+/// A restore must keep the revision below this value, so that enough revisions remain for later
+/// writes.
 const REVISION_END: Revision = 1 << 62;
 
 /// The result of applying one entry.
@@ -42,7 +48,8 @@ pub struct Applied {
     pub outcome: Outcome,
     /// One reply for each command, unless the entry was skipped.
     pub replies: Vec<Reply>,
-    /// The changed keys, in revision order. They are the rows for the store and the events for watchers.
+    /// The changed keys, in revision order. They are the rows for the store and the events for
+    /// watchers.
     pub changes: Vec<Row>,
     /// The records that changed and must be written: [`State::record`] encodes them.
     pub dirty: BTreeSet<MetaKey>,
@@ -75,11 +82,11 @@ pub enum Skipped {
     Misplaced,
 }
 
-/// Applies one entry. Call it for every entry of the journal, in order. Skip a position only if the journal holds no
-/// entry there.
+/// Applies one entry. Call it for every entry of the journal, in order. Skip a position only if the
+/// journal holds no entry there.
 ///
-/// An error means that the store failed during a decision. The entry may then be partly applied, so the process must
-/// exit.
+/// An error means that the store failed during a decision. The entry may then be partly applied, so
+/// the process must exit.
 pub fn apply(
     state: &mut State,
     position: Position,
@@ -96,7 +103,8 @@ pub fn apply(
     }
 }
 
-/// An entry that is being applied in steps. The next entry must not begin before this one is finished.
+/// An entry that is being applied in steps. The next entry must not begin before this one is
+/// finished.
 pub struct Application<'a> {
     body: &'a EntryBody,
     applied: Applied,
@@ -109,8 +117,9 @@ pub struct Application<'a> {
     changes: Vec<Row>,
     /// How many of `changes` are applied so far.
     made: usize,
-    /// The leases that this entry ended. They are kept here so that they are freed in [`Application::finish`], which
-    /// runs without the lock of the state. Freeing may take long, because a lease may have very many keys.
+    /// The leases that this entry ended. They are kept here so that they are freed in
+    /// [`Application::finish`], which runs without the lock of the state. Freeing may take long,
+    /// because a lease may have very many keys.
     ended: Vec<Lease>,
 }
 
@@ -148,14 +157,33 @@ impl<'a> Application<'a> {
         };
         let stage = Stage::Undecided;
         let changes = Vec::new();
-        Application { body, applied, begun: false, next: 0, stage, changes, made: 0, ended: Vec::new() }
+        Application {
+            body,
+            applied,
+            begun: false,
+            next: 0,
+            stage,
+            changes,
+            made: 0,
+            ended: Vec::new(),
+        }
     }
 
-    /// Continues until the entry is done, the next decision may visit many keys, or `keys_max` keys are changed.
-    pub fn advance(&mut self, state: &mut State, values: &dyn Values, keys_max: usize) -> Result<Step, ValueLost> {
+    /// Continues until the entry is done, the next decision may visit many keys, or `keys_max` keys
+    /// are changed.
+    pub fn advance(
+        &mut self,
+        state: &mut State,
+        values: &dyn Values,
+        keys_max: usize,
+    ) -> Result<Step, ValueLost> {
         let position = self.applied.position;
         if !std::mem::replace(&mut self.begun, true) {
-            assert!(position >= state.applied, "{position} was applied before: the next is {}", state.applied);
+            assert!(
+                position >= state.applied,
+                "{position} was applied before: the next is {}",
+                state.applied
+            );
             if let Err(why) = admit(state, self.body) {
                 self.applied.outcome = Outcome::Skipped(why);
             }
@@ -164,7 +192,9 @@ impl<'a> Application<'a> {
             let mut left = keys_max;
             while let Some(command) = self.body.commands.get(self.next) {
                 let result = match std::mem::replace(&mut self.stage, Stage::Undecided) {
-                    Stage::Undecided if may_visit_many_keys(state, command) => return Ok(Step::Decide),
+                    Stage::Undecided if may_visit_many_keys(state, command) => {
+                        return Ok(Step::Decide);
+                    }
                     Stage::Undecided => {
                         self.decide(state, values)?;
                         continue;
@@ -184,7 +214,10 @@ impl<'a> Application<'a> {
                         Ok(answer)
                     }
                 };
-                self.applied.replies.push(Reply { revision: state.revision, result });
+                self.applied.replies.push(Reply {
+                    revision: state.revision,
+                    result,
+                });
                 self.next += 1;
             }
             update_producer(state, position, self.body, &mut self.applied);
@@ -197,11 +230,17 @@ impl<'a> Application<'a> {
 
     /// Decides the current command.
     pub fn decide(&mut self, state: &State, values: &dyn Values) -> Result<(), ValueLost> {
-        let place = Place { position: self.applied.position, index: self.next, producer: self.body.producer };
+        let place = Place {
+            position: self.applied.position,
+            index: self.next,
+            producer: self.body.producer,
+        };
         let command = &self.body.commands[self.next];
         let earlier = &self.applied.changes;
         let caller = self.body.caller(self.next);
-        let decided = catch_unwind(AssertUnwindSafe(|| decide(state, place, caller, command, values, earlier)));
+        let decided = catch_unwind(AssertUnwindSafe(|| {
+            decide(state, place, caller, command, values, earlier)
+        }));
         self.stage = Stage::Decided(match decided {
             Ok(Ok(decided)) => Ok(decided),
             Ok(Err(Stop::Refused(refusal))) => Err(refusal),
@@ -215,8 +254,8 @@ impl<'a> Application<'a> {
         self.applied
     }
 
-    /// Applies an effect, except for its key changes. This function only stages the key changes, and
-    /// [`Application::change`] applies them.
+    /// Applies an effect, except for its key changes. This function only stages the key changes,
+    /// and [`Application::change`] applies them.
     fn commit(&mut self, state: &mut State, effect: Effect) {
         let position = self.applied.position;
         let applied = &mut self.applied;
@@ -225,9 +264,17 @@ impl<'a> Application<'a> {
             Effect::Write(changes) => self.changes = changes,
             Effect::Compact(revision) => state.compact_revision = revision,
             Effect::Grant { id, ttl } => {
-                let caller = self.body.caller(self.next).filter(|caller| state.auth.check_root(caller).is_err());
+                let caller = self
+                    .body
+                    .caller(self.next)
+                    .filter(|caller| state.auth.check_root(caller).is_err());
                 let tenant = caller.map(|caller| state.tenant_leases.add(&caller.user));
-                let lease = Lease { ttl, renewed_at: position, keys: BTreeSet::new(), tenant };
+                let lease = Lease {
+                    ttl,
+                    renewed_at: position,
+                    keys: BTreeSet::new(),
+                    tenant,
+                };
                 state.sums.leases = state.sums.leases.wrapping_add(hash::of_lease(id, &lease));
                 state.leases.insert(id, lease);
                 applied.dirty.insert(MetaKey::Lease(id));
@@ -241,8 +288,8 @@ impl<'a> Application<'a> {
                     applied.dirty.insert(MetaKey::Lease(id));
                 }
             }
-            // The lease is removed now, and its keys are deleted in later steps. In the other order, a reader could see
-            // a lease that has lost some of its keys.
+            // The lease is removed now, and its keys are deleted in later steps. In the other
+            // order, a reader could see a lease that has lost some of its keys.
             Effect::Revoke { id, changes } => {
                 if let Some(lease) = state.leases.remove(&id) {
                     state.sums.leases = state.sums.leases.wrapping_sub(hash::of_lease(id, &lease));
@@ -259,12 +306,16 @@ impl<'a> Application<'a> {
             Effect::Registry(change) => register(state, change, applied),
             Effect::Level(level) => state.level = level,
             Effect::Downgrade(target) => state.downgrade = target,
-            Effect::Restore { generation, revision } => restore(state, generation, revision, applied),
+            Effect::Restore {
+                generation,
+                revision,
+            } => restore(state, generation, revision, applied),
             Effect::Auth(change) => state.auth.commit(change, &mut applied.dirty),
         }
     }
 
-    /// Applies up to `keys_max` of the staged changes, which all belong to one revision. Returns how many it applied.
+    /// Applies up to `keys_max` of the staged changes, which all belong to one revision. Returns
+    /// how many it applied.
     fn change(&mut self, state: &mut State, keys_max: usize) -> usize {
         let upto = self.changes.len().min(self.made.saturating_add(keys_max));
         if self.made == 0 && upto > 0 {
@@ -312,7 +363,12 @@ impl<'a> Application<'a> {
 
 /// Whether deciding the command may take long. If so, it is decided under a read lock.
 fn may_visit_many_keys(state: &State, command: &Command) -> bool {
-    let has_many = |id: &i64| state.leases.get(id).is_some_and(|lease| lease.keys.len() > FEW_KEYS);
+    let has_many = |id: &i64| {
+        state
+            .leases
+            .get(id)
+            .is_some_and(|lease| lease.keys.len() > FEW_KEYS)
+    };
     match command {
         Command::DeleteRange(delete) => !delete.range_end.is_empty(),
         Command::Txn(txn) => txn.has_ranges() || txn.operations() > FEW_KEYS,
@@ -322,11 +378,20 @@ fn may_visit_many_keys(state: &State, command: &Command) -> bool {
     }
 }
 
-/// Admits an entry only if it is the next entry of a live producer, or a lone `Hello` or `Restored` without a producer.
+/// Admits an entry only if it is the next entry of a live producer, or a lone `Hello` or `Restored`
+/// without a producer.
 fn admit(state: &State, body: &EntryBody) -> Result<(), Skipped> {
     if body.producer == Position::NONE {
-        let begins = body.seq == 0 && matches!(body.commands[..], [Command::Hello(_) | Command::Restored { .. }]);
-        return if begins { Ok(()) } else { Err(Skipped::Misplaced) };
+        let begins = body.seq == 0
+            && matches!(
+                body.commands[..],
+                [Command::Hello(_) | Command::Restored { .. }]
+            );
+        return if begins {
+            Ok(())
+        } else {
+            Err(Skipped::Misplaced)
+        };
     }
     let producer = state.producer(body.producer).ok_or(Skipped::NotLive)?;
     let expected = producer.last_seq + 1;
@@ -393,7 +458,10 @@ fn decide(
         }
         Command::DeleteRange(delete) => {
             let (deleted, prev) = draft.delete_range(delete);
-            return Ok((Answer::DeleteRange { deleted, prev }, Effect::Write(draft.into_changes())));
+            return Ok((
+                Answer::DeleteRange { deleted, prev },
+                Effect::Write(draft.into_changes()),
+            ));
         }
         Command::Txn(txn) => {
             state.check_budget(caller, txn)?;
@@ -406,23 +474,48 @@ fn decide(
         }
         Command::LeaseGrant { id, ttl } => {
             let id = lease::choose_id(state, *id, place.position, place.index)?;
-            return Ok((Answer::LeaseGrant { id, ttl: *ttl }, Effect::Grant { id, ttl: *ttl }));
+            return Ok((
+                Answer::LeaseGrant { id, ttl: *ttl },
+                Effect::Grant { id, ttl: *ttl },
+            ));
         }
         Command::LeaseRevoke { id } => {
             let lease = state.leases.get(id).ok_or(Refusal::LeaseNotFound)?;
             return Ok((Answer::LeaseRevoke, revoke(*id, lease, draft)));
         }
         Command::KeepAlive { id } => {
-            let effect = if state.leases.contains_key(id) { Effect::Renew(*id) } else { Effect::Nothing };
+            let effect = if state.leases.contains_key(id) {
+                Effect::Renew(*id)
+            } else {
+                Effect::Nothing
+            };
             return Ok((lease::keep_alive(state, *id), effect));
         }
-        Command::Expire { lease: id, renewed_at } => {
-            let due = state.leases.get(id).filter(|lease| lease.renewed_at == *renewed_at);
+        Command::Expire {
+            lease: id,
+            renewed_at,
+        } => {
+            let due = state
+                .leases
+                .get(id)
+                .filter(|lease| lease.renewed_at == *renewed_at);
             let effect = due.map_or(Effect::Nothing, |lease| revoke(*id, lease, draft));
-            return Ok((Answer::Expire { expired: due.is_some() }, effect));
+            return Ok((
+                Answer::Expire {
+                    expired: due.is_some(),
+                },
+                effect,
+            ));
         }
-        Command::Alarm { action, member, kind } => {
-            let alarm = Alarm { kind: *kind, member: *member };
+        Command::Alarm {
+            action,
+            member,
+            kind,
+        } => {
+            let alarm = Alarm {
+                kind: *kind,
+                member: *member,
+            };
             let effect = match action {
                 AlarmAction::Activate => Effect::Raise(alarm),
                 AlarmAction::Deactivate => Effect::Clear(alarm),
@@ -431,7 +524,11 @@ fn decide(
         }
         Command::RaiseLevel { level } => {
             let announced = state.common_level() >= Some(*level);
-            let level = if announced { state.level.max(*level) } else { state.level };
+            let level = if announced {
+                state.level.max(*level)
+            } else {
+                state.level
+            };
             return Ok((Answer::Level { level }, Effect::Level(level)));
         }
         Command::Downgrade { target } => {
@@ -445,23 +542,46 @@ fn decide(
             return Ok((Answer::Auth, Effect::Auth(change)));
         }
         Command::Note { .. } => return Ok((Answer::Noted, Effect::Nothing)),
-        Command::Restored { .. } if place.producer != Position::NONE => return Err(Refusal::Misplaced.into()),
+        Command::Restored { .. } if place.producer != Position::NONE => {
+            return Err(Refusal::Misplaced.into());
+        }
         Command::Restored { generation, .. } if *generation <= state.generation => {
             return Ok((Answer::Restored { first: false }, Effect::Nothing));
         }
         Command::Restored { generation, raise } => {
-            let raised = Revision::try_from(*raise).ok().and_then(|raise| state.revision.checked_add(raise));
-            let revision = raised.filter(|revision| *revision < REVISION_END).ok_or(Refusal::FutureRevision)?;
-            return Ok((Answer::Restored { first: true }, Effect::Restore { generation: *generation, revision }));
+            let raised = Revision::try_from(*raise)
+                .ok()
+                .and_then(|raise| state.revision.checked_add(raise));
+            let revision = raised
+                .filter(|revision| *revision < REVISION_END)
+                .ok_or(Refusal::FutureRevision)?;
+            return Ok((
+                Answer::Restored { first: true },
+                Effect::Restore {
+                    generation: *generation,
+                    revision,
+                },
+            ));
         }
         Command::Hello(hello) if place.producer == Position::NONE => {
             registry.hello(hello, place.position, state.cluster)?
         }
         Command::Hello(_) => return Err(Refusal::Misplaced.into()),
-        Command::Gone { producer, last_entry } => registry.gone(*producer, *last_entry, place.producer),
-        Command::MemberAdd { peer_urls, learner, learners_max } => {
-            registry.add(peer_urls, *learner, *learners_max, place.position, place.index)?
-        }
+        Command::Gone {
+            producer,
+            last_entry,
+        } => registry.gone(*producer, *last_entry, place.producer),
+        Command::MemberAdd {
+            peer_urls,
+            learner,
+            learners_max,
+        } => registry.add(
+            peer_urls,
+            *learner,
+            *learners_max,
+            place.position,
+            place.index,
+        )?,
         Command::MemberPromote { id } => registry.promote(*id)?,
         Command::MemberRemove { id, node } => registry.remove(*id, *node)?,
         Command::MemberUpdate { id, peer_urls } => registry.update(*id, peer_urls)?,
@@ -470,11 +590,15 @@ fn decide(
     Ok((answer, Effect::Registry(change)))
 }
 
-/// Revokes a lease: deletes its keys in key order, in one revision. The revision rises only if the lease has keys.
+/// Revokes a lease: deletes its keys in key order, in one revision. The revision rises only if the
+/// lease has keys.
 fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
     let keys: Vec<_> = lease.keys.iter().cloned().collect();
     draft.delete_keys(keys);
-    Effect::Revoke { id, changes: draft.into_changes() }
+    Effect::Revoke {
+        id,
+        changes: draft.into_changes(),
+    }
 }
 
 /// Resets the state after a restore of the journal.
@@ -495,30 +619,51 @@ fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut
     register(state, change, applied);
 }
 
-/// Changes producers and members, and updates their part of the state hash: subtracts the hashes of the affected
-/// records as they were before the change, and adds their hashes after it.
+/// Changes producers and members, and updates their part of the state hash: subtracts the hashes of
+/// the affected records as they were before the change, and adds their hashes after it.
 fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
     let members: Vec<u64> = change.members.iter().map(|(id, _)| *id).collect();
     let producers: Vec<Position> = change.producers.iter().map(|(id, _)| *id).collect();
-    applied.ended.extend(change.producers.iter().filter(|(_, producer)| producer.is_none()).map(|(id, _)| *id));
+    applied.ended.extend(
+        change
+            .producers
+            .iter()
+            .filter(|(_, producer)| producer.is_none())
+            .map(|(id, _)| *id),
+    );
     let sum = |state: &State| {
         let registry = &state.registry;
-        let members = members.iter().filter_map(|id| registry.members.get(id).map(|m| hash::of_member(*id, m)));
-        let producers = producers.iter().filter_map(|id| registry.producers.get(id).map(|p| hash::of_producer(*id, p)));
-        members.chain(producers).fold(hash::of_past(registry), u128::wrapping_add)
+        let members = members
+            .iter()
+            .filter_map(|id| registry.members.get(id).map(|m| hash::of_member(*id, m)));
+        let producers = producers.iter().filter_map(|id| {
+            registry
+                .producers
+                .get(id)
+                .map(|p| hash::of_producer(*id, p))
+        });
+        members
+            .chain(producers)
+            .fold(hash::of_past(registry), u128::wrapping_add)
     };
     let before = sum(state);
     state.registry.commit(change);
     let after = sum(state);
     state.sums.registry = state.sums.registry.wrapping_sub(before).wrapping_add(after);
-    applied.dirty.extend(members.into_iter().map(MetaKey::Member));
-    applied.dirty.extend(producers.into_iter().map(MetaKey::Producer));
+    applied
+        .dirty
+        .extend(members.into_iter().map(MetaKey::Member));
+    applied
+        .dirty
+        .extend(producers.into_iter().map(MetaKey::Producer));
     applied.dirty.insert(MetaKey::Past);
 }
 
 /// Records the entry as the producer's last one, unless a command of the entry ended the producer.
 fn update_producer(state: &mut State, position: Position, body: &EntryBody, applied: &mut Applied) {
-    let Some(producer) = state.registry.producers.get_mut(&body.producer) else { return };
+    let Some(producer) = state.registry.producers.get_mut(&body.producer) else {
+        return;
+    };
     let before = hash::of_producer(body.producer, producer);
     producer.last_seq = body.seq;
     producer.last_entry = position;
@@ -532,6 +677,9 @@ fn update_producer(state: &mut State, position: Position, body: &EntryBody, appl
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    let text = panic
+        .downcast_ref::<&str>()
+        .copied()
+        .or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("a panic without a message").to_owned()
 }

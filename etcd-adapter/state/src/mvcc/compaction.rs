@@ -1,8 +1,9 @@
 //! Compaction: afterwards, nothing below its revision can be read.
 //!
-//! A compaction only sets one number. The versions that it makes unreadable are removed from the index (*forgotten*)
-//! later, in small steps and at each adapter's own pace ([`super::State::forget`]). So decisions, answers and hashes
-//! must be the same however much an adapter has forgotten.
+//! A compaction only sets one number. The versions that it makes unreadable are removed from the
+//! index (*forgotten*) later, in small steps and at each adapter's own pace
+//! ([`super::State::forget`]). So decisions, answers and hashes must be the same however much an
+//! adapter has forgotten.
 
 use super::state::State;
 use super::types::{Refusal, Revision};

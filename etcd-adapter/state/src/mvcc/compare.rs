@@ -1,4 +1,5 @@
-//! The comparisons of a Txn: versions, revisions and leases come from the index, and values from the store.
+//! The comparisons of a Txn: versions, revisions and leases come from the index, and values from
+//! the store.
 
 use std::cmp::Ordering;
 
@@ -8,10 +9,10 @@ use super::key_range::KeyRange;
 use super::types::{At, Key, Version};
 use crate::command::{Compare, CompareResult, CompareTarget};
 
-/// A comparison in progress. It walks the index in steps. The values that a step needs are requested in one batch after
-/// that step, so that a reader does not hold the index lock while it reads values. The index holds the size and digest
-/// of each value. If these already show that the value differs, a comparison for equality or inequality does not
-/// request the value.
+/// A comparison in progress. It walks the index in steps. The values that a step needs are
+/// requested in one batch after that step, so that a reader does not hold the index lock while it
+/// reads values. The index holds the size and digest of each value. If these already show that the
+/// value differs, a comparison for equality or inequality does not request the value.
 #[derive(Debug)]
 pub struct Comparison<'a> {
     compare: &'a Compare,
@@ -33,13 +34,35 @@ impl<'a> Comparison<'a> {
     /// Begins to compare the versions visible at `bound`.
     pub fn new(compare: &'a Compare, bound: At) -> Comparison<'a> {
         let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
-        let digest = if let CompareTarget::Value(value) = &compare.target { hash::of_value(value) } else { 0 };
-        Comparison { compare, range, bound, digest, next: None, places: Vec::new(), keys: 0, all: true }
+        let digest = if let CompareTarget::Value(value) = &compare.target {
+            hash::of_value(value)
+        } else {
+            0
+        };
+        Comparison {
+            compare,
+            range,
+            bound,
+            digest,
+            next: None,
+            places: Vec::new(),
+            keys: 0,
+            all: true,
+        }
     }
 
     /// Visits up to `steps` keys. Returns true if no further step is needed.
     pub fn step(&mut self, index: &Index, steps: usize) -> bool {
-        let Comparison { compare, range, bound, digest, next, places, keys, all } = self;
+        let Comparison {
+            compare,
+            range,
+            bound,
+            digest,
+            next,
+            places,
+            keys,
+            all,
+        } = self;
         let mut visit = |version: &Version| {
             *keys += 1;
             match &compare.target {
@@ -56,19 +79,28 @@ impl<'a> Comparison<'a> {
             *all
         };
         if range.is_single() {
-            if let Some(version) = index.at(range.from(), *bound).filter(|version| !version.is_tombstone()) {
+            if let Some(version) = index
+                .at(range.from(), *bound)
+                .filter(|version| !version.is_tombstone())
+            {
                 visit(version);
             }
             return true;
         }
-        *next = index.walk(range, *bound, next.as_ref(), steps, &mut |_, version| visit(version));
+        *next = index.walk(range, *bound, next.as_ref(), steps, &mut |_, version| {
+            visit(version)
+        });
         next.is_none()
     }
 
-    /// The places of the values to pass to [`Comparison::compare_value`] before the next step. Empty if the comparison
-    /// has failed.
+    /// The places of the values to pass to [`Comparison::compare_value`] before the next step.
+    /// Empty if the comparison has failed.
     pub fn wanted(&mut self) -> Vec<At> {
-        if self.all { std::mem::take(&mut self.places) } else { Vec::new() }
+        if self.all {
+            std::mem::take(&mut self.places)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Compares one of the values requested by [`Comparison::wanted`] with the target.
@@ -78,21 +110,33 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Whether the comparison is false for a key already visited. The other keys do not matter then.
+    /// Whether the comparison is false for a key already visited. The other keys do not matter
+    /// then.
     pub fn has_failed(&self) -> bool {
         !self.all
     }
 
     /// Whether the comparison holds. Call it after all steps, or once it has failed.
     pub fn holds(&self) -> bool {
-        if self.keys > 0 { self.all } else { holds_for_missing_key(self.compare) }
+        if self.keys > 0 {
+            self.all
+        } else {
+            holds_for_missing_key(self.compare)
+        }
     }
 }
 
-/// The result for a missing key: its numbers compare as zero, and a comparison of its value is always false.
+/// The result for a missing key: its numbers compare as zero, and a comparison of its value is
+/// always false.
 fn holds_for_missing_key(compare: &Compare) -> bool {
-    const MISSING: Version =
-        Version { at: At { main: 0, sub: 0 }, create: 0, version: 0, lease: 0, size: 0, digest: 0 };
+    const MISSING: Version = Version {
+        at: At { main: 0, sub: 0 },
+        create: 0,
+        version: 0,
+        lease: 0,
+        size: 0,
+        digest: 0,
+    };
     match &compare.target {
         CompareTarget::Value(_) => false,
         target => verdict(compare.result, compare_numbers(&MISSING, target)),

@@ -1,13 +1,14 @@
-//! The bytes in which etcd stores a version of a key. etcd's database file holds these bytes, and `HashKV` hashes them.
+//! The bytes in which etcd stores a version of a key. etcd's database file holds these bytes, and
+//! `HashKV` hashes them.
 //!
 //! ```text
 //! key   = revision:8 '_' sub revision:8 ['t' if it is a tombstone]      (`:8` is 8 bytes, big-endian)
 //! value = the protobuf message `mvccpb.KeyValue`; that of a tombstone has only the key
 //! ```
 //!
-//! The row with which `etcdutl snapshot restore --bump-revision` raises the revision has an empty value. etcd treats it
-//! as a version of the empty key, which no request can name, and includes it in `HashKV`. So it is such a version here,
-//! too, and only its encoding is special.
+//! The row with which `etcdutl snapshot restore --bump-revision` raises the revision has an empty
+//! value. etcd treats it as a version of the empty key, which no request can name, and includes it
+//! in `HashKV`. So it is such a version here, too, and only its encoding is special.
 
 use super::types::{At, Row, Version};
 use crate::command::wire::{put_bytes, put_uint};
@@ -36,7 +37,12 @@ pub fn put_value(out: &mut Vec<u8>, row: &Row) {
 /// The total length of the encoded key and value, computed without reading the value.
 pub fn length(key: &[u8], version: &Version) -> usize {
     let place = 17 + usize::from(version.is_tombstone());
-    let numbers = [version.create, version.at.main, version.version, version.lease];
+    let numbers = [
+        version.create,
+        version.at.main,
+        version.version,
+        version.lease,
+    ];
     let fields = if version.is_tombstone() || key.is_empty() {
         0
     } else {
@@ -66,7 +72,11 @@ fn field_int(n: i64) -> usize {
 
 /// The length of a field with this many bytes.
 fn field_bytes(length: usize) -> usize {
-    if length == 0 { 0 } else { 1 + uint(length as u64) + length }
+    if length == 0 {
+        0
+    } else {
+        1 + uint(length as u64) + length
+    }
 }
 
 /// The length of a varint: one byte for every seven bits.
@@ -96,7 +106,9 @@ mod tests {
         put_value(&mut out, &row);
         let place = [0, 0, 0, 0, 0, 0, 1, 2, b'_', 0, 0, 0, 0, 0, 0, 0, 1];
         let minus_one = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        let value = [0x0a, 1, b'k', 0x10, 2, 0x18, 0x82, 0x02, 0x20, 3, 0x2a, 1, b'v', 0x30];
+        let value = [
+            0x0a, 1, b'k', 0x10, 2, 0x18, 0x82, 0x02, 0x20, 3, 0x2a, 1, b'v', 0x30,
+        ];
         assert_eq!(out, [&place[..], &value, &minus_one].concat());
     }
 

@@ -1,22 +1,26 @@
 //! The state hash: an order-independent 128-bit checksum over the whole replicated state.
 //!
-//! The state hash is a sum: adding a record adds the record's hash, and removing the record subtracts that hash. So the
-//! sum costs a few additions for each entry, does not depend on the order of changes, and can be recomputed from a
-//! copy. Two adapters at the same position must have equal sums. State that may differ between adapters is left out:
-//! the progress of garbage collection, and the position up to which the store is flushed. A field of a status report is
+//! The state hash is a sum: adding a record adds the record's hash, and removing the record
+//! subtracts that hash. So the sum costs a few additions for each entry, does not depend on the
+//! order of changes, and can be recomputed from a copy. Two adapters at the same position must have
+//! equal sums. State that may differ between adapters is left out: the progress of garbage
+//! collection, and the position up to which the store is flushed. A field of a status report is
 //! included only if it affects how later entries are applied.
 //!
-//! The journal holds these hashes, because each adapter writes its hash in its status reports. Each replay is compared
-//! with the hashes in the journal. So the hash at an old position must never change:
+//! The journal holds these hashes, because each adapter writes its hash in its status reports. Each
+//! replay is compared with the hashes in the journal. So the hash at an old position must never
+//! change:
 //!
-//! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separately from the store's
-//!   encoding.
-//! - A field with its default value (the number 0 or an empty list) is left out. So a later release can add a field
-//!   without changing old hashes, because the field has its default value at all old positions.
-//! - Any other change of the encoding needs a new feature level ([`super::State::level`]), and the entry that raises
-//!   the level must recompute the hashes of the scalars (such as the revision) and of the registry (members and
-//!   producers). The encoding of key versions and leases never changes, because there may be millions of them, and
-//!   rehashing them would take too long for one entry.
+//! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separately
+//!   from the store's encoding.
+//! - A field with its default value (the number 0 or an empty list) is left out. So a later release
+//!   can add a field without changing old hashes, because the field has its default value at all
+//!   old positions.
+//! - Any other change of the encoding needs a new feature level ([`super::State::level`]), and the
+//!   entry that raises the level must recompute the hashes of the scalars (such as the revision)
+//!   and of the registry (members and producers). The encoding of key versions and leases never
+//!   changes, because there may be millions of them, and rehashing them would take too long for one
+//!   entry.
 
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -39,8 +43,9 @@ pub(super) struct Sums {
     pub registry: u128,
 }
 
-/// The hash of one version of a key. Both `Sums::events` and `Sums::live` use it. It must stay the same at all feature
-/// levels, because checkpoints are verified with it, and recomputing it for all versions would take seconds.
+/// The hash of one version of a key. Both `Sums::events` and `Sums::live` use it. It must stay the
+/// same at all feature levels, because checkpoints are verified with it, and recomputing it for all
+/// versions would take seconds.
 pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
     let mut record = [0u8; 192];
     let fields = [
@@ -67,11 +72,14 @@ pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
 }
 
 pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
-    Record::new(Kind::Lease, id as u64).int(1, lease.ttl).uint(2, lease.renewed_at.0).hash()
+    Record::new(Kind::Lease, id as u64)
+        .int(1, lease.ttl)
+        .uint(2, lease.renewed_at.0)
+        .hash()
 }
 
-/// The hash of a producer. Of the stored copy of the producer's last status report, it includes only the `ready` flag,
-/// because no command reads the other fields of that copy.
+/// The hash of a producer. Of the stored copy of the producer's last status report, it includes
+/// only the `ready` flag, because no command reads the other fields of that copy.
 pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
     Record::new(Kind::Producer, id.0)
         .uint(1, producer.member)
@@ -79,7 +87,13 @@ pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
         .uint(3, producer.last_seq)
         .uint(4, producer.last_entry.0)
         .uint(5, producer.level.into())
-        .uint(6, producer.status_report.is_some_and(|status_report| status_report.ready).into())
+        .uint(
+            6,
+            producer
+                .status_report
+                .is_some_and(|status_report| status_report.ready)
+                .into(),
+        )
         .hash()
 }
 
@@ -95,16 +109,25 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
         .hash()
 }
 
-/// The hash of the leader and its term, the names of removed members, and the nonces of past `Hello`s.
+/// The hash of the leader and its term, the names of removed members, and the nonces of past
+/// `Hello`s.
 pub(super) fn of_past(registry: &Registry) -> u128 {
-    let record = Record::new(Kind::Past, 0).uint(1, registry.leader.0).uint(5, registry.term);
+    let record = Record::new(Kind::Past, 0)
+        .uint(1, registry.leader.0)
+        .uint(5, registry.term);
     let record = record.texts(2, &registry.barred);
-    registry.nonces.iter().fold(record, |record, (at, nonce)| record.uint(3, at.0).uint(4, *nonce)).hash()
+    registry
+        .nonces
+        .iter()
+        .fold(record, |record, (at, nonce)| {
+            record.uint(3, at.0).uint(4, *nonce)
+        })
+        .hash()
 }
 
-/// The hash of the state's single values, such as the revision. Leaves out the applied position, because two adapters
-/// with the same state may differ in it: some positions hold no entry, and each adapter moves past those at its own
-/// pace.
+/// The hash of the state's single values, such as the revision. Leaves out the applied position,
+/// because two adapters with the same state may differ in it: some positions hold no entry, and
+/// each adapter moves past those at its own pace.
 pub(super) fn of_scalars(state: &State) -> u128 {
     let record = Record::new(Kind::Scalars, 0)
         .int(1, state.revision)
@@ -115,7 +138,8 @@ pub(super) fn of_scalars(state: &State) -> u128 {
         AlarmKind::NoSpace => 1,
         AlarmKind::Corrupt => 2,
     };
-    let raised = |record: Record, alarm: &Alarm| record.uint(5, kind(alarm.kind)).uint(6, alarm.member);
+    let raised =
+        |record: Record, alarm: &Alarm| record.uint(5, kind(alarm.kind)).uint(6, alarm.member);
     let record = state.alarms.iter().fold(record, raised);
     record
         .uint(7, state.auth.is_enabled().into())
@@ -126,9 +150,17 @@ pub(super) fn of_scalars(state: &State) -> u128 {
 
 /// The sum over producers and members.
 pub(super) fn of_registry(registry: &Registry) -> u128 {
-    let producers = registry.producers.iter().map(|(id, producer)| of_producer(*id, producer));
-    let members = registry.members.iter().map(|(id, member)| of_member(*id, member));
-    producers.chain(members).fold(of_past(registry), u128::wrapping_add)
+    let producers = registry
+        .producers
+        .iter()
+        .map(|(id, producer)| of_producer(*id, producer));
+    let members = registry
+        .members
+        .iter()
+        .map(|(id, member)| of_member(*id, member));
+    producers
+        .chain(members)
+        .fold(of_past(registry), u128::wrapping_add)
 }
 
 /// The digest of a value, which the index keeps in `Version::digest`.
@@ -147,8 +179,20 @@ mod tests {
     #[test]
     fn the_hash_of_each_kind_of_record_is_stable() {
         let at = At { main: 7, sub: 1 };
-        let version = Version { at, create: 3, version: 2, lease: -5, size: 1, digest: of_value(b"v") };
-        let lease = Lease { ttl: 60, renewed_at: Position(9), keys: Default::default(), tenant: None };
+        let version = Version {
+            at,
+            create: 3,
+            version: 2,
+            lease: -5,
+            size: 1,
+            digest: of_value(b"v"),
+        };
+        let lease = Lease {
+            ttl: 60,
+            renewed_at: Position(9),
+            keys: Default::default(),
+            tenant: None,
+        };
         let producer = producer();
         let member = Member {
             id: 8,
@@ -165,8 +209,15 @@ mod tests {
         state.registry.term = 8;
         state.registry.barred.insert("two".into());
         state.registry.nonces.insert(Position(4), 77);
-        let user = User { password: Some(PasswordHash("hash".into())), roles: ["reader".into()].into() };
-        let permission = Permission { access: Access::Write, key: "a".into(), range_end: "b".into() };
+        let user = User {
+            password: Some(PasswordHash("hash".into())),
+            roles: ["reader".into()].into(),
+        };
+        let permission = Permission {
+            access: Access::Write,
+            key: "a".into(),
+            range_end: "b".into(),
+        };
         let role = Role::new(vec![permission]);
         let hashes = [
             of_version(b"k", &version),
@@ -177,7 +228,13 @@ mod tests {
             of_scalars(&state),
             of_user(&"alice".into(), &user),
             of_role(&"reader".into(), &role),
-            of_token(5 << 64 | 6, &Token { user: "alice".into(), until: 7 }),
+            of_token(
+                5 << 64 | 6,
+                &Token {
+                    user: "alice".into(),
+                    until: 7,
+                },
+            ),
         ];
         let expected = [
             0x56ff6698088a900d5fc7b0ca90ebc0b8,
@@ -194,7 +251,14 @@ mod tests {
     }
 
     fn producer() -> Producer {
-        Producer { member: 8, nonce: 77, last_seq: 3, last_entry: Position(6), level: 1, status_report: None }
+        Producer {
+            member: 8,
+            nonce: 77,
+            last_seq: 3,
+            last_entry: Position(6),
+            level: 1,
+            status_report: None,
+        }
     }
 
     #[test]
@@ -206,7 +270,15 @@ mod tests {
 
     #[test]
     fn informational_fields_of_status_reports_are_not_hashed() {
-        let hash = |status_report| of_producer(Position(4), &Producer { status_report, ..producer() });
+        let hash = |status_report| {
+            of_producer(
+                Position(4),
+                &Producer {
+                    status_report,
+                    ..producer()
+                },
+            )
+        };
         let status_report = StatusReport {
             applied: Position(5),
             hash: 1,
@@ -218,6 +290,12 @@ mod tests {
             listens: false,
         };
         assert_eq!(hash(Some(status_report)), hash(None));
-        assert_ne!(hash(Some(StatusReport { ready: true, ..status_report })), hash(None));
+        assert_ne!(
+            hash(Some(StatusReport {
+                ready: true,
+                ..status_report
+            })),
+            hash(None)
+        );
     }
 }

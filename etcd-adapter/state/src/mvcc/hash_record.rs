@@ -1,10 +1,11 @@
-//! The hashed encoding of one record of the state. The state hash is stored in journals, so this encoding may change
-//! only by the rules in `hash.rs`.
+//! The hashed encoding of one record of the state. The state hash is stored in journals, so this
+//! encoding may change only by the rules in `hash.rs`.
 
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The kind of a record. It is part of the hash, so that two records of different kinds get different hashes even if
-/// their bytes are equal. Otherwise, removing one and adding the other would leave the state hash unchanged.
+/// The kind of a record. It is part of the hash, so that two records of different kinds get
+/// different hashes even if their bytes are equal. Otherwise, removing one and adding the other
+/// would leave the state hash unchanged.
 #[derive(Clone, Copy)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -19,8 +20,8 @@ pub(super) enum Kind {
     Token = 9,
 }
 
-/// The hashed encoding of a record: each field is written with its field number. Fields that have their default value
-/// (the number 0 or an empty list) are left out.
+/// The hashed encoding of a record: each field is written with its field number. Fields that have
+/// their default value (the number 0 or an empty list) are left out.
 pub(super) struct Record(Vec<u8>);
 
 impl Record {
@@ -43,7 +44,11 @@ impl Record {
         self.uint(field, n as u64)
     }
 
-    pub(super) fn texts<'a>(mut self, field: u8, texts: impl IntoIterator<Item = &'a String>) -> Record {
+    pub(super) fn texts<'a>(
+        mut self,
+        field: u8,
+        texts: impl IntoIterator<Item = &'a String>,
+    ) -> Record {
         for text in texts {
             self = self.bytes(field, text.as_bytes());
         }
@@ -52,7 +57,8 @@ impl Record {
 
     pub(super) fn bytes(mut self, field: u8, bytes: &[u8]) -> Record {
         self.0.push(field);
-        self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+        self.0
+            .extend_from_slice(&(bytes.len() as u64).to_le_bytes());
         self.0.extend_from_slice(bytes);
         self
     }

@@ -1,12 +1,14 @@
-//! etcd's `HashKV`, bit for bit: a CRC-32C over the versions in the order of their revisions, encoded as etcd stores
-//! them.
+//! etcd's `HashKV`, bit for bit: a CRC-32C over the versions in the order of their revisions,
+//! encoded as etcd stores them.
 //!
-//! The hash covers the *logical* content, so it does not depend on how many compacted rows this adapter has deleted
-//! yet. If the state is compacted while rows are added, the caller must start over.
+//! The hash covers the *logical* content, so it does not depend on how many compacted rows this
+//! adapter has deleted yet. If the state is compacted while rows are added, the caller must start
+//! over.
 //!
-//! One behaviour of etcd is not copied. etcd computes a hash during each compaction, and caches it until the member
-//! restarts. If a request names the revision of that compaction, etcd returns the cached hash, with the previous
-//! `compact_revision`. This module always answers for the present compact revision, as a restarted etcd member does.
+//! One behaviour of etcd is not copied. etcd computes a hash during each compaction, and caches it
+//! until the member restarts. If a request names the revision of that compaction, etcd returns the
+//! cached hash, with the previous `compact_revision`. This module always answers for the present
+//! compact revision, as a restarted etcd member does.
 
 use super::etcd_row;
 use super::index::Index;
@@ -26,8 +28,8 @@ pub struct HashKv {
     revision: Revision,
     compact_revision: Revision,
     crc: u32,
-    /// A row at or below the compact revision is hashed only if it is visible at this bound. The bound is computed when
-    /// the first such row is added.
+    /// A row at or below the compact revision is hashed only if it is visible at this bound. The
+    /// bound is computed when the first such row is added.
     bound: Option<At>,
     buffer: Vec<u8>,
 }
@@ -36,7 +38,13 @@ impl HashKv {
     /// Begins a hash. `revision` must be readable, and `compact_revision` must be the state's.
     pub fn new(revision: Revision, compact_revision: Revision) -> HashKv {
         // The hash begins with the name of the bucket in which etcd stores versions.
-        HashKv { revision, compact_revision, crc: crc32c::crc32c(b"key"), bound: None, buffer: Vec::new() }
+        HashKv {
+            revision,
+            compact_revision,
+            crc: crc32c::crc32c(b"key"),
+            bound: None,
+            buffer: Vec::new(),
+        }
     }
 
     /// Adds the next row.
@@ -59,21 +67,33 @@ impl HashKv {
     }
 
     pub fn finish(self) -> KvHash {
-        KvHash { hash: self.crc, revision: self.revision, compact_revision: self.compact_revision }
+        KvHash {
+            hash: self.crc,
+            revision: self.revision,
+            compact_revision: self.compact_revision,
+        }
     }
 
-    /// Whether a row belongs to the hash. All rows above the compact revision belong to it. An older row belongs to it
-    /// only if the row is its key's current value at `revision`. There is one exception, copied from etcd: if no key at
-    /// all is live at `revision`, the hash includes the older rows that the compaction has left, which are the values
-    /// current at the compact revision.
+    /// Whether a row belongs to the hash. All rows above the compact revision belong to it. An
+    /// older row belongs to it only if the row is its key's current value at `revision`. There is
+    /// one exception, copied from etcd: if no key at all is live at `revision`, the hash includes
+    /// the older rows that the compaction has left, which are the values current at the compact
+    /// revision.
     fn is_kept(&mut self, index: &Index, row: &Row) -> bool {
         if row.at.main > self.compact_revision {
             return true;
         }
         let bound = *self.bound.get_or_insert_with(|| {
             let anything = index.any_live_at(At::end_of(self.revision));
-            At::end_of(if anything { self.revision } else { self.compact_revision })
+            At::end_of(if anything {
+                self.revision
+            } else {
+                self.compact_revision
+            })
         });
-        !row.is_tombstone() && index.at(&row.key, bound).is_some_and(|version| version.at == row.at)
+        !row.is_tombstone()
+            && index
+                .at(&row.key, bound)
+                .is_some_and(|version| version.at == row.at)
     }
 }

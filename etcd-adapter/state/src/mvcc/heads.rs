@@ -1,12 +1,14 @@
-//! Searches one node of the index's tree. The search reads as few of the node's keys as possible, because each key
-//! costs a cache miss.
+//! Searches one node of the index's tree. The search reads as few of the node's keys as possible,
+//! because each key costs a cache miss.
 //!
-//! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix: the *head*
-//! of each key. The heads are stored as numbers in one array. The search compares a stored key in full only if it has
-//! the same head as the search key. Usually at most one stored key does.
+//! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that
+//! prefix: the *head* of each key. The heads are stored as numbers in one array. The search
+//! compares a stored key in full only if it has the same head as the search key. Usually at most
+//! one stored key does.
 //!
-//! `skip` is the length of the prefix. All keys of the node share at least that many bytes. The eight bytes of a head
-//! are read as a big-endian number, padded with zeros if the key ends early, so a smaller key never has a greater head.
+//! `skip` is the length of the prefix. All keys of the node share at least that many bytes. The
+//! eight bytes of a head are read as a big-endian number, padded with zeros if the key ends early,
+//! so a smaller key never has a greater head.
 
 use std::cmp::Ordering;
 
@@ -22,10 +24,14 @@ impl Heads {
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
         let skip = common(first, last);
-        Heads { skip, heads: keys.map(|key| head(key, skip)).collect() }
+        Heads {
+            skip,
+            heads: keys.map(|key| head(key, skip)).collect(),
+        }
     }
 
-    /// The index of `key`, or the index at which to insert it. `at(i)` returns the node's key at index `i`.
+    /// The index of `key`, or the index at which to insert it. `at(i)` returns the node's key at
+    /// index `i`.
     pub fn search<'a>(&self, key: &[u8], at: impl Fn(usize) -> &'a [u8]) -> Result<usize, usize> {
         let len = self.heads.len();
         if len == 0 {
@@ -61,8 +67,8 @@ impl Heads {
         Err(low)
     }
 
-    /// Updates the heads after a key was inserted at `i`. `at` returns the node's key at an index. `at` and `len` both
-    /// include the new key.
+    /// Updates the heads after a key was inserted at `i`. `at` returns the node's key at an index.
+    /// `at` and `len` both include the new key.
     pub fn inserted<'a>(&mut self, i: usize, len: usize, at: impl Fn(usize) -> &'a [u8]) {
         let key = at(i);
         let neighbour = at(if i == 0 { len - 1 } else { 0 });
@@ -74,7 +80,8 @@ impl Heads {
         self.heads = (0..len).map(|i| head(at(i), self.skip)).collect();
     }
 
-    /// Updates the heads for the removal of the key at `i`. May be called before or after the key is removed.
+    /// Updates the heads for the removal of the key at `i`. May be called before or after the key
+    /// is removed.
     pub fn removed(&mut self, i: usize) {
         self.heads.remove(i);
     }
@@ -103,8 +110,12 @@ mod tests {
     use proptest::prelude::*;
 
     fn key() -> impl Strategy<Value = Vec<u8>> {
-        let tail = vec(prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(255)], 0..12);
-        (0..4usize, tail).prop_map(|(common, tail)| [&b"/registry/pods/"[..common * 5], &tail].concat())
+        let tail = vec(
+            prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(255)],
+            0..12,
+        );
+        (0..4usize, tail)
+            .prop_map(|(common, tail)| [&b"/registry/pods/"[..common * 5], &tail].concat())
     }
 
     proptest! {

@@ -1,4 +1,5 @@
-//! Derives ids by hashing, so that every adapter computes the same ids. The state machine must not use random numbers.
+//! Derives ids by hashing, so that every adapter computes the same ids. The state machine must not
+//! use random numbers.
 
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -1,15 +1,17 @@
 //! The MVCC index: every key with its versions since the compact revision, in the order of keys.
 //!
-//! Commands are decided from the index alone. A read at any revision walks the index and takes, for each key, the
-//! newest version at or below that revision. The index holds no values, so the read then fetches each value from the
-//! store by the version's place ([`At`]: main and sub revision). New versions always come after all existing ones, so a
-//! read of an old revision sees the same content throughout, even if it runs in steps.
+//! Commands are decided from the index alone. A read at any revision walks the index and takes, for
+//! each key, the newest version at or below that revision. The index holds no values, so the read
+//! then fetches each value from the store by the version's place ([`At`]: main and sub revision).
+//! New versions always come after all existing ones, so a read of an old revision sees the same
+//! content throughout, even if it runs in steps.
 //!
-//! Garbage collection is given a revision, the *floor*. It keeps the versions that a read at or above the floor can
-//! see, and forgets the others. It works in small steps, and for each floor it visits every *prunable* key once. A key
-//! is prunable while it has more than one version or is deleted. So the cost depends on the number of keys that
-//! changed, and not on the size of the index or the number of versions. A tombstone *at* the floor is kept until the
-//! floor rises, because a watch that begins at the floor must report the deletion.
+//! Garbage collection is given a revision, the *floor*. It keeps the versions that a read at or
+//! above the floor can see, and forgets the others. It works in small steps, and for each floor it
+//! visits every *prunable* key once. A key is prunable while it has more than one version or is
+//! deleted. So the cost depends on the number of keys that changed, and not on the size of the
+//! index or the number of versions. A tombstone *at* the floor is kept until the floor rises,
+//! because a watch that begins at the floor must report the deletion.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,9 +36,18 @@ impl Count for Versions {
         let versions = 1 + self.older.len() as u64;
         let logical_bytes = self.logical_bytes;
         if self.is_live() {
-            Live { keys: 1, bytes: self.latest.size.into(), versions, logical_bytes }
+            Live {
+                keys: 1,
+                bytes: self.latest.size.into(),
+                versions,
+                logical_bytes,
+            }
         } else {
-            Live { versions, logical_bytes, ..Live::default() }
+            Live {
+                versions,
+                logical_bytes,
+                ..Live::default()
+            }
         }
     }
 }
@@ -64,15 +75,22 @@ impl Versions {
         if self.latest.at.main < revision {
             return 0;
         }
-        (1 + self.older.len() - self.older.partition_point(|version| version.at.main < revision)) as u64
+        (1 + self.older.len()
+            - self
+                .older
+                .partition_point(|version| version.at.main < revision)) as u64
     }
 
     /// The place of the oldest version that a read or a watch at or above `floor` can see.
     fn visible_from(&self, floor: Revision) -> At {
         match self.at(At::end_of(floor)) {
-            // A tombstone below the floor is invisible, so start just after it. A tombstone at the floor stays visible
-            // (next arm), because a watch that begins at the floor must report it.
-            Some(seen) if seen.is_tombstone() && seen.at.main < floor => At { sub: seen.at.sub + 1, ..seen.at },
+            // A tombstone below the floor is invisible, so start just after it. A tombstone at the
+            // floor stays visible (next arm), because a watch that begins at the floor must report
+            // it.
+            Some(seen) if seen.is_tombstone() && seen.at.main < floor => At {
+                sub: seen.at.sub + 1,
+                ..seen.at
+            },
             Some(seen) => seen.at,
             None => At::default(),
         }
@@ -93,9 +111,10 @@ impl Delta {
     }
 }
 
-/// Consecutive deltas, summarised so that a reader can quickly count those in a key range. The deltas of one range
-/// deletion have neighbouring keys, so most groups lie entirely inside or entirely outside the reader's range. The
-/// reader adds `growth` for a group inside, and skips a group outside, without looking at the single deltas.
+/// Consecutive deltas, summarised so that a reader can quickly count those in a key range. The
+/// deltas of one range deletion have neighbouring keys, so most groups lie entirely inside or
+/// entirely outside the reader's range. The reader adds `growth` for a group inside, and skips a
+/// group outside, without looking at the single deltas.
 #[derive(Clone, Debug)]
 struct Group {
     /// In the order of places.
@@ -113,7 +132,13 @@ impl Group {
     fn of(delta: Delta) -> Group {
         let least = delta.key.clone();
         let greatest = delta.key.clone();
-        let mut group = Group { deltas: Vec::new(), least, greatest, growth: 0, key_bytes: 0 };
+        let mut group = Group {
+            deltas: Vec::new(),
+            least,
+            greatest,
+            growth: 0,
+            key_bytes: 0,
+        };
         group.add(delta);
         group
     }
@@ -149,7 +174,10 @@ impl Group {
         if self.first() > bound && range.contains(&self.least) && range.contains(&self.greatest) {
             return self.growth;
         }
-        let deltas = self.deltas.iter().filter(|delta| delta.at > bound && range.contains(&delta.key));
+        let deltas = self
+            .deltas
+            .iter()
+            .filter(|delta| delta.at > bound && range.contains(&delta.key));
         deltas.map(Delta::change).sum()
     }
 }
@@ -158,14 +186,15 @@ impl Group {
 const GROUP_MAX: usize = 1 << 10;
 /// A group is also full once its keys have this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
-/// Number of deltas (creations and deletions of keys) to remember. They make it possible to count the live keys at a
-/// recent revision without a walk: take the present count, and undo the deltas after that revision.
+/// Number of deltas (creations and deletions of keys) to remember. They make it possible to count
+/// the live keys at a recent revision without a walk: take the present count, and undo the deltas
+/// after that revision.
 const DELTAS_MAX: usize = 1 << 16;
-/// Limit on the key bytes of remembered deltas. It is needed because a delta keeps its key in memory even after the
-/// index has dropped the key.
+/// Limit on the key bytes of remembered deltas. It is needed because a delta keeps its key in
+/// memory even after the index has dropped the key.
 const DELTAS_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait meanwhile. Dropping
-/// this many takes about a millisecond.
+/// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait
+/// meanwhile. Dropping this many takes about a millisecond.
 const GROUPS_AT_ONCE: usize = 32;
 
 /// Bytes that a version counts against the quota, beside its key and value.
@@ -174,7 +203,8 @@ pub const VERSION_BYTES: u64 = 64;
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     tree: Tree<Versions>,
-    /// The place of the newest version. A read at this bound or later sees exactly the keys that are live now.
+    /// The place of the newest version. A read at this bound or later sees exactly the keys that
+    /// are live now.
     newest: At,
     written_bytes: u64,
     deltas: VecDeque<Group>,
@@ -184,17 +214,18 @@ pub struct Index {
     deltas_bytes: usize,
     /// Every delta after this place is in `deltas`.
     deltas_after: At,
-    /// The newest revision that readers may see. Deltas after it are kept even beyond [`DELTAS_MAX`] and
-    /// [`DELTAS_BYTES_MAX`], because the number of keys at this revision is computed by undoing them from the present
-    /// count. `None` if there are no readers.
+    /// The newest revision that readers may see. Deltas after it are kept even beyond
+    /// [`DELTAS_MAX`] and [`DELTAS_BYTES_MAX`], because the number of keys at this revision is
+    /// computed by undoing them from the present count. `None` if there are no readers.
     published: Option<Revision>,
-    /// The keys from which garbage collection may have something to remove: those that have several versions or are
-    /// deleted. Each key is listed once.
+    /// The keys from which garbage collection may have something to remove: those that have several
+    /// versions or are deleted. Each key is listed once.
     prunable: VecDeque<Key>,
-    /// The floor of the latest garbage collection. That collection removes the versions that only a read below the
-    /// floor could see.
+    /// The floor of the latest garbage collection. That collection removes the versions that only a
+    /// read below the floor could see.
     floor: Revision,
-    /// Number of keys that the latest garbage collection has not visited yet. They are at the front of `prunable`.
+    /// Number of keys that the latest garbage collection has not visited yet. They are at the front
+    /// of `prunable`.
     unvisited: usize,
 }
 
@@ -214,8 +245,8 @@ impl Index {
         self.tree.live().logical_bytes
     }
 
-    /// The logical size of all versions that were ever added to this index. It never falls, so the difference between
-    /// two readings bounds how much any range of keys has grown between them.
+    /// The logical size of all versions that were ever added to this index. It never falls, so the
+    /// difference between two readings bounds how much any range of keys has grown between them.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes
     }
@@ -241,9 +272,9 @@ impl Index {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
-    /// Visits up to `keys_max` keys, starting at `from`. Calls `visitor` with each version that a read or a watch at or
-    /// above `floor` can see, except for versions after `bound`. Returns the key at which to continue. Garbage
-    /// collection up to `floor` leaves the result unchanged.
+    /// Visits up to `keys_max` keys, starting at `from`. Calls `visitor` with each version that a
+    /// read or a watch at or above `floor` can see, except for versions after `bound`. Returns the
+    /// key at which to continue. Garbage collection up to `floor` leaves the result unchanged.
     pub fn content(
         &self,
         from: &[u8],
@@ -279,8 +310,9 @@ impl Index {
         first
     }
 
-    /// Calls `visitor` with each key from `from` on, deleted or not, until it returns `false`. It also gets the key's
-    /// last version, its totals, and the number of its changes in the revisions `sampled`.
+    /// Calls `visitor` with each key from `from` on, deleted or not, until it returns `false`. It
+    /// also gets the key's last version, its totals, and the number of its changes in the revisions
+    /// `sampled`.
     pub(super) fn usage(
         &self,
         from: &[u8],
@@ -296,7 +328,12 @@ impl Index {
     /// The totals for a range. Costs two lookups, however long the range is.
     pub fn live_in(&self, range: &KeyRange) -> Live {
         let end = match &range.to {
-            To::Itself => return self.tree.get(&range.from).map_or(Live::default(), |(_, versions)| versions.live()),
+            To::Itself => {
+                return self
+                    .tree
+                    .get(&range.from)
+                    .map_or(Live::default(), |(_, versions)| versions.live());
+            }
             To::Before(end) if *end <= range.from => return Live::default(),
             To::Before(end) => self.tree.below(end),
             To::Unbounded => self.tree.live(),
@@ -304,22 +341,27 @@ impl Index {
         end - self.tree.below(&range.from)
     }
 
-    /// Number of keys that were live in a range at `bound`: the present count, minus the creations and plus the
-    /// deletions since `bound`. `None` if those deltas are no longer all remembered; the caller must then count with a
-    /// walk.
+    /// Number of keys that were live in a range at `bound`: the present count, minus the creations
+    /// and plus the deletions since `bound`. `None` if those deltas are no longer all remembered;
+    /// the caller must then count with a walk.
     pub fn count_at(&self, range: &KeyRange, bound: At) -> Option<u64> {
         if bound < self.deltas_after {
             return None;
         }
-        let since = self.deltas.iter().rev().take_while(|group| group.last() > bound);
+        let since = self
+            .deltas
+            .iter()
+            .rev()
+            .take_while(|group| group.last() > bound);
         let growth: i64 = since.map(|group| group.growth_in(range, bound)).sum();
         Some(self.live_in(range).keys.wrapping_add_signed(-growth))
     }
 
-    /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops
-    /// when `visitor` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end
-    /// of the range or when `visitor` stopped the walk. If the index has changed since `bound`, a key that is deleted
-    /// now may have been live then. The walk must then visit deleted keys too, and they count as steps.
+    /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it
+    /// is given. Stops when `visitor` returns `false` or after `steps` keys. Returns the key at
+    /// which to continue, or `None` at the end of the range or when `visitor` stopped the walk. If
+    /// the index has changed since `bound`, a key that is deleted now may have been live then. The
+    /// walk must then visit deleted keys too, and they count as steps.
     pub fn walk(
         &self,
         range: &KeyRange,
@@ -355,7 +397,10 @@ impl Index {
 
     /// Whether any key was live at `bound`.
     pub(super) fn any_live_at(&self, bound: At) -> bool {
-        let everything = KeyRange { from: Bytes::new(), to: To::Unbounded };
+        let everything = KeyRange {
+            from: Bytes::new(),
+            to: To::Unbounded,
+        };
         let mut any = false;
         self.walk(&everything, bound, None, usize::MAX, &mut |_, _| {
             any = true;
@@ -388,18 +433,31 @@ impl Index {
                 // Most keys have two versions at most. A push would allocate space for four.
                 versions.older.reserve_exact(1);
             }
-            versions.older.push(std::mem::replace(&mut versions.latest, version));
+            versions
+                .older
+                .push(std::mem::replace(&mut versions.latest, version));
             versions.logical_bytes += logical_bytes;
         });
         if !existed {
-            self.tree.insert(key.clone(), Versions { latest: version, older: Vec::new(), logical_bytes });
+            self.tree.insert(
+                key.clone(),
+                Versions {
+                    latest: version,
+                    older: Vec::new(),
+                    logical_bytes,
+                },
+            );
         }
         if !was_prunable && (existed || version.is_tombstone()) {
             self.prunable.push_back(key.clone());
         }
         let is_live = !version.is_tombstone();
         if replaced.is_some() != is_live {
-            self.record_delta(Delta { at: version.at, key: key.clone(), created: is_live });
+            self.record_delta(Delta {
+                at: version.at,
+                key: key.clone(),
+                created: is_live,
+            });
         }
         self.newest = self.newest.max(version.at);
         replaced
@@ -416,18 +474,25 @@ impl Index {
         self.drop_oldest_group();
     }
 
-    /// Drops the oldest group if the deltas exceed their limits, but keeps a group that readers still need. Returns
-    /// whether a group was dropped.
+    /// Drops the oldest group if the deltas exceed their limits, but keeps a group that readers
+    /// still need. Returns whether a group was dropped.
     fn drop_oldest_group(&mut self) -> bool {
         if self.deltas_len <= DELTAS_MAX && self.deltas_bytes <= DELTAS_BYTES_MAX {
             return false;
         }
-        let Some(last) = self.deltas.front().map(Group::last) else { return false };
-        if self.published.is_some_and(|published| last.main > published) {
+        let Some(last) = self.deltas.front().map(Group::last) else {
+            return false;
+        };
+        if self
+            .published
+            .is_some_and(|published| last.main > published)
+        {
             return false;
         }
         self.deltas_after = last;
-        let Some(oldest) = self.deltas.pop_front() else { return false };
+        let Some(oldest) = self.deltas.pop_front() else {
+            return false;
+        };
         self.deltas_len -= oldest.deltas.len();
         self.deltas_bytes -= oldest.key_bytes;
         true
@@ -436,9 +501,9 @@ impl Index {
     /// Sets the newest revision that readers may see.
     pub(super) fn set_published(&mut self, revision: Revision) {
         self.published = Some(revision);
-        // A very large change leaves far more deltas than the limits allow, because they had to be kept until the
-        // change was published. Drop them here, because `record_delta` runs only at the next creation or deletion of a
-        // key, which may come much later.
+        // A very large change leaves far more deltas than the limits allow, because they had to be
+        // kept until the change was published. Drop them here, because `record_delta` runs only at
+        // the next creation or deletion of a key, which may come much later.
         for _ in 0..GROUPS_AT_ONCE {
             if !self.drop_oldest_group() {
                 break;
@@ -446,21 +511,22 @@ impl Index {
         }
     }
 
-    /// Called after the index was rebuilt from rows. Discards the deltas that the rebuild recorded: they are
-    /// incomplete, because the rows lack the versions that garbage collection had removed. Counts before `revision`
-    /// then need a walk.
+    /// Called after the index was rebuilt from rows. Discards the deltas that the rebuild recorded:
+    /// they are incomplete, because the rows lack the versions that garbage collection had removed.
+    /// Counts before `revision` then need a walk.
     pub(super) fn finish_restore(&mut self, revision: Revision) {
         self.deltas.clear();
         (self.deltas_len, self.deltas_bytes) = (0, 0);
         self.deltas_after = At::end_of(revision);
     }
 
-    /// Forgets the versions that only a read below `floor` could see. Visits at most `steps` keys. Returns how many
-    /// keys it visited.
+    /// Forgets the versions that only a read below `floor` could see. Visits at most `steps` keys.
+    /// Returns how many keys it visited.
     pub(super) fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         if floor != self.floor {
-            // A new collection begins. It visits only the keys that are prunable now. A key that becomes prunable later
-            // does so by a change above the floor, so it has nothing to forget at this floor.
+            // A new collection begins. It visits only the keys that are prunable now. A key that
+            // becomes prunable later does so by a change above the floor, so it has nothing to
+            // forget at this floor.
             (self.floor, self.unvisited) = (floor, self.prunable.len());
         }
         let visited = steps.min(self.unvisited);
@@ -471,7 +537,8 @@ impl Index {
         }
         self.unvisited -= visited;
         if self.prunable.len() < self.prunable.capacity() / 8 {
-            // Release the capacity that a large change, such as a deletion of millions of keys, has left behind.
+            // Release the capacity that a large change, such as a deletion of millions of keys, has
+            // left behind.
             self.prunable.shrink_to(2 * self.prunable.len());
         }
         visited
@@ -482,7 +549,8 @@ impl Index {
         self.newest
     }
 
-    /// The floor of the last garbage collection. Versions that only a read below the floor could see may be gone.
+    /// The floor of the last garbage collection. Versions that only a read below the floor could
+    /// see may be gone.
     pub(super) fn floor(&self) -> Revision {
         self.floor
     }
@@ -492,14 +560,21 @@ impl Index {
         self.floor >= floor && self.unvisited == 0
     }
 
-    /// Drops a key's versions that are superseded at `floor`. Returns whether the key is still prunable.
+    /// Drops a key's versions that are superseded at `floor`. Returns whether the key is still
+    /// prunable.
     fn prune(&mut self, key: &Key, floor: Revision) -> bool {
         let mut is_prunable = false;
         let mut empty = false;
         self.tree.update(key, |versions| {
             let keep_from = versions.visible_from(floor);
-            let superseded = versions.older.partition_point(|version| version.at < keep_from);
-            versions.logical_bytes -= versions.older.drain(..superseded).map(|old| cost(key, &old)).sum::<u64>();
+            let superseded = versions
+                .older
+                .partition_point(|version| version.at < keep_from);
+            versions.logical_bytes -= versions
+                .older
+                .drain(..superseded)
+                .map(|old| cost(key, &old))
+                .sum::<u64>();
             versions.older.shrink_to_fit();
             empty = versions.older.is_empty() && versions.latest.at < keep_from;
             is_prunable = versions.is_prunable();

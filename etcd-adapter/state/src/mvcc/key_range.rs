@@ -19,8 +19,9 @@ pub(super) enum To {
 }
 
 impl KeyRange {
-    /// An empty `range_end` means only `key`. A `range_end` of a single zero byte means everything from `key` on. Any
-    /// other `range_end` is exclusive, so the range is empty if that end is at or below `key`.
+    /// An empty `range_end` means only `key`. A `range_end` of a single zero byte means everything
+    /// from `key` on. Any other `range_end` is exclusive, so the range is empty if that end is at
+    /// or below `key`.
     pub fn new(key: Bytes, range_end: Bytes) -> KeyRange {
         let to = match &range_end[..] {
             b"" => To::Itself,
@@ -53,7 +54,8 @@ impl KeyRange {
         begins_later || greatest < &self.from[..]
     }
 
-    /// Whether `key` is in the range. Checks only the end of the range, so `key` must be at or above `from`.
+    /// Whether `key` is in the range. Checks only the end of the range, so `key` must be at or
+    /// above `from`.
     pub(super) fn reaches(&self, key: &[u8]) -> bool {
         match &self.to {
             To::Itself => key == &self.from[..],

@@ -1,10 +1,12 @@
-//! Encodes the state as the store's `meta` records, and rebuilds a state from these records. The state hash has an
-//! encoding of its own ([`super::hash`]), so the encoding of the records may change between releases.
+//! Encodes the state as the store's `meta` records, and rebuilds a state from these records. The
+//! state hash has an encoding of its own ([`super::hash`]), so the encoding of the records may
+//! change between releases.
 //!
-//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records are encoded only when
-//! a batch of entries is written to the store ([`super::State::record`]). So each record is encoded once per batch,
-//! however often it changed. The key index and the leases' key lists have no record, because they are rebuilt from
-//! `log`, the store's table of all versions.
+//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records
+//! are encoded only when a batch of entries is written to the store ([`super::State::record`]). So
+//! each record is encoded once per batch, however often it changed. The key index and the leases'
+//! key lists have no record, because they are rebuilt from `log`, the store's table of all
+//! versions.
 
 use bytes::Bytes;
 use proto::{NodeId, Position};
@@ -23,8 +25,8 @@ use crate::command::{alarm, alarm_byte, put_status_report, status_report};
 const FORMAT: u8 = 1;
 
 impl State {
-    /// Encodes the record `key` from the present state. Returns `None` if the state has no such lease, producer, member
-    /// or login.
+    /// Encodes the record `key` from the present state. Returns `None` if the state has no such
+    /// lease, producer, member or login.
     pub fn record(&self, key: MetaKey) -> Option<Vec<u8>> {
         match key {
             MetaKey::Scalars => Some(scalars(self)),
@@ -37,19 +39,34 @@ impl State {
         }
     }
 
-    /// Moves this state to another journal. There it counts as the state after the entry at `position`. Members,
-    /// producers and logins are dropped, and leases count as renewed at `position`.
+    /// Moves this state to another journal. There it counts as the state after the entry at
+    /// `position`. Members, producers and logins are dropped, and leases count as renewed at
+    /// `position`.
     pub fn move_to(&mut self, cluster: u64, position: Position) {
-        (self.cluster, self.applied, self.registry) = (cluster, position.next(), Registry::default());
-        self.leases.values_mut().for_each(|lease| lease.renewed_at = position);
+        (self.cluster, self.applied, self.registry) =
+            (cluster, position.next(), Registry::default());
+        self.leases
+            .values_mut()
+            .for_each(|lease| lease.renewed_at = position);
         self.auth.log_out();
         self.sum_records();
     }
 
-    /// Lists the members of the etcd cluster that this state was imported from, so that they keep their ids. Call it
-    /// after [`State::move_to`]. The first `Hello` gives each of them the node at its peer URL.
+    /// Lists the members of the etcd cluster that this state was imported from, so that they keep
+    /// their ids. Call it after [`State::move_to`]. The first `Hello` gives each of them the node
+    /// at its peer URL.
     pub fn keep_members(&mut self, members: impl IntoIterator<Item = Member>) {
-        let kept = |member: Member| (member.id, Member { added: true, producer: None, node: None, ..member });
+        let kept = |member: Member| {
+            (
+                member.id,
+                Member {
+                    added: true,
+                    producer: None,
+                    node: None,
+                    ..member
+                },
+            )
+        };
         self.registry.members.extend(members.into_iter().map(kept));
         self.sum_records();
     }
@@ -60,7 +77,10 @@ impl State {
     }
 
     fn sum_records(&mut self) {
-        let leases = self.leases.iter().map(|(id, lease)| hash::of_lease(*id, lease));
+        let leases = self
+            .leases
+            .iter()
+            .map(|(id, lease)| hash::of_lease(*id, lease));
         self.sums.leases = leases.fold(0, u128::wrapping_add);
         self.sums.registry = hash::of_registry(&self.registry);
     }
@@ -89,7 +109,8 @@ fn scalars(state: &State) -> Vec<u8> {
     out
 }
 
-/// Reads two fields of the [`MetaKey::Scalars`] record: the next position to apply, and the compact revision.
+/// Reads two fields of the [`MetaKey::Scalars`] record: the next position to apply, and the compact
+/// revision.
 pub fn read_scalars(record: Bytes) -> Result<(Position, Revision), Unusable> {
     let mut restore = Restore::new();
     restore.record(MetaKey::Scalars, record)?;
@@ -170,7 +191,11 @@ impl Version {
             version: row.version,
             lease: row.lease,
             size: row.value.len() as u32,
-            digest: if row.is_tombstone() { 0 } else { hash::of_value(&row.value) },
+            digest: if row.is_tombstone() {
+                0
+            } else {
+                hash::of_value(&row.value)
+            },
         }
     }
 }
@@ -207,19 +232,34 @@ pub struct Restore {
 impl Restore {
     #[allow(clippy::new_without_default)]
     pub fn new() -> Restore {
-        Restore { state: State::new(0), expected: ExpectedHash::Unknown }
+        Restore {
+            state: State::new(0),
+            expected: ExpectedHash::Unknown,
+        }
     }
 
-    /// Begins a state from `imported` instead of from stored records. The state has no members. The caller adds its
-    /// rows next.
+    /// Begins a state from `imported` instead of from stored records. The state has no members. The
+    /// caller adds its rows next.
     pub fn import(imported: Imported) -> Restore {
         let mut state = State::new(0);
         (state.revision, state.compact_revision) = (imported.revision, imported.compact_revision);
-        let lease = |ttl| Lease { ttl, renewed_at: Position::NONE, keys: Default::default(), tenant: None };
-        state.leases = imported.leases.into_iter().map(|(id, ttl)| (id, lease(ttl))).collect();
+        let lease = |ttl| Lease {
+            ttl,
+            renewed_at: Position::NONE,
+            keys: Default::default(),
+            tenant: None,
+        };
+        state.leases = imported
+            .leases
+            .into_iter()
+            .map(|(id, ttl)| (id, lease(ttl)))
+            .collect();
         state.alarms = imported.alarms.into_iter().collect();
         state.auth = imported.auth;
-        Restore { state, expected: ExpectedHash::Any }
+        Restore {
+            state,
+            expected: ExpectedHash::Any,
+        }
     }
 
     /// The state without its keys, built from the records alone.
@@ -233,9 +273,17 @@ impl Restore {
         let reader = FieldReader::new(bytes);
         match key {
             MetaKey::Scalars => self.scalars(reader)?,
-            MetaKey::Lease(id) => drop(self.state.leases.insert(id, lease(reader, &mut self.state.tenant_leases)?)),
-            MetaKey::Producer(id) => drop(self.state.registry.producers.insert(id, producer(reader)?)),
-            MetaKey::Member(id) => drop(self.state.registry.members.insert(id, member(id, reader)?)),
+            MetaKey::Lease(id) => drop(
+                self.state
+                    .leases
+                    .insert(id, lease(reader, &mut self.state.tenant_leases)?),
+            ),
+            MetaKey::Producer(id) => {
+                drop(self.state.registry.producers.insert(id, producer(reader)?))
+            }
+            MetaKey::Member(id) => {
+                drop(self.state.registry.members.insert(id, member(id, reader)?))
+            }
             MetaKey::Past => past(reader, &mut self.state.registry)?,
             MetaKey::Auth => self.state.auth.restore(reader)?,
             MetaKey::Token(digest) => self.state.auth.restore_token(digest, reader)?,
@@ -248,9 +296,9 @@ impl Restore {
         self.state.revision
     }
 
-    /// Adds the next row. The caller may omit rows that were overwritten or deleted before the last compaction. But if
-    /// it adds an old version of a deleted key, it must add the key's tombstone too, or else the key would be live
-    /// again.
+    /// Adds the next row. The caller may omit rows that were overwritten or deleted before the last
+    /// compaction. But if it adds an old version of a deleted key, it must add the key's tombstone
+    /// too, or else the key would be live again.
     pub fn row(&mut self, row: &Row) -> Result<(), Unusable> {
         self.version(&row.key, Version::of(row))
     }
@@ -260,9 +308,14 @@ impl Restore {
         if version.at.main > self.state.revision {
             return Err(Unusable::Row(version.at));
         }
-        // A row after all others needs no lookup, which would be a third of the index's work for it.
+        // A row after all others needs no lookup, which would be a third of the index's work for
+        // it.
         let index = &self.state.index;
-        if version.at <= index.newest() && index.latest(key).is_some_and(|latest| latest.at >= version.at) {
+        if version.at <= index.newest()
+            && index
+                .latest(key)
+                .is_some_and(|latest| latest.at >= version.at)
+        {
             return Err(Unusable::Row(version.at));
         }
         self.state.index.insert(key, version);
@@ -286,7 +339,9 @@ impl Restore {
         state.index.finish_restore(state.revision);
         match (self.expected, state.hash()) {
             (ExpectedHash::Unknown, _) => Err(Unusable::NoScalars),
-            (ExpectedHash::Hash(expected), found) if found != expected => Err(Unusable::Hash { found, expected }),
+            (ExpectedHash::Hash(expected), found) if found != expected => {
+                Err(Unusable::Hash { found, expected })
+            }
             _ => Ok(self.state),
         }
     }
@@ -304,9 +359,16 @@ impl Restore {
         state.compact_revision = reader.int()?;
         state.level = reader.u32()?;
         for _ in 0..reader.count()? {
-            state.alarms.insert(Alarm { kind: alarm(reader.byte()?)?, member: reader.uint()? });
+            state.alarms.insert(Alarm {
+                kind: alarm(reader.byte()?)?,
+                member: reader.uint()?,
+            });
         }
-        state.downgrade = if reader.bool()? { Some(reader.text()?) } else { None };
+        state.downgrade = if reader.bool()? {
+            Some(reader.text()?)
+        } else {
+            None
+        };
         state.generation = reader.uint()?;
         Ok(reader.end()?)
     }
@@ -315,9 +377,18 @@ impl Restore {
 fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, Malformed> {
     let ttl = reader.int()?;
     let renewed_at = Position(reader.uint()?);
-    let tenant = if reader.left() > 0 { Some(tenants.add(&reader.text()?)) } else { None };
+    let tenant = if reader.left() > 0 {
+        Some(tenants.add(&reader.text()?))
+    } else {
+        None
+    };
     reader.end()?;
-    Ok(Lease { ttl, renewed_at, keys: Default::default(), tenant })
+    Ok(Lease {
+        ttl,
+        renewed_at,
+        keys: Default::default(),
+        tenant,
+    })
 }
 
 fn producer(mut reader: FieldReader) -> Result<Producer, Malformed> {
@@ -327,7 +398,11 @@ fn producer(mut reader: FieldReader) -> Result<Producer, Malformed> {
         last_seq: reader.uint()?,
         last_entry: Position(reader.uint()?),
         level: reader.u32()?,
-        status_report: if reader.bool()? { Some(status_report(&mut reader)?) } else { None },
+        status_report: if reader.bool()? {
+            Some(status_report(&mut reader)?)
+        } else {
+            None
+        },
     };
     reader.end()?;
     Ok(producer)
@@ -353,7 +428,9 @@ fn past(mut reader: FieldReader, registry: &mut Registry) -> Result<(), Malforme
     registry.term = reader.uint()?;
     registry.barred = reader.texts()?.into_iter().collect();
     for _ in 0..reader.count()? {
-        registry.nonces.insert(Position(reader.uint()?), reader.uint()?);
+        registry
+            .nonces
+            .insert(Position(reader.uint()?), reader.uint()?);
     }
     reader.end()
 }

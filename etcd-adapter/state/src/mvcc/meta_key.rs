@@ -1,4 +1,5 @@
-//! The names of the store's records. Records hold all parts of the state other than the versions of keys.
+//! The names of the store's records. Records hold all parts of the state other than the versions of
+//! keys.
 
 use proto::Position;
 
@@ -7,8 +8,8 @@ use crate::command::wire::Malformed;
 /// The name of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MetaKey {
-    /// The applied position, the revisions, the hashes and the alarms. The store writes this record with every batch of
-    /// applied entries.
+    /// The applied position, the revisions, the hashes and the alarms. The store writes this record
+    /// with every batch of applied entries.
     Scalars,
     Lease(i64),
     Producer(Position),
@@ -46,14 +47,19 @@ impl MetaKey {
 
     pub fn from_bytes(bytes: &[u8]) -> Result<MetaKey, Malformed> {
         let (tag, rest) = bytes.split_first().ok_or(Malformed::Short)?;
-        let number = || rest.try_into().map(u64::from_be_bytes).map_err(|_| Malformed::Number);
+        let number = || {
+            rest.try_into()
+                .map(u64::from_be_bytes)
+                .map_err(|_| Malformed::Number)
+        };
         match *tag {
             SCALARS if rest.is_empty() => Ok(MetaKey::Scalars),
             PAST if rest.is_empty() => Ok(MetaKey::Past),
             AUTH if rest.is_empty() => Ok(MetaKey::Auth),
-            TOKEN => {
-                rest.try_into().map(|rest| MetaKey::Token(u128::from_be_bytes(rest))).map_err(|_| Malformed::Number)
-            }
+            TOKEN => rest
+                .try_into()
+                .map(|rest| MetaKey::Token(u128::from_be_bytes(rest)))
+                .map_err(|_| Malformed::Number),
             LEASE => Ok(MetaKey::Lease(number()? as i64)),
             PRODUCER => Ok(MetaKey::Producer(Position(number()?))),
             MEMBER => Ok(MetaKey::Member(number()?)),

@@ -1,18 +1,21 @@
 //! The MVCC state machine: etcd's semantics as a pure function of the journal.
 //!
-//! [`apply()`] takes one entry at its position and changes the [`State`]. The same entries give the same state, the
-//! same revisions and the same state hash on every adapter, however many entries it applies at once and however often
-//! its process was restarted. Nothing here is async, reads a clock, draws randomness, or depends on the order of a hash
-//! map. The only I/O is reading values that a command's decision needs ([`Values`]), and these reads must return the
-//! same bytes on every adapter.
+//! [`apply()`] takes one entry at its position and changes the [`State`]. The same entries give the
+//! same state, the same revisions and the same state hash on every adapter, however many entries it
+//! applies at once and however often its process was restarted. Nothing here is async, reads a
+//! clock, draws randomness, or depends on the order of a hash map. The only I/O is reading values
+//! that a command's decision needs ([`Values`]), and these reads must return the same bytes on
+//! every adapter.
 //!
-//! The state machine first decides all effects of a command, and only then changes the state. So a panic during the
-//! decision leaves the state intact, and the command is just refused with an internal error. The decision is
-//! deterministic, so every adapter panics and refuses the command in the same way.
+//! The state machine first decides all effects of a command, and only then changes the state. So a
+//! panic during the decision leaves the state intact, and the command is just refused with an
+//! internal error. The decision is deterministic, so every adapter panics and refuses the command
+//! in the same way.
 //!
-//! Reads are not answered here. A command's reply holds no values. It refers to versions of keys by their place
-//! ([`At`]): their revision, and their number among the changes of that revision. The adapter that answers the client
-//! fetches these versions from its store. It must do so before garbage collection removes them ([`State::forget`]).
+//! Reads are not answered here. A command's reply holds no values. It refers to versions of keys by
+//! their place ([`At`]): their revision, and their number among the changes of that revision. The
+//! adapter that answers the client fetches these versions from its store. It must do so before
+//! garbage collection removes them ([`State::forget`]).
 
 mod alarms;
 mod apply;
@@ -55,7 +58,7 @@ pub use range::{Found, RangeScan, Selection};
 pub use state::State;
 pub use tree::Live;
 pub use types::{
-    Alarm, Answer, At, Key, Lease, OpAnswer, OpResult, Refusal, Reply, Revision, Row, RowRef, TxnAnswer, ValueLost,
-    Values, Version,
+    Alarm, Answer, At, Key, Lease, OpAnswer, OpResult, Refusal, Reply, Revision, Row, RowRef,
+    TxnAnswer, ValueLost, Values, Version,
 };
 pub use usage::{KeyUsage, Usage, UsageReport, UsageScan};

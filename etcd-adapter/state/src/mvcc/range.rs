@@ -1,12 +1,13 @@
 //! Range reads: which keys, in which order, how many.
 //!
-//! A scan walks the index in steps, so that the caller can release the index lock between them. This is safe because
-//! later writes do not change the versions that are visible at the scan's revision. But a compaction may remove these
-//! versions meanwhile. So the caller checks twice that the revision is readable ([`super::State::readable`]): before
-//! the first step, and after it has fetched the last value.
+//! A scan walks the index in steps, so that the caller can release the index lock between them.
+//! This is safe because later writes do not change the versions that are visible at the scan's
+//! revision. But a compaction may remove these versions meanwhile. So the caller checks twice that
+//! the revision is readable ([`super::State::readable`]): before the first step, and after it has
+//! fetched the last value.
 //!
-//! As in etcd, the limit is applied after sorting if the request has a sort order or a filter, and before sorting
-//! otherwise. `count` ignores both the limit and the filters.
+//! As in etcd, the limit is applied after sorting if the request has a sort order or a filter, and
+//! before sorting otherwise. `count` ignores both the limit and the filters.
 
 use bytes::Bytes;
 
@@ -19,8 +20,8 @@ use crate::command::{Range, SortOrder, SortTarget};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     pub key: Key,
-    /// etcd answers `keys_only` from its index, which does not hold the lease. So for `keys_only`, `version.lease` is 0
-    /// here too.
+    /// etcd answers `keys_only` from its index, which does not hold the lease. So for `keys_only`,
+    /// `version.lease` is 0 here too.
     pub version: Version,
 }
 
@@ -48,14 +49,24 @@ pub struct RangeScan {
 }
 
 impl RangeScan {
-    /// Begins a read of the versions visible at `bound`. The scan ignores `request.revision`, so the caller must pass
-    /// the revision to read as `bound` (see [`At::end_of`]).
+    /// Begins a read of the versions visible at `bound`. The scan ignores `request.revision`, so
+    /// the caller must pass the revision to read as `bound` (see [`At::end_of`]).
     pub fn new(request: Range, bound: At) -> RangeScan {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-        RangeScan { request, range, bound, count: None, next: None, started: false, walked: 0, found: Vec::new() }
+        RangeScan {
+            request,
+            range,
+            bound,
+            count: None,
+            next: None,
+            started: false,
+            walked: 0,
+            found: Vec::new(),
+        }
     }
 
-    /// Sets the exact number of live keys in the range, if the caller knows it. The walk can then stop at the limit.
+    /// Sets the exact number of live keys in the range, if the caller knows it. The walk can then
+    /// stop at the limit.
     pub fn with_count(mut self, count: u64) -> RangeScan {
         self.count = Some(count);
         self
@@ -65,31 +76,52 @@ impl RangeScan {
     pub fn step(&mut self, index: &Index, steps: usize) -> bool {
         if !self.started {
             self.started = true;
-            self.count = self.count.or_else(|| index.count_at(&self.range, self.bound));
+            self.count = self
+                .count
+                .or_else(|| index.count_at(&self.range, self.bound));
             if let Some(count) = self.count
                 && !self.request.count_only
                 && !self.request.has_filters()
             {
-                // Reserve the whole capacity now, so that `found_bytes` returns the final size from the first step on.
-                self.found.reserve_exact(self.keys_needed().min(count as usize));
+                // Reserve the whole capacity now, so that `found_bytes` returns the final size from
+                // the first step on.
+                self.found
+                    .reserve_exact(self.keys_needed().min(count as usize));
             }
         }
         if self.request.count_only && self.count.is_some() {
             return true;
         }
         let keys_needed = self.keys_needed();
-        let RangeScan { request, count, walked, found, .. } = self;
+        let RangeScan {
+            request,
+            count,
+            walked,
+            found,
+            ..
+        } = self;
         let counted = count.is_some();
         let mut on_key = |key: &Key, version: &Version| {
             *walked += 1;
-            if !request.count_only && found.len() < keys_needed && passes_filters(request, version) {
-                found.push(Found { key: key.clone(), version: *version });
+            if !request.count_only && found.len() < keys_needed && passes_filters(request, version)
+            {
+                found.push(Found {
+                    key: key.clone(),
+                    version: *version,
+                });
             }
-            // Returning `false` stops the walk. Stop once enough keys are found, but only if the count is known.
-            // Otherwise, the walk must visit the remaining keys in order to count them.
+            // Returning `false` stops the walk. Stop once enough keys are found, but only if the
+            // count is known. Otherwise, the walk must visit the remaining keys in order to count
+            // them.
             !(counted && found.len() >= keys_needed)
         };
-        self.next = index.walk(&self.range, self.bound, self.next.as_ref(), steps, &mut on_key);
+        self.next = index.walk(
+            &self.range,
+            self.bound,
+            self.next.as_ref(),
+            steps,
+            &mut on_key,
+        );
         self.next.is_none()
     }
 
@@ -101,33 +133,52 @@ impl RangeScan {
     /// Bytes of values that [`RangeScan::finish`] will read.
     pub fn value_bytes(&self) -> usize {
         match self.request.sort_target {
-            SortTarget::Value => self.found.iter().map(|found| found.version.size as usize).sum(),
+            SortTarget::Value => self
+                .found
+                .iter()
+                .map(|found| found.version.size as usize)
+                .sum(),
             _ => 0,
         }
     }
 
-    /// The places of the next values that [`RangeScan::finish`] needs for a sort by value. `read` is the number of
-    /// values that the caller has already fetched. Returns at most `rows_max` places, and stops as soon as their values
-    /// add up to `bytes_max` bytes. Empty if no more values are needed.
+    /// The places of the next values that [`RangeScan::finish`] needs for a sort by value. `read`
+    /// is the number of values that the caller has already fetched. Returns at most `rows_max`
+    /// places, and stops as soon as their values add up to `bytes_max` bytes. Empty if no more
+    /// values are needed.
     pub fn values_to_sort(&self, read: usize, rows_max: usize, bytes_max: usize) -> Vec<At> {
         if self.request.sort_target != SortTarget::Value {
             return Vec::new();
         }
         let mut bytes = 0;
-        let next = self.found.iter().skip(read).take(rows_max).take_while(|found| {
-            let fits = bytes < bytes_max;
-            bytes += found.version.size as usize;
-            fits
-        });
+        let next = self
+            .found
+            .iter()
+            .skip(read)
+            .take(rows_max)
+            .take_while(|found| {
+                let fits = bytes < bytes_max;
+                bytes += found.version.size as usize;
+                fits
+            });
         next.map(|found| found.version.at).collect()
     }
 
     /// Sorts the keys and applies the limit. Reads `values` only for a sort by value.
     pub fn finish(self, values: &dyn Values) -> Result<Selection, ValueLost> {
-        let RangeScan { request, count, walked, mut found, .. } = self;
+        let RangeScan {
+            request,
+            count,
+            walked,
+            mut found,
+            ..
+        } = self;
         let count = count.unwrap_or(walked) as i64;
         if request.count_only {
-            return Ok(Selection { count, ..Selection::default() });
+            return Ok(Selection {
+                count,
+                ..Selection::default()
+            });
         }
         let descends = request.sort_order == SortOrder::Descend;
         match request.sort_target {
@@ -157,8 +208,9 @@ impl RangeScan {
         self.finish(values)
     }
 
-    /// Number of keys that the walk must collect. If the limit applies before sorting, this is the limit plus one, and
-    /// the extra key shows whether there are more. Otherwise, the walk collects all keys.
+    /// Number of keys that the walk must collect. If the limit applies before sorting, this is the
+    /// limit plus one, and the extra key shows whether there are more. Otherwise, the walk collects
+    /// all keys.
     fn keys_needed(&self) -> usize {
         let request = &self.request;
         let by_key = matches!(request.sort_target, SortTarget::Key | SortTarget::Unknown);
@@ -168,9 +220,11 @@ impl RangeScan {
             SortOrder::Descend => false,
         };
         match usize::try_from(request.limit) {
-            // The walk itself applies the filters. So a filter forces a full walk only if the result is then sorted by
-            // something other than the key.
-            Ok(limit @ 1..) if in_key_order && (by_key || !request.has_filters()) => limit.saturating_add(1),
+            // The walk itself applies the filters. So a filter forces a full walk only if the
+            // result is then sorted by something other than the key.
+            Ok(limit @ 1..) if in_key_order && (by_key || !request.has_filters()) => {
+                limit.saturating_add(1)
+            }
             _ => usize::MAX,
         }
     }
@@ -178,21 +232,37 @@ impl RangeScan {
 
 fn passes_filters(request: &Range, version: &Version) -> bool {
     let within = |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
-    within(version.at.main, request.mod_revision_min, request.mod_revision_max)
-        && within(version.create, request.create_revision_min, request.create_revision_max)
+    within(
+        version.at.main,
+        request.mod_revision_min,
+        request.mod_revision_max,
+    ) && within(
+        version.create,
+        request.create_revision_min,
+        request.create_revision_max,
+    )
 }
 
-/// A stable sort: equal items stay in key order in both directions, because etcd does the same for small results.
+/// A stable sort: equal items stay in key order in both directions, because etcd does the same for
+/// small results.
 fn sort_by<T, K: Ord>(found: &mut [T], descends: bool, by: impl Fn(&T) -> K) {
-    if descends { found.sort_by_key(|one| std::cmp::Reverse(by(one))) } else { found.sort_by_key(by) }
+    if descends {
+        found.sort_by_key(|one| std::cmp::Reverse(by(one)))
+    } else {
+        found.sort_by_key(by)
+    }
 }
 
-fn sort_by_value(found: &mut Vec<Found>, descends: bool, values: &dyn Values) -> Result<(), ValueLost> {
+fn sort_by_value(
+    found: &mut Vec<Found>,
+    descends: bool,
+    values: &dyn Values,
+) -> Result<(), ValueLost> {
     let places: Vec<At> = found.iter().map(|found| found.version.at).collect();
     let values = values.values(&places)?;
     let mut pairs: Vec<(Bytes, Found)> = values.into_iter().zip(found.drain(..)).collect();
-    // Use the slice's own method, because this module's `sort_by` needs an owned sort key, and so would clone the
-    // values for each comparison.
+    // Use the slice's own method, because this module's `sort_by` needs an owned sort key, and so
+    // would clone the values for each comparison.
     if descends {
         pairs.sort_by(|a, b| a.0.cmp(&b.0).reverse())
     } else {

@@ -1,8 +1,8 @@
 //! The replicated state from which commands are decided, and its read accessors.
 //!
 //! `compact_revision ≤ revision`, and every version of the index is at or below `revision`. Only
-//! [`apply`](super::apply()) changes the replicated state. [`State::forget`] is garbage collection: it frees memory and
-//! affects no answer.
+//! [`apply`](super::apply()) changes the replicated state. [`State::forget`] is garbage collection:
+//! it frees memory and affects no answer.
 
 use std::collections::BTreeMap;
 
@@ -40,8 +40,8 @@ pub struct State {
 }
 
 impl State {
-    /// The state before the first entry. `cluster` is the cluster id, which comes from the journal's identity. Member
-    /// ids are derived from the cluster id.
+    /// The state before the first entry. `cluster` is the cluster id, which comes from the
+    /// journal's identity. Member ids are derived from the cluster id.
     pub fn new(cluster: u64) -> State {
         State {
             cluster,
@@ -57,7 +57,10 @@ impl State {
             downgrade: None,
             generation: 0,
             auth: Auth::default(),
-            sums: Sums { registry: hash::of_past(&Registry::default()), ..Sums::default() },
+            sums: Sums {
+                registry: hash::of_past(&Registry::default()),
+                ..Sums::default()
+            },
             whole: true,
         }
     }
@@ -73,7 +76,11 @@ impl State {
 
     /// Makes `next` the next position to apply. All entries below `next` must have been applied.
     pub fn advance(&mut self, next: Position) {
-        assert!(next >= self.applied, "the applied position must not go back: {next} after {}", self.applied);
+        assert!(
+            next >= self.applied,
+            "the applied position must not go back: {next} after {}",
+            self.applied
+        );
         self.applied = next;
     }
 
@@ -81,16 +88,16 @@ impl State {
         self.revision
     }
 
-    /// False while a command is partly applied. During that time, keys can still be read at earlier revisions. But the
-    /// key list of a lease has no earlier revisions, and may show only some of the command's changes. So that list must
-    /// not be returned to clients.
+    /// False while a command is partly applied. During that time, keys can still be read at earlier
+    /// revisions. But the key list of a lease has no earlier revisions, and may show only some of
+    /// the command's changes. So that list must not be returned to clients.
     pub fn is_whole(&self) -> bool {
         self.whole
     }
 
-    /// Sets the newest revision that readers may see, which may be behind the applied revision. To count the keys of a
-    /// range at `revision`, the index starts from the present count and undoes all later creations and deletions. So
-    /// the index remembers these changes.
+    /// Sets the newest revision that readers may see, which may be behind the applied revision. To
+    /// count the keys of a range at `revision`, the index starts from the present count and undoes
+    /// all later creations and deletions. So the index remembers these changes.
     pub fn set_published(&mut self, revision: Revision) {
         self.index.set_published(revision);
     }
@@ -105,31 +112,39 @@ impl State {
         self.level
     }
 
-    /// How many restores of the journal the state has seen: see [`crate::command::Command::Restored`].
+    /// How many restores of the journal the state has seen: see
+    /// [`crate::command::Command::Restored`].
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The highest feature level that a member has announced. `None` while its adapter is down, because it may come
-    /// back with any release.
+    /// The highest feature level that a member has announced. `None` while its adapter is down,
+    /// because it may come back with any release.
     pub fn level_of(&self, member: &Member) -> Option<u32> {
         Some(self.producer(member.producer?)?.level)
     }
 
     /// The highest feature level that all members support. `None` if a member is down.
     pub fn common_level(&self) -> Option<u32> {
-        self.members().map(|member| self.level_of(member)).min().flatten()
+        self.members()
+            .map(|member| self.level_of(member))
+            .min()
+            .flatten()
     }
 
     pub fn index(&self) -> &Index {
         &self.index
     }
 
-    /// Returns the revision to read for a request that asks for `requested`, or why that revision cannot be read. A
-    /// request for 0 or less reads the current revision. Call it again after the read, because the state may have been
-    /// compacted meanwhile.
+    /// Returns the revision to read for a request that asks for `requested`, or why that revision
+    /// cannot be read. A request for 0 or less reads the current revision. Call it again after the
+    /// read, because the state may have been compacted meanwhile.
     pub fn readable(&self, requested: Revision) -> Result<Revision, Refusal> {
-        let revision = if requested <= 0 { self.revision } else { requested };
+        let revision = if requested <= 0 {
+            self.revision
+        } else {
+            requested
+        };
         if revision > self.revision {
             return Err(Refusal::FutureRevision);
         }
@@ -160,17 +175,25 @@ impl State {
     }
 
     pub fn member_named(&self, name: &str) -> Option<&Member> {
-        self.members().find(|member| member.name == name && !name.is_empty())
+        self.members()
+            .find(|member| member.name == name && !name.is_empty())
     }
 
-    /// The member of an adapter that has run before: the one with its node or, for a plain adapter, with its name.
+    /// The member of an adapter that has run before: the one with its node or, for a plain adapter,
+    /// with its name.
     pub fn member_of(&self, name: &str, node: Option<NodeId>) -> Option<&Member> {
         self.registry.find(name, node)
     }
 
-    /// The member that this `Hello` would give its adapter, or the reason why apply would refuse the adapter.
-    pub fn member_for(&self, hello: &crate::command::Hello) -> Result<Member, super::types::Refusal> {
-        self.registry.claim(hello, self.cluster).map(|(member, _)| member)
+    /// The member that this `Hello` would give its adapter, or the reason why apply would refuse
+    /// the adapter.
+    pub fn member_for(
+        &self,
+        hello: &crate::command::Hello,
+    ) -> Result<Member, super::types::Refusal> {
+        self.registry
+            .claim(hello, self.cluster)
+            .map(|(member, _)| member)
     }
 
     /// Whether any member is a learner, which clients must not use yet.
@@ -221,14 +244,14 @@ impl State {
         &self.auth
     }
 
-    /// The bytes of all versions that the index knows, keys included, plus a fixed amount for each lease. The quota
-    /// limits this size.
+    /// The bytes of all versions that the index knows, keys included, plus a fixed amount for each
+    /// lease. The quota limits this size.
     pub fn logical_bytes(&self) -> u64 {
         self.index.logical_bytes() + LEASE_BYTES * self.leases.len() as u64
     }
 
-    /// Whether the index still holds compacted versions. [`State::logical_bytes`] will shrink when the index forgets
-    /// them.
+    /// Whether the index still holds compacted versions. [`State::logical_bytes`] will shrink when
+    /// the index forgets them.
     pub fn will_shrink(&self) -> bool {
         self.compact_revision > 0 && !self.index.has_forgotten(self.compact_revision)
     }
@@ -236,8 +259,15 @@ impl State {
     /// The state hash. All adapters have the same hash at the same position.
     pub fn hash(&self) -> u128 {
         let sums = &self.sums;
-        let sums = [sums.live, sums.events, sums.leases, sums.registry, self.auth.sum()];
-        sums.into_iter().fold(hash::of_scalars(self), u128::wrapping_add)
+        let sums = [
+            sums.live,
+            sums.events,
+            sums.leases,
+            sums.registry,
+            self.auth.sum(),
+        ];
+        sums.into_iter()
+            .fold(hash::of_scalars(self), u128::wrapping_add)
     }
 
     /// The part of the state hash that covers the records. The rest covers the live versions.
@@ -245,12 +275,13 @@ impl State {
         self.hash().wrapping_sub(self.sums.live)
     }
 
-    /// Lets the index forget the versions that only a read below `floor` could see. Takes at most `steps` steps, one
-    /// for each key visited. Returns how many steps were taken: fewer than `steps` when nothing is left to do.
+    /// Lets the index forget the versions that only a read below `floor` could see. Takes at most
+    /// `steps` steps, one for each key visited. Returns how many steps were taken: fewer than
+    /// `steps` when nothing is left to do.
     ///
-    /// `floor` must be at or below every revision that is still being read. It must also be at or below the compact
-    /// revision that the store has last *flushed*, because a crash undoes a compaction that is not flushed, and the
-    /// older versions are then needed again.
+    /// `floor` must be at or below every revision that is still being read. It must also be at or
+    /// below the compact revision that the store has last *flushed*, because a crash undoes a
+    /// compaction that is not flushed, and the older versions are then needed again.
     pub fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         let floor = floor.min(self.compact_revision);
         self.index.forget(floor, steps)

@@ -1,11 +1,13 @@
-//! An ordered map that can count: an order-statistics B+ tree. For each child, an inner node stores the number and the
-//! total size of the *live* values in that child's subtree. A value is live unless its key is deleted. So counting the
-//! live keys of a range costs two descents, however long the range is.
+//! An ordered map that can count: an order-statistics B+ tree. For each child, an inner node stores
+//! the number and the total size of the *live* values in that child's subtree. A value is live
+//! unless its key is deleted. So counting the live keys of a range costs two descents, however long
+//! the range is.
 //!
 //! A search compares as few whole keys as possible: see [`super::heads`].
 //!
-//! Invariants: a child's `live` is the sum over the live values in its subtree. A child's `first` is at or below every
-//! key in that child, and above every key in the children before it. Only the root may be empty.
+//! Invariants: a child's `live` is the sum over the live values in its subtree. A child's `first`
+//! is at or below every key in that child, and above every key in the children before it. Only the
+//! root may be empty.
 
 use std::iter::Sum;
 use std::ops::{Add, Sub};
@@ -13,8 +15,8 @@ use std::ops::{Add, Sub};
 use super::heads::Heads;
 use super::types::Key;
 
-/// Totals over a set of keys: the number of live keys, the bytes of their values, and the number and the logical
-/// size of the versions of all keys, including deleted keys.
+/// Totals over a set of keys: the number of live keys, the bytes of their values, and the number
+/// and the logical size of the versions of all keys, including deleted keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Live {
     pub keys: u64,
@@ -63,9 +65,9 @@ pub(super) trait Count {
 
 /// Maximum number of entries in a leaf, or of children in an inner node.
 const NODE_MAX: usize = 64;
-/// Maximum number of items in a node that results from merging neighbours. Well below [`NODE_MAX`], so that a merged
-/// node has room to grow. Otherwise, alternating inserts and removals could split and merge the same node again and
-/// again.
+/// Maximum number of items in a node that results from merging neighbours. Well below [`NODE_MAX`],
+/// so that a merged node has room to grow. Otherwise, alternating inserts and removals could split
+/// and merge the same node again and again.
 const MERGED_MAX: usize = NODE_MAX * 3 / 4;
 
 #[derive(Clone, Debug)]
@@ -89,7 +91,10 @@ struct Child<V> {
 
 impl<V> Default for Tree<V> {
     fn default() -> Self {
-        Tree { root: Node::default(), live: Live::default() }
+        Tree {
+            root: Node::default(),
+            live: Live::default(),
+        }
     }
 }
 
@@ -109,7 +114,9 @@ impl<V: Count> Tree<V> {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Inner(heads, children) => node = &children[child_of(heads, children, key)].node,
+                Node::Inner(heads, children) => {
+                    node = &children[child_of(heads, children, key)].node
+                }
                 Node::Leaf(heads, entries) => {
                     let i = find(heads, entries, key).ok()?;
                     return Some((&entries[i].0, &entries[i].1));
@@ -142,15 +149,17 @@ impl<V: Count> Tree<V> {
         walk(&self.root, Some(from), false, visitor);
     }
 
-    /// Like [`Tree::walk`], for live values only. It skips subtrees without live values, so deleted keys cost almost
-    /// nothing.
+    /// Like [`Tree::walk`], for live values only. It skips subtrees without live values, so deleted
+    /// keys cost almost nothing.
     pub fn walk_live<'a>(&'a self, from: &[u8], visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
         walk(&self.root, Some(from), true, visitor);
     }
 
     /// Changes the value of a key. Returns whether the key is there.
     pub fn update(&mut self, key: &[u8], change: impl FnOnce(&mut V)) -> bool {
-        let Some((before, after)) = update(&mut self.root, key, change) else { return false };
+        let Some((before, after)) = update(&mut self.root, key, change) else {
+            return false;
+        };
         self.live = self.live - before + after;
         true
     }
@@ -160,7 +169,11 @@ impl<V: Count> Tree<V> {
         self.live = self.live + value.live();
         if let Some(right) = insert(&mut self.root, key, value) {
             let left = std::mem::take(&mut self.root);
-            let left = Child { first: first_key(&left).clone(), live: left.count_live(), node: left };
+            let left = Child {
+                first: first_key(&left).clone(),
+                live: left.count_live(),
+                node: left,
+            };
             self.root = inner(vec![left, right]);
         }
     }
@@ -200,7 +213,10 @@ fn leaf<V>(entries: Vec<(Key, V)>) -> Node<V> {
 }
 
 fn inner<V>(children: Vec<Child<V>>) -> Node<V> {
-    Node::Inner(Heads::of(children.iter().map(|child| &child.first[..])), children)
+    Node::Inner(
+        Heads::of(children.iter().map(|child| &child.first[..])),
+        children,
+    )
 }
 
 fn find<V>(heads: &Heads, entries: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
@@ -209,7 +225,9 @@ fn find<V>(heads: &Heads, entries: &[(Key, V)], key: &[u8]) -> Result<usize, usi
 
 /// The child to which `key` belongs. Keys before the first child belong to the first child.
 fn child_of<V>(heads: &Heads, children: &[Child<V>], key: &[u8]) -> usize {
-    heads.search(key, |i| &children[i].first).unwrap_or_else(|i| i.saturating_sub(1))
+    heads
+        .search(key, |i| &children[i].first)
+        .unwrap_or_else(|i| i.saturating_sub(1))
 }
 
 fn first_key<V>(node: &Node<V>) -> &Key {
@@ -229,20 +247,27 @@ fn walk<'a, V: Count>(
     match node {
         Node::Leaf(heads, entries) => {
             let start = from.map_or(0, |from| find(heads, entries, from).unwrap_or_else(|i| i));
-            entries[start..].iter().all(|(key, value)| !is_wanted(value.live()) || visitor(key, value))
+            entries[start..]
+                .iter()
+                .all(|(key, value)| !is_wanted(value.live()) || visitor(key, value))
         }
         Node::Inner(heads, children) => {
             let start = from.map_or(0, |from| child_of(heads, children, from));
             (start..children.len()).all(|i| {
                 let child = &children[i];
-                !is_wanted(child.live) || walk(&child.node, from.filter(|_| i == start), only_live, visitor)
+                !is_wanted(child.live)
+                    || walk(&child.node, from.filter(|_| i == start), only_live, visitor)
             })
         }
     }
 }
 
 /// Changes a value. Returns the value's contribution to the totals before and after the change.
-fn update<V: Count>(node: &mut Node<V>, key: &[u8], change: impl FnOnce(&mut V)) -> Option<(Live, Live)> {
+fn update<V: Count>(
+    node: &mut Node<V>,
+    key: &[u8],
+    change: impl FnOnce(&mut V),
+) -> Option<(Live, Live)> {
     match node {
         Node::Leaf(heads, entries) => {
             let i = find(heads, entries, key).ok()?;
@@ -273,7 +298,11 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
             }
             let right = leaf(split(entries, i));
             *heads = Heads::of(entries.iter().map(|(key, _)| &key[..]));
-            Some(Child { first: first_key(&right).clone(), live: right.count_live(), node: right })
+            Some(Child {
+                first: first_key(&right).clone(),
+                live: right.count_live(),
+                node: right,
+            })
         }
         Node::Inner(heads, children) => {
             let i = child_of(heads, children, &key);
@@ -290,7 +319,11 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
                 if children.len() > NODE_MAX {
                     let right = inner(split(children, i + 1));
                     *heads = Heads::of(children.iter().map(|child| &child.first[..]));
-                    return Some(Child { first: first_key(&right).clone(), live: right.count_live(), node: right });
+                    return Some(Child {
+                        first: first_key(&right).clone(),
+                        live: right.count_live(),
+                        node: right,
+                    });
                 }
                 heads.inserted(i + 1, children.len(), |i| &children[i].first);
             }
@@ -302,10 +335,15 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
     }
 }
 
-/// Splits off the right part of a node after an insertion at `i`. If the new item is the last, only that item moves, so
-/// that insertions in ascending order leave full nodes behind. Otherwise, half of the items move.
+/// Splits off the right part of a node after an insertion at `i`. If the new item is the last, only
+/// that item moves, so that insertions in ascending order leave full nodes behind. Otherwise, half
+/// of the items move.
 fn split<T>(items: &mut Vec<T>, i: usize) -> Vec<T> {
-    let cut = if i + 1 == items.len() { items.len() - 1 } else { items.len() / 2 };
+    let cut = if i + 1 == items.len() {
+        items.len() - 1
+    } else {
+        items.len() / 2
+    };
     let mut right = Vec::with_capacity(NODE_MAX + 1);
     right.extend(items.drain(cut..));
     right
@@ -364,7 +402,12 @@ mod tests {
 
     impl Count for bool {
         fn live(&self) -> Live {
-            Live { keys: u64::from(*self), bytes: 3 * u64::from(*self), versions: 1, logical_bytes: 5 }
+            Live {
+                keys: u64::from(*self),
+                bytes: 3 * u64::from(*self),
+                versions: 1,
+                logical_bytes: 5,
+            }
         }
     }
 
@@ -372,9 +415,17 @@ mod tests {
     fn check(node: &Node<bool>, is_root: bool) -> usize {
         assert!(is_root || node.len() > 0, "an empty node");
         assert!(node.len() <= NODE_MAX);
-        let Node::Inner(_, children) = node else { return 1 };
-        let depths: Vec<usize> = children.iter().map(|child| check(&child.node, false)).collect();
-        assert!(depths.windows(2).all(|pair| pair[0] == pair[1]), "leaves at different depths");
+        let Node::Inner(_, children) = node else {
+            return 1;
+        };
+        let depths: Vec<usize> = children
+            .iter()
+            .map(|child| check(&child.node, false))
+            .collect();
+        assert!(
+            depths.windows(2).all(|pair| pair[0] == pair[1]),
+            "leaves at different depths"
+        );
         for (i, child) in children.iter().enumerate() {
             assert_eq!(child.live, child.node.count_live());
             assert!(child.first <= *first_key(&child.node));
@@ -386,7 +437,9 @@ mod tests {
     /// A minimal deterministic random number generator.
     fn numbers(mut seed: u64) -> impl FnMut(u64) -> u64 {
         move |below| {
-            seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            seed = seed
+                .wrapping_mul(6364136223846793005)
+                .wrapping_add(1442695040888963407);
             (seed >> 33) % below
         }
     }
@@ -425,15 +478,21 @@ mod tests {
                     check(&tree.root, true);
                     assert_eq!(tree.live(), model.values().map(Count::live).sum());
                     let probe = name(next(keys));
-                    let below = model.range(..Key::from(&probe[..])).map(|(_, value)| value.live()).sum();
+                    let below = model
+                        .range(..Key::from(&probe[..]))
+                        .map(|(_, value)| value.live())
+                        .sum();
                     assert_eq!(tree.below(&probe), below);
                     let mut seen = Vec::new();
                     tree.walk(&probe, &mut |key, live| {
                         seen.push((key.clone(), *live));
                         seen.len() < 100
                     });
-                    let expected: Vec<_> =
-                        model.range(Key::from(&probe[..])..).take(100).map(|(k, v)| (k.clone(), *v)).collect();
+                    let expected: Vec<_> = model
+                        .range(Key::from(&probe[..])..)
+                        .take(100)
+                        .map(|(k, v)| (k.clone(), *v))
+                        .collect();
                     assert_eq!(seen, expected);
                     let mut live = Vec::new();
                     tree.walk_live(&probe, &mut |key, value| {
@@ -441,9 +500,20 @@ mod tests {
                         live.push(key.clone());
                         live.len() < 100
                     });
-                    let expected = model.range(Key::from(&probe[..])..).filter(|(_, live)| **live);
-                    assert_eq!(live, expected.take(100).map(|(key, _)| key.clone()).collect::<Vec<_>>());
-                    assert_eq!(tree.get(&probe).map(|(_, v)| *v), model.get(&probe[..]).copied());
+                    let expected = model
+                        .range(Key::from(&probe[..])..)
+                        .filter(|(_, live)| **live);
+                    assert_eq!(
+                        live,
+                        expected
+                            .take(100)
+                            .map(|(key, _)| key.clone())
+                            .collect::<Vec<_>>()
+                    );
+                    assert_eq!(
+                        tree.get(&probe).map(|(_, v)| *v),
+                        model.get(&probe[..]).copied()
+                    );
                 }
             }
             for key in model.into_keys() {

@@ -1,12 +1,13 @@
 //! Works out the effects of puts, deletes and Txns. This reads the index but leaves it unchanged.
 //!
-//! A [`Draft`] collects the changes of one command. Only later operations of the same Txn see these changes. As in
-//! etcd, everything that can refuse a Txn is checked against the state *before* the Txn: whether the leases of puts
-//! exist, whether the keys of puts with `ignore_value` exist, and whether the revisions of ranges are readable. The
-//! comparisons of nested Txns see that earlier state too.
+//! A [`Draft`] collects the changes of one command. Only later operations of the same Txn see these
+//! changes. As in etcd, everything that can refuse a Txn is checked against the state *before* the
+//! Txn: whether the leases of puts exist, whether the keys of puts with `ignore_value` exist, and
+//! whether the revisions of ranges are readable. The comparisons of nested Txns see that earlier
+//! state too.
 //!
-//! A key may change twice in one revision. etcd normally refuses a Txn that writes a key twice, but its check misses
-//! some cases with nested Txns.
+//! A key may change twice in one revision. etcd normally refuses a Txn that writes a key twice, but
+//! its check misses some cases with nested Txns.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,14 +17,17 @@ use bytes::Bytes;
 use super::compare::Comparison;
 use super::key_range::KeyRange;
 use super::state::State;
-use super::types::{At, Key, OpAnswer, OpResult, Refusal, Revision, Row, TxnAnswer, ValueLost, Values, Version};
+use super::types::{
+    At, Key, OpAnswer, OpResult, Refusal, Revision, Row, TxnAnswer, ValueLost, Values, Version,
+};
 use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
-/// Number of keys that a comparison visits before it fetches their values from the store in one batch.
+/// Number of keys that a comparison visits before it fetches their values from the store in one
+/// batch.
 const COMPARED_AT_ONCE: usize = 1000;
-/// A put's value is copied into its row if it is shorter than this many bytes. Without the copy, the value is a slice
-/// of its journal entry, and keeps that whole entry in memory. The adapter holds very many small rows for a while, so
-/// they would keep very many entries in memory.
+/// A put's value is copied into its row if it is shorter than this many bytes. Without the copy,
+/// the value is a slice of its journal entry, and keeps that whole entry in memory. The adapter
+/// holds very many small rows for a while, so they would keep very many entries in memory.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.
@@ -52,8 +56,9 @@ pub(super) struct Draft<'a> {
     /// The changes that earlier commands of the same entry made.
     earlier: &'a [Row],
     changes: Vec<Row>,
-    /// For each key, the offset of its last change in `changes`. An operation's changes are added only when the next
-    /// operation begins, so the map stays empty for a command with a single operation.
+    /// For each key, the offset of its last change in `changes`. An operation's changes are added
+    /// only when the next operation begins, so the map stays empty for a command with a single
+    /// operation.
     drafted: BTreeMap<Key, usize>,
     /// How many items at the front of `changes` have been added to `drafted`.
     tracked: usize,
@@ -61,7 +66,14 @@ pub(super) struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     pub fn new(state: &'a State, values: &'a dyn Values, earlier: &'a [Row]) -> Draft<'a> {
-        Draft { state, values, earlier, changes: Vec::new(), drafted: BTreeMap::new(), tracked: 0 }
+        Draft {
+            state,
+            values,
+            earlier,
+            changes: Vec::new(),
+            drafted: BTreeMap::new(),
+            tracked: 0,
+        }
     }
 
     pub fn into_changes(self) -> Vec<Row> {
@@ -70,7 +82,11 @@ impl<'a> Draft<'a> {
 
     /// The revision after the changes drafted so far.
     pub fn revision(&self) -> Revision {
-        if self.changes.is_empty() { self.state.revision } else { self.main() }
+        if self.changes.is_empty() {
+            self.state.revision
+        } else {
+            self.main()
+        }
     }
 
     /// A Put outside of a Txn.
@@ -84,7 +100,11 @@ impl<'a> Draft<'a> {
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
         let keys = self.live_keys(&range);
         let deleted = keys.len() as i64;
-        let prev = if delete.prev_kv { keys.iter().map(|(_, at)| *at).collect() } else { Vec::new() };
+        let prev = if delete.prev_kv {
+            keys.iter().map(|(_, at)| *at).collect()
+        } else {
+            Vec::new()
+        };
         self.changes.reserve(keys.len());
         keys.into_iter().for_each(|(key, _)| self.delete(key));
         (deleted, prev)
@@ -93,10 +113,18 @@ impl<'a> Draft<'a> {
     /// Deletes one live key.
     fn delete(&mut self, key: Key) {
         let at = self.next_at();
-        self.changes.push(Row { at, key, value: Bytes::new(), create: 0, version: 0, lease: 0 });
+        self.changes.push(Row {
+            at,
+            key,
+            value: Bytes::new(),
+            create: 0,
+            version: 0,
+            lease: 0,
+        });
     }
 
-    /// Deletes these keys in the order given, and skips those that are not live. Each key must be given only once.
+    /// Deletes these keys in the order given, and skips those that are not live. Each key must be
+    /// given only once.
     pub fn delete_keys(&mut self, keys: Vec<Key>) {
         for key in keys {
             if let Some((key, _)) = self.current(&key) {
@@ -123,36 +151,60 @@ impl<'a> Draft<'a> {
     }
 
     fn next_at(&self) -> At {
-        At { main: self.main(), sub: self.changes.len() as u32 }
+        At {
+            main: self.main(),
+            sub: self.changes.len() as u32,
+        }
     }
 
-    /// Looks up a key as it is after the drafted changes. Returns the key and its version if the key is live.
+    /// Looks up a key as it is after the drafted changes. Returns the key and its version if the
+    /// key is live.
     fn current(&self, key: &[u8]) -> Option<(Key, Version)> {
         if let Some((key, i)) = self.drafted.get_key_value(key) {
             let row = &self.changes[*i];
             return (!row.is_tombstone()).then(|| (key.clone(), Version::of(row)));
         }
-        self.state.index.live_version(key).map(|(key, version)| (key.clone(), *version))
+        self.state
+            .index
+            .live_version(key)
+            .map(|(key, version)| (key.clone(), *version))
     }
 
-    /// The live keys of a range after the drafted changes, in order, with the places of their versions.
+    /// The live keys of a range after the drafted changes, in order, with the places of their
+    /// versions.
     fn live_keys(&self, range: &KeyRange) -> Vec<(Key, At)> {
         if range.is_single() {
-            return self.current(range.from()).map(|(key, version)| (key, version.at)).into_iter().collect();
+            return self
+                .current(range.from())
+                .map(|(key, version)| (key, version.at))
+                .into_iter()
+                .collect();
         }
         let mut keys = Vec::with_capacity(self.state.index.live_in(range).keys as usize);
-        self.state.index.walk(range, At::end_of(self.main()), None, usize::MAX, &mut |key, version| {
-            if !self.drafted.contains_key(key) {
-                keys.push((key.clone(), version.at));
-            }
-            true
-        });
+        self.state.index.walk(
+            range,
+            At::end_of(self.main()),
+            None,
+            usize::MAX,
+            &mut |key, version| {
+                if !self.drafted.contains_key(key) {
+                    keys.push((key.clone(), version.at));
+                }
+                true
+            },
+        );
         if !self.drafted.is_empty() {
-            // Add the keys that this Txn has put. Visit only the part of `drafted` that lies in the range, because
-            // `drafted` may hold millions of keys, and this code runs for each delete of the Txn.
+            // Add the keys that this Txn has put. Visit only the part of `drafted` that lies in the
+            // range, because `drafted` may hold millions of keys, and this code runs for each
+            // delete of the Txn.
             let from = (Bound::Included(&range.from()[..]), Bound::Unbounded);
-            let drafted = self.drafted.range::<[u8], _>(from).take_while(|(key, _)| range.contains(key));
-            let rows = drafted.map(|(_, i)| &self.changes[*i]).filter(|row| !row.is_tombstone());
+            let drafted = self
+                .drafted
+                .range::<[u8], _>(from)
+                .take_while(|(key, _)| range.contains(key));
+            let rows = drafted
+                .map(|(_, i)| &self.changes[*i])
+                .filter(|row| !row.is_tombstone());
             keys.extend(rows.map(|row| (row.key.clone(), row.at)));
             keys.sort_by(|a, b| a.0.cmp(&b.0));
         }
@@ -181,13 +233,17 @@ impl<'a> Draft<'a> {
             value,
             create: old.map_or(at.main, |old| old.create),
             version: old.map_or(1, |old| old.version + 1),
-            lease: if put.ignore_lease { old.map_or(0, |old| old.lease) } else { put.lease },
+            lease: if put.ignore_lease {
+                old.map_or(0, |old| old.lease)
+            } else {
+                put.lease
+            },
         });
         Ok(old.map(|old| old.at).filter(|_| put.prev_kv))
     }
 
-    /// Returns an owned `Key` for a put that creates the key. If an earlier operation of this Txn deleted the key,
-    /// shares the allocation of that tombstone's key instead of copying.
+    /// Returns an owned `Key` for a put that creates the key. If an earlier operation of this Txn
+    /// deleted the key, shares the allocation of that tombstone's key instead of copying.
     fn own_key(&self, key: &Bytes) -> Key {
         match self.drafted.get_key_value(&key[..]) {
             Some((key, _)) => key.clone(),
@@ -200,19 +256,29 @@ impl<'a> Draft<'a> {
             return Ok(value.clone());
         }
         let mut values = self.values.values(&[at])?;
-        values.pop().ok_or_else(|| ValueLost { at, why: "the store answered with nothing".to_owned() })
-    }
-
-    /// The value at `at`, if the current entry wrote that version. Such a value is not in the store yet.
-    fn value_written_by_entry(&self, at: At) -> Option<&Bytes> {
-        [&self.changes[..], self.earlier].into_iter().find_map(|changes| {
-            let i = changes.binary_search_by_key(&at, |row| row.at).ok()?;
-            Some(&changes[i].value)
+        values.pop().ok_or_else(|| ValueLost {
+            at,
+            why: "the store answered with nothing".to_owned(),
         })
     }
 
+    /// The value at `at`, if the current entry wrote that version. Such a value is not in the store
+    /// yet.
+    fn value_written_by_entry(&self, at: At) -> Option<&Bytes> {
+        [&self.changes[..], self.earlier]
+            .into_iter()
+            .find_map(|changes| {
+                let i = changes.binary_search_by_key(&at, |row| row.at).ok()?;
+                Some(&changes[i].value)
+            })
+    }
+
     fn check_lease(&self, lease: i64) -> Result<(), Refusal> {
-        if lease != 0 && !self.state.leases.contains_key(&lease) { Err(Refusal::LeaseNotFound) } else { Ok(()) }
+        if lease != 0 && !self.state.leases.contains_key(&lease) {
+            Err(Refusal::LeaseNotFound)
+        } else {
+            Ok(())
+        }
     }
 
     /// Decides which branches will run, nested Txns included, before any operation runs.
@@ -246,7 +312,8 @@ impl<'a> Draft<'a> {
                 }
             }
             if !stored.is_empty() {
-                self.values.for_each_value(&stored, &mut |value| comparison.compare_value(value))?;
+                self.values
+                    .for_each_value(&stored, &mut |value| comparison.compare_value(value))?;
             }
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());
@@ -254,8 +321,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Checks everything that can refuse the Txn, in the order of its operations. The first failure is the reason
-    /// returned.
+    /// Checks everything that can refuse the Txn, in the order of its operations. The first failure
+    /// is the reason returned.
     fn check(&self, txn: &Txn, path: &Path) -> Result<(), Refusal> {
         let mut nested = path.nested.iter();
         for op in branch(txn, path.holds) {
@@ -268,8 +335,12 @@ impl<'a> Draft<'a> {
                     }
                 }
                 Op::Range(Range { revision: 0, .. }) => {}
-                Op::Range(range) if range.revision > self.state.revision => return Err(Refusal::FutureRevision),
-                Op::Range(range) if range.revision < self.state.compact_revision => return Err(Refusal::Compacted),
+                Op::Range(range) if range.revision > self.state.revision => {
+                    return Err(Refusal::FutureRevision);
+                }
+                Op::Range(range) if range.revision < self.state.compact_revision => {
+                    return Err(Refusal::Compacted);
+                }
                 Op::Txn(txn) => self.check(txn, next(&mut nested))?,
                 _ => {}
             }
@@ -282,8 +353,13 @@ impl<'a> Draft<'a> {
         let mut ops = Vec::with_capacity(branch(txn, path.holds).len());
         for op in branch(txn, path.holds) {
             let result = match op {
-                Op::Range(range) => OpResult::Range { request: range.clone(), bound: self.bound(range.revision) },
-                Op::Put(put) => OpResult::Put { prev: self.do_put(put)? },
+                Op::Range(range) => OpResult::Range {
+                    request: range.clone(),
+                    bound: self.bound(range.revision),
+                },
+                Op::Put(put) => OpResult::Put {
+                    prev: self.do_put(put)?,
+                },
                 Op::DeleteRange(delete) => {
                     let (deleted, prev) = self.delete_range(delete);
                     OpResult::DeleteRange { deleted, prev }
@@ -291,13 +367,19 @@ impl<'a> Draft<'a> {
                 Op::Txn(txn) => OpResult::Txn(self.execute(txn, next(&mut nested))?),
                 Op::Empty => OpResult::Empty,
             };
-            ops.push(OpAnswer { revision: self.revision(), result });
+            ops.push(OpAnswer {
+                revision: self.revision(),
+                result,
+            });
         }
-        Ok(TxnAnswer { succeeded: path.holds, ops })
+        Ok(TxnAnswer {
+            succeeded: path.holds,
+            ops,
+        })
     }
 
-    /// The last place that a range read inside the Txn can see. The read sees the changes drafted so far, unless it
-    /// asks for a specific revision.
+    /// The last place that a range read inside the Txn can see. The read sees the changes drafted
+    /// so far, unless it asks for a specific revision.
     fn bound(&self, revision: Revision) -> At {
         match (revision, self.changes.last()) {
             (1.., _) => At::end_of(revision),
@@ -318,5 +400,7 @@ fn branch(txn: &Txn, holds: bool) -> &[Op] {
 }
 
 fn next<'a>(nested: &mut std::slice::Iter<'a, Path>) -> &'a Path {
-    nested.next().expect("one path for each nested Txn of the branch")
+    nested
+        .next()
+        .expect("one path for each nested Txn of the branch")
 }

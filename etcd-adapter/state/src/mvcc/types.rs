@@ -12,8 +12,8 @@ use crate::command::{AlarmKind, Range};
 /// etcd's counter: 1 on an empty store, one more for each command that changes a key.
 pub type Revision = i64;
 
-/// A key in an allocation of its own. The index, leases and rows share that allocation. A key is never a slice of a
-/// journal entry, because a slice would keep the whole entry in memory.
+/// A key in an allocation of its own. The index, leases and rows share that allocation. A key is
+/// never a slice of a journal entry, because a slice would keep the whole entry in memory.
 pub type Key = Arc<[u8]>;
 
 /// The place of one version: its revision, and its number among the changes of that revision.
@@ -26,12 +26,18 @@ pub struct At {
 impl At {
     /// The place after all changes of a revision: the bound of a read at that revision.
     pub fn end_of(revision: Revision) -> At {
-        At { main: revision, sub: u32::MAX }
+        At {
+            main: revision,
+            sub: u32::MAX,
+        }
     }
 
     /// The first place of a revision: where a watch from that revision begins.
     pub fn start_of(revision: Revision) -> At {
-        At { main: revision, sub: 0 }
+        At {
+            main: revision,
+            sub: 0,
+        }
     }
 }
 
@@ -95,8 +101,21 @@ impl RowRef<'_> {
     }
 
     pub fn to_row(self, at: At) -> Row {
-        let RowRef { key, value, create, version, lease } = self;
-        Row { at, key: Key::from(key), value: Bytes::copy_from_slice(value), create, version, lease }
+        let RowRef {
+            key,
+            value,
+            create,
+            version,
+            lease,
+        } = self;
+        Row {
+            at,
+            key: Key::from(key),
+            value: Bytes::copy_from_slice(value),
+            create,
+            version,
+            lease,
+        }
     }
 }
 
@@ -110,26 +129,36 @@ impl fmt::Debug for Row {
         let version = self.version;
         let lease = self.lease;
         let size = self.value.len();
-        write!(f, "{} {key} v{version} of {create}, lease {lease:x}, {size} bytes", self.at)
+        write!(
+            f,
+            "{} {key} v{version} of {create}, lease {lease:x}, {size} bytes",
+            self.at
+        )
     }
 }
 
-/// Reads values by their place. The state machine needs values in two cases: to compare them in a Txn, and for a put
-/// that keeps the old value. An implementation must hold every version that the index knows, including versions that
-/// are not written to the store yet.
+/// Reads values by their place. The state machine needs values in two cases: to compare them in a
+/// Txn, and for a put that keeps the old value. An implementation must hold every version that the
+/// index knows, including versions that are not written to the store yet.
 pub trait Values {
     /// The values at these places, in this order.
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
 
-    /// Calls `visitor` with the value at each of these places, in any order. The values are not kept afterwards.
-    fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+    /// Calls `visitor` with the value at each of these places, in any order. The values are not
+    /// kept afterwards.
+    fn for_each_value(
+        &self,
+        places: &[At],
+        visitor: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), ValueLost> {
         self.values(places)?.iter().for_each(|value| visitor(value));
         Ok(())
     }
 }
 
-/// The store could not return a value that the index knows. The process must then exit. The error must never become a
-/// command's result, because the adapters would then diverge: the others can read the value.
+/// The store could not return a value that the index knows. The process must then exit. The error
+/// must never become a command's result, because the adapters would then diverge: the others can
+/// read the value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value at {at} cannot be read: {why}")]
 pub struct ValueLost {
@@ -193,7 +222,8 @@ pub enum Answer {
         level: u32,
     },
     Downgrade,
-    /// The journal was restored. `first` is false if an earlier entry has already recorded this restore.
+    /// The journal was restored. `first` is false if an earlier entry has already recorded this
+    /// restore.
     Restored {
         first: bool,
     },
@@ -211,7 +241,8 @@ pub struct TxnAnswer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpAnswer {
-    /// The revision for the header of this part of the response. In etcd, the header of a nested Txn is empty.
+    /// The revision for the header of this part of the response. In etcd, the header of a nested
+    /// Txn is empty.
     pub revision: Revision,
     pub result: OpResult,
 }
@@ -219,8 +250,8 @@ pub struct OpAnswer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
     /// A range read that has not run yet. The adapter that answers the client runs it with
-    /// `RangeScan::new(request, bound)`. It must do so before garbage collection removes the versions that are visible
-    /// at `bound`.
+    /// `RangeScan::new(request, bound)`. It must do so before garbage collection removes the
+    /// versions that are visible at `bound`.
     Range {
         request: Range,
         bound: At,
@@ -236,8 +267,8 @@ pub enum OpResult {
     Empty,
 }
 
-/// Why a command had no effect. Where etcd has the same error, the text is etcd's own, without the prefix
-/// `etcdserver: `, and is part of etcd's API.
+/// Why a command had no effect. Where etcd has the same error, the text is etcd's own, without the
+/// prefix `etcdserver: `, and is part of etcd's API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("key not found")]
@@ -273,7 +304,8 @@ pub enum Refusal {
     DowngradeInProgress,
     #[error(transparent)]
     Auth(#[from] AuthRefusal),
-    /// A `Hello` whose `replaces` is not the member's current producer, or whose nonce was seen before.
+    /// A `Hello` whose `replaces` is not the member's current producer, or whose nonce was seen
+    /// before.
     #[error("another process has this name")]
     HelloOutdated,
     /// A `Hello` of a member that was removed.
@@ -291,8 +323,8 @@ pub enum Refusal {
     /// The Txn would visit too many keys: see `budget`.
     #[error("too many keys in the ranges of txn request")]
     TooManyKeys,
-    /// A `Hello` or `Restored` must be in an entry that belongs to no producer, and a `Hello` must have a name. The
-    /// command breaks one of these rules.
+    /// A `Hello` or `Restored` must be in an entry that belongs to no producer, and a `Hello` must
+    /// have a name. The command breaks one of these rules.
     #[error("a `Hello` has no name, or a `Hello` or `Restored` is in an entry that has a producer")]
     Misplaced,
     /// A panic while the command was decided: a bug, with the same result on every adapter.
@@ -300,8 +332,8 @@ pub enum Refusal {
     Panicked(String),
 }
 
-/// Why a change of users and roles is refused, or why a caller is not permitted. The texts are etcd's own, without the
-/// prefix `etcdserver: `, and are part of etcd's API.
+/// Why a change of users and roles is refused, or why a caller is not permitted. The texts are
+/// etcd's own, without the prefix `etcdserver: `, and are part of etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthRefusal {
     #[error("root user does not exist")]
@@ -348,11 +380,11 @@ pub struct Lease {
     pub ttl: i64,
     /// The position at which the lease was granted or last renewed.
     pub renewed_at: Position,
-    /// The live keys attached to the lease. They are not in the lease's stored record, because they are rebuilt from
-    /// the versions.
+    /// The live keys attached to the lease. They are not in the lease's stored record, because they
+    /// are rebuilt from the versions.
     pub keys: BTreeSet<Key>,
-    /// The user that was granted the lease, if that user lacked the role `root`. Only admission reads it, so it is not
-    /// part of the state hash. etcd's files cannot hold it.
+    /// The user that was granted the lease, if that user lacked the role `root`. Only admission
+    /// reads it, so it is not part of the state hash. etcd's files cannot hold it.
     pub tenant: Option<Arc<str>>,
 }
 
@@ -365,11 +397,13 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     pub learner: bool,
-    /// Whether an operator added the member, or it is a founder. Such a member is never removed automatically.
+    /// Whether an operator added the member, or it is a founder. Such a member is never removed
+    /// automatically.
     pub added: bool,
     /// Its current producer, if one is live.
     pub producer: Option<Position>,
-    /// The journal node in its data directory; `None` for a plain adapter, and before the member has started. The node
-    /// was added to the journal before it was recorded here. So if the journal does not list it, it was removed.
+    /// The journal node in its data directory; `None` for a plain adapter, and before the member
+    /// has started. The node was added to the journal before it was recorded here. So if the
+    /// journal does not list it, it was removed.
     pub node: Option<NodeId>,
 }

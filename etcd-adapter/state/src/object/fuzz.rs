@@ -1,5 +1,5 @@
-//! The entry point for fuzzing the reader of values, and its sample inputs. Only tests and the fuzz target use this
-//! module.
+//! The entry point for fuzzing the reader of values, and its sample inputs. Only tests and the fuzz
+//! target use this module.
 
 use super::Value;
 
@@ -17,13 +17,37 @@ pub fn corpus() -> Vec<Vec<u8>> {
     let text = |number, text: &str| field(number, &[text.into()]);
     let object = |api_version, kind, meta: &[Vec<u8>], spec: &[Vec<u8>]| {
         let type_meta = field(1, &[text(1, api_version), text(2, kind)]);
-        [b"k8s\0".to_vec(), type_meta, field(2, &[field(1, meta), field(2, spec)])].concat()
+        [
+            b"k8s\0".to_vec(),
+            type_meta,
+            field(2, &[field(1, meta), field(2, spec)]),
+        ]
+        .concat()
     };
     let manager = |name, seconds| field(17, &[text(1, name), field(4, &[vec![1 << 3, seconds]])]);
-    let owner = field(13, &[text(1, "Shop"), text(3, "s"), text(4, "u2"), vec![6 << 3, 1]]);
+    let owner = field(
+        13,
+        &[
+            text(1, "Shop"),
+            text(3, "s"),
+            text(4, "u2"),
+            vec![6 << 3, 1],
+        ],
+    );
     let names = [text(1, "web"), text(3, "shop"), text(5, "u1")].concat();
-    let meta = [names, field(9, &[vec![1 << 3, 9]]), owner, manager("kubectl", 2), manager("helm", 1)];
-    let addresses = [text(3, "10.0.0.7"), text(18, "10.0.0.7"), text(18, "fd00::7")].concat();
+    let meta = [
+        names,
+        field(9, &[vec![1 << 3, 9]]),
+        owner,
+        manager("kubectl", 2),
+        manager("helm", 1),
+    ];
+    let addresses = [
+        text(3, "10.0.0.7"),
+        text(18, "10.0.0.7"),
+        text(18, "fd00::7"),
+    ]
+    .concat();
     let versions = [field(7, &[text(1, "v1")]), field(7, &[text(1, "v2")])];
     vec![
         object("v1", "Service", &meta, &[field(1, &[vec![5 << 3, 80]]), addresses, vec![12 << 3, 81]]),

@@ -33,12 +33,22 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
     };
     match object.group_and_kind() {
         SERVICE => {
-            object.addresses = [&spec["clusterIP"]].into_iter().chain(list(&spec["clusterIPs"])).map(text).collect();
-            let ports = list(&spec["ports"]).map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
+            object.addresses = [&spec["clusterIP"]]
+                .into_iter()
+                .chain(list(&spec["clusterIPs"]))
+                .map(text)
+                .collect();
+            let ports = list(&spec["ports"])
+                .map(|port| &port["nodePort"])
+                .chain([&spec["healthCheckNodePort"]]);
             object.node_ports = ports.filter_map(Json::as_u64).collect();
         }
         CLAIM => object.volume = text(&spec["volumeName"]),
-        DEFINITION => object.versions = list(&spec["versions"]).map(|version| text(&version["name"])).collect(),
+        DEFINITION => {
+            object.versions = list(&spec["versions"])
+                .map(|version| text(&version["name"]))
+                .collect()
+        }
         _ => {}
     }
     Some(object)

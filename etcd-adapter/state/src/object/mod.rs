@@ -1,15 +1,18 @@
-//! Reads a few fields of a value that Kubernetes has stored, in protobuf or JSON, without Kubernetes' schemas.
+//! Reads a few fields of a value that Kubernetes has stored, in protobuf or JSON, without
+//! Kubernetes' schemas.
 //!
-//! Only tools for operators use this module. The effect of an entry never depends on what a value holds. Any client can
-//! write any bytes, so a value that cannot be read is [`Value::Opaque`], and never an error. Time and memory are linear
-//! in the length of the value. The texts come from the value, so escape them before they reach a terminal.
+//! Only tools for operators use this module. The effect of an entry never depends on what a value
+//! holds. Any client can write any bytes, so a value that cannot be read is [`Value::Opaque`], and
+//! never an error. Time and memory are linear in the length of the value. The texts come from the
+//! value, so escape them before they reach a terminal.
 
 #[cfg(feature = "testing")]
 pub mod fuzz;
 mod json;
 mod protobuf;
 
-/// Maximum length of the name of an encryption key with its provider, in bytes. It keeps ciphertext out of messages.
+/// Maximum length of the name of an encryption key with its provider, in bytes. It keeps ciphertext
+/// out of messages.
 const KEY_NAME_BYTES_MAX: usize = 256;
 
 const SERVICE: (&str, &str) = ("", "Service");
@@ -36,7 +39,8 @@ pub struct Object {
     /// Whether the object has a deletion time, which means that it only waits for its finalizers.
     pub is_deleting: bool,
     pub owners: Vec<Owner>,
-    /// The field managers, in the order of their last changes. Kubernetes records these times in whole seconds.
+    /// The field managers, in the order of their last changes. Kubernetes records these times in
+    /// whole seconds.
     pub managers: Vec<String>,
     /// The cluster addresses of a Service.
     pub addresses: Vec<String>,
@@ -65,11 +69,15 @@ impl Value {
             Some(envelope) => protobuf::read(envelope),
             None => json::read(bytes),
         };
-        let Some(mut object) = object.filter(|it| !it.api_version.is_empty() && !it.kind.is_empty()) else {
+        let Some(mut object) =
+            object.filter(|it| !it.api_version.is_empty() && !it.kind.is_empty())
+        else {
             return Value::Opaque;
         };
         // A headless Service has the address `None`.
-        object.addresses.retain(|address| !address.is_empty() && address != "None");
+        object
+            .addresses
+            .retain(|address| !address.is_empty() && address != "None");
         object.addresses.dedup();
         object.node_ports.retain(|port| *port != 0);
         Value::Object(Box::new(object))
@@ -91,13 +99,22 @@ impl Value {
 impl Object {
     /// The API group, which is empty for the core group, and the kind.
     fn group_and_kind(&self) -> (&str, &str) {
-        (self.api_version.split_once('/').map_or("", |(group, _)| group), &self.kind)
+        (
+            self.api_version
+                .split_once('/')
+                .map_or("", |(group, _)| group),
+            &self.kind,
+        )
     }
 }
 
 /// Reads `PROVIDER:VERSION:KEY` from the start of `PROVIDER:VERSION:KEY:CIPHERTEXT`.
 fn key_name(bytes: &[u8]) -> Option<String> {
-    let colons = bytes.iter().take(KEY_NAME_BYTES_MAX).enumerate().filter(|(_, byte)| **byte == b':');
+    let colons = bytes
+        .iter()
+        .take(KEY_NAME_BYTES_MAX)
+        .enumerate()
+        .filter(|(_, byte)| **byte == b':');
     let end = colons.map(|(at, _)| at).nth(2)?;
     String::from_utf8(bytes.get(..end)?.to_vec()).ok()
 }
@@ -105,7 +122,11 @@ fn key_name(bytes: &[u8]) -> Option<String> {
 /// The names of field managers, oldest first.
 fn by_time<Time: Ord>(mut managers: Vec<(Time, String)>) -> Vec<String> {
     managers.sort_by(|a, b| a.0.cmp(&b.0));
-    managers.into_iter().map(|(_, name)| name).filter(|name| !name.is_empty()).collect()
+    managers
+        .into_iter()
+        .map(|(_, name)| name)
+        .filter(|name| !name.is_empty())
+        .collect()
 }
 
 #[cfg(test)]
@@ -113,7 +134,10 @@ mod tests {
     use super::*;
 
     fn objects() -> Vec<Object> {
-        fuzz::corpus().iter().filter_map(|bytes| Value::read(bytes).object().cloned()).collect()
+        fuzz::corpus()
+            .iter()
+            .filter_map(|bytes| Value::read(bytes).object().cloned())
+            .collect()
     }
 
     #[test]
@@ -125,7 +149,12 @@ mod tests {
             name: "web".into(),
             uid: "u1".into(),
             is_deleting: true,
-            owners: vec![Owner { kind: "Shop".into(), name: "s".into(), uid: "u2".into(), is_controller: true }],
+            owners: vec![Owner {
+                kind: "Shop".into(),
+                name: "s".into(),
+                uid: "u2".into(),
+                is_controller: true,
+            }],
             managers: vec!["helm".into(), "kubectl".into()],
             addresses: vec!["10.0.0.7".into(), "fd00::7".into()],
             node_ports: vec![80, 81],
@@ -133,14 +162,28 @@ mod tests {
         };
         let objects = objects();
         assert_eq!(objects[..2], [service.clone(), service]);
-        assert_eq!(Value::read(&fuzz::corpus()[0]).newest_manager(), Some("kubectl"));
-        assert!(objects[2..4].iter().all(|claim| claim.volume == "disk" && claim.addresses.is_empty()));
-        assert!(objects[4..6].iter().all(|definition| definition.versions == ["v1", "v2"]));
+        assert_eq!(
+            Value::read(&fuzz::corpus()[0]).newest_manager(),
+            Some("kubectl")
+        );
+        assert!(
+            objects[2..4]
+                .iter()
+                .all(|claim| claim.volume == "disk" && claim.addresses.is_empty())
+        );
+        assert!(
+            objects[4..6]
+                .iter()
+                .all(|definition| definition.versions == ["v1", "v2"])
+        );
     }
 
     #[test]
     fn an_encrypted_value_shows_only_the_name_of_its_key() {
-        assert_eq!(Value::read(b"k8s:enc:aescbc:v1:key1:\xff:\0"), Value::Encrypted("aescbc:v1:key1".into()));
+        assert_eq!(
+            Value::read(b"k8s:enc:aescbc:v1:key1:\xff:\0"),
+            Value::Encrypted("aescbc:v1:key1".into())
+        );
         assert_eq!(Value::read(b"k8s:enc:aescbc:v1"), Value::Opaque);
     }
 
@@ -148,7 +191,14 @@ mod tests {
     fn malformed_values_are_opaque() {
         let deep = format!("{{\"a\":{}", "[".repeat(100_000));
         let huge_length = b"k8s\0\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
-        for bytes in [&b""[..], b"text", b"{}", b"k8s\0", huge_length, deep.as_bytes()] {
+        for bytes in [
+            &b""[..],
+            b"text",
+            b"{}",
+            b"k8s\0",
+            huge_length,
+            deep.as_bytes(),
+        ] {
             assert_eq!(Value::read(bytes), Value::Opaque);
         }
         for whole in &fuzz::corpus()[..2] {

@@ -1,4 +1,5 @@
-//! Kubernetes' protobuf encoding. The field numbers are those of its `generated.proto` files, and never change.
+//! Kubernetes' protobuf encoding. The field numbers are those of its `generated.proto` files, and
+//! never change.
 
 use super::{CLAIM, DEFINITION, Object, Owner, SERVICE, by_time};
 
@@ -19,7 +20,12 @@ pub(super) fn read(envelope: &[u8]) -> Option<Object> {
     let body = Message::new(envelope.bytes(2).last()?)?;
     let meta = body.message(1)?;
     let owner = |it: Message<'_>| {
-        Some(Owner { kind: it.text(1)?, name: it.text(3)?, uid: it.text(4)?, is_controller: it.number(6) != 0 })
+        Some(Owner {
+            kind: it.text(1)?,
+            name: it.text(3)?,
+            uid: it.text(4)?,
+            is_controller: it.number(6) != 0,
+        })
     };
     let manager = |it: Message<'_>| Some((it.message(4)?.number(1), it.text(1)?));
     let mut object = Object {
@@ -36,7 +42,11 @@ pub(super) fn read(envelope: &[u8]) -> Option<Object> {
     match object.group_and_kind() {
         SERVICE => {
             let spec = body.message(2)?;
-            object.addresses = spec.bytes(3).chain(spec.bytes(18)).map(text).collect::<Option<_>>()?;
+            object.addresses = spec
+                .bytes(3)
+                .chain(spec.bytes(18))
+                .map(text)
+                .collect::<Option<_>>()?;
             object.node_ports = spec.each(1, |port| Some(port.number(5)))?;
             object.node_ports.push(spec.number(12));
         }
@@ -58,15 +68,27 @@ impl<'a> Message<'a> {
 
     fn fields(self, number: u64) -> impl Iterator<Item = Field<'a>> {
         let mut rest = self.0;
-        std::iter::from_fn(move || field(&mut rest)).filter(move |it| it.0 == number).map(|it| it.1)
+        std::iter::from_fn(move || field(&mut rest))
+            .filter(move |it| it.0 == number)
+            .map(|it| it.1)
     }
 
     fn bytes(self, number: u64) -> impl Iterator<Item = &'a [u8]> {
-        self.fields(number).filter_map(|field| if let Field::Bytes(bytes) = field { Some(bytes) } else { None })
+        self.fields(number).filter_map(|field| {
+            if let Field::Bytes(bytes) = field {
+                Some(bytes)
+            } else {
+                None
+            }
+        })
     }
 
     fn number(self, number: u64) -> u64 {
-        if let Some(Field::Number(value)) = self.fields(number).last() { value } else { 0 }
+        if let Some(Field::Number(value)) = self.fields(number).last() {
+            value
+        } else {
+            0
+        }
     }
 
     fn text(self, number: u64) -> Option<String> {
@@ -78,7 +100,9 @@ impl<'a> Message<'a> {
     }
 
     fn each<T>(self, number: u64, read: impl Fn(Message<'a>) -> Option<T>) -> Option<Vec<T>> {
-        self.bytes(number).map(|bytes| read(Message::new(bytes)?)).collect()
+        self.bytes(number)
+            .map(|bytes| read(Message::new(bytes)?))
+            .collect()
     }
 }
 

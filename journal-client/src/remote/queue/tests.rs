@@ -21,7 +21,8 @@ enum Step {
     Leave,
     /// The stream ends with a refusal as its final message.
     EndRefused(Reason),
-    /// The server commits up to this many of the entries in flight, and the connection breaks before it answers.
+    /// The server commits up to this many of the entries in flight, and the connection breaks
+    /// before it answers.
     Lose(usize),
 }
 
@@ -93,12 +94,19 @@ impl World {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Push { count, urgent, large } => {
+            Step::Push {
+                count,
+                urgent,
+                large,
+            } => {
                 let first = self.tickets.len() as u32;
                 let entries = (first..first + count as u32).map(|id| {
                     let mut payload = id.to_be_bytes().to_vec();
                     payload.resize(if large { LIMIT + 1 } else { 10 }, 0);
-                    Entry { urgent, ..Entry::new(payload) }
+                    Entry {
+                        urgent,
+                        ..Entry::new(payload)
+                    }
                 });
                 let pushed = self.queue.push_all(entries.collect()).now_or_never();
                 self.tickets.extend(pushed.expect("the budget is ample"));
@@ -128,13 +136,17 @@ impl World {
                 let count = count.min(self.wire.len());
                 self.wire.drain(..count);
                 let why = Refusal::new(reason, "");
-                self.queue.rejected(count as u64, why).expect("a good answer");
+                self.queue
+                    .rejected(count as u64, why)
+                    .expect("a good answer");
             }
             Step::Unknown(count) if self.stream.is_some() => {
                 let count = count.min(self.wire.len());
                 if count > 0 {
                     self.wire.drain(..count);
-                    self.queue.unknown(count as u64, "".into()).expect("a good answer");
+                    self.queue
+                        .unknown(count as u64, "".into())
+                        .expect("a good answer");
                 }
             }
             Step::Leave if self.stream.is_some() => self.queue.leave(),
@@ -149,7 +161,8 @@ impl World {
         }
     }
 
-    /// Ends the current stream. If the appender can continue, commits all remaining entries on a new stream.
+    /// Ends the current stream. If the appender can continue, commits all remaining entries on a
+    /// new stream.
     fn settle(&mut self) {
         if self.stream.is_some() {
             self.finish(End::Refused(Refusal::new(Reason::Moved, "")));
@@ -173,7 +186,11 @@ fn check(kind: Kind, steps: Vec<Step>) {
     let mut once = ids.clone();
     once.sort();
     once.dedup();
-    assert_eq!(once.len(), ids.len(), "an entry is in the journal twice: {ids:?}");
+    assert_eq!(
+        once.len(),
+        ids.len(),
+        "an entry is in the journal twice: {ids:?}"
+    );
     if kind == Kind::Own {
         assert_eq!(once, ids, "out of order");
     }
@@ -183,13 +200,20 @@ fn check(kind: Kind, steps: Vec<Step>) {
         match ticket.now_or_never().expect("an unanswered entry") {
             Ok(position) => assert_eq!(Some(position), at, "entry {id}"),
             Err(AppendError::Rejected(why)) => {
-                assert_eq!(at, None, "entry {id} was rejected ({why:?}) but is in the journal");
+                assert_eq!(
+                    at, None,
+                    "entry {id} was rejected ({why:?}) but is in the journal"
+                );
             }
             Err(AppendError::Unknown(_)) => {}
         }
     }
     let whole = world.queue.budget_bytes;
-    assert_eq!(world.queue.budget.available_permits(), whole, "the budget lost bytes");
+    assert_eq!(
+        world.queue.budget.available_permits(),
+        whole,
+        "the budget lost bytes"
+    );
 }
 
 proptest! {
@@ -231,11 +255,21 @@ fn an_old_stream_takes_no_entries() {
     let old = world.stream.expect("it is open");
     world.finish(End::Lost("".into()));
     world.step(Step::Open);
-    world.step(Step::Push { count: 1, urgent: false, large: false });
+    world.step(Step::Push {
+        count: 1,
+        urgent: false,
+        large: false,
+    });
     let mut cx = Context::from_waker(Waker::noop());
-    assert!(matches!(world.queue.poll_take(old, &mut cx), Poll::Ready(None)));
+    assert!(matches!(
+        world.queue.poll_take(old, &mut cx),
+        Poll::Ready(None)
+    ));
     let new = world.stream.expect("it is open");
-    assert!(matches!(world.queue.poll_take(new, &mut cx), Poll::Ready(Some(_))));
+    assert!(matches!(
+        world.queue.poll_take(new, &mut cx),
+        Poll::Ready(Some(_))
+    ));
 }
 
 #[test]
@@ -244,15 +278,25 @@ fn messages_respect_the_server_limit() {
     let queue = Queue::new(Kind::Shared, JournalId(1), 256 << 10, 1 << 20);
     let stream = queue.begin();
     let entries = (0..100).map(|_| Entry::new(vec![0; 300])).collect();
-    let tickets = queue.push_all(entries).now_or_never().expect("the budget is ample");
+    let tickets = queue
+        .push_all(entries)
+        .now_or_never()
+        .expect("the budget is ample");
     queue.open(entry_bytes_max, 1 << 20);
     let mut cx = Context::from_waker(Waker::noop());
     let mut taken = 0;
     while let Poll::Ready(Some(request)) = queue.poll_take(stream, &mut cx) {
         let bytes = prost::Message::encoded_len(&request);
-        // A server accepts no message larger than its size limit for one entry plus the overhead of that entry.
-        assert!(bytes <= entry_bytes_max as usize + ENTRY_OVERHEAD_BYTES, "{bytes} bytes");
-        assert!(request.entries.len() > 1, "messages are much smaller than the limit");
+        // A server accepts no message larger than its size limit for one entry plus the overhead of
+        // that entry.
+        assert!(
+            bytes <= entry_bytes_max as usize + ENTRY_OVERHEAD_BYTES,
+            "{bytes} bytes"
+        );
+        assert!(
+            request.entries.len() > 1,
+            "messages are much smaller than the limit"
+        );
         taken += request.entries.len();
     }
     assert!(taken > 0);

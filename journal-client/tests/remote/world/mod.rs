@@ -1,5 +1,5 @@
-//! A cluster of scripted nodes: real gRPC over in-memory pipes, and one log that all nodes share. The nodes
-//! behave normally unless a test scripts a failure.
+//! A cluster of scripted nodes: real gRPC over in-memory pipes, and one log that all nodes share.
+//! The nodes behave normally unless a test scripts a failure.
 
 mod node;
 
@@ -62,14 +62,16 @@ enum Network {
     Down,
     /// Connections stay open, but no bytes arrive.
     Frozen,
-    /// Existing connections are closed, but new ones are accepted. The number counts consecutive cuts.
+    /// Existing connections are closed, but new ones are accepted. The number counts consecutive
+    /// cuts.
     Cut(u64),
 }
 
 /// Deviations of one node from normal behaviour.
 #[derive(Default)]
 pub struct Script {
-    /// What the node does with the next append messages, one item for each message that has entries.
+    /// What the node does with the next append messages, one item for each message that has
+    /// entries.
     pub appends: VecDeque<OnAppend>,
     /// Names this address as the leader.
     pub hint: Option<String>,
@@ -192,11 +194,18 @@ impl World {
             changed: watch::Sender::new(0),
         }));
         for (number, accepted) in listeners.into_iter().enumerate() {
-            let service = node::Service { world: world.clone(), number };
+            let service = node::Service {
+                world: world.clone(),
+                number,
+            };
             let incoming = stream::unfold(accepted, |mut accepted| async {
-                accepted.recv().await.map(|io| (Ok::<_, io::Error>(io), accepted))
+                accepted
+                    .recv()
+                    .await
+                    .map(|io| (Ok::<_, io::Error>(io), accepted))
             });
-            let journal = wire::journal_server::JournalServer::new(service.clone()).max_decoding_message_size(8 << 20);
+            let journal = wire::journal_server::JournalServer::new(service.clone())
+                .max_decoding_message_size(8 << 20);
             let server = tonic::transport::Server::builder()
                 .add_service(InterceptedService::new(journal, service.clone()))
                 .add_service(wire::catalogue_server::CatalogueServer::new(service));
@@ -249,7 +258,8 @@ impl World {
     /// Adds an entry to the journal directly, without a node.
     pub fn write(&self, text: &str) {
         self.change(|log| {
-            log.entries.insert(log.tail, (Bytes::copy_from_slice(text.as_bytes()), false));
+            log.entries
+                .insert(log.tail, (Bytes::copy_from_slice(text.as_bytes()), false));
             log.tail += 1;
         });
     }
@@ -260,7 +270,8 @@ impl World {
         self.with_log(|log| log.entries.values().map(text).collect())
     }
 
-    /// Begins a new term with this leader, or without a leader. The term's first position holds no entry.
+    /// Begins a new term with this leader, or without a leader. The term's first position holds no
+    /// entry.
     pub fn elect(&self, leader: Option<usize>) {
         self.change(|log| {
             log.leader = leader;
@@ -298,7 +309,9 @@ impl World {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), waiting).await.expect("the condition was never met");
+        tokio::time::timeout(Duration::from_secs(20), waiting)
+            .await
+            .expect("the condition was never met");
     }
 
     fn wake(&self) {
@@ -308,11 +321,17 @@ impl World {
 
 /// The settings of most tests.
 pub fn test_settings() -> Settings {
-    Settings { leader_timeout: Duration::from_secs(5), ..Settings::default() }
+    Settings {
+        leader_timeout: Duration::from_secs(5),
+        ..Settings::default()
+    }
 }
 
 pub fn with_leader_timeout(leader_timeout: Duration) -> Settings {
-    Settings { leader_timeout, ..test_settings() }
+    Settings {
+        leader_timeout,
+        ..test_settings()
+    }
 }
 
 pub fn entry(text: impl Into<String>) -> Entry {
@@ -321,7 +340,10 @@ pub fn entry(text: impl Into<String>) -> Entry {
 
 #[track_caller]
 pub fn assert_unknown(outcome: &Result<Position, AppendError>) {
-    assert!(matches!(outcome, Err(AppendError::Unknown(_))), "expected unknown, got: {outcome:?}");
+    assert!(
+        matches!(outcome, Err(AppendError::Unknown(_))),
+        "expected unknown, got: {outcome:?}"
+    );
 }
 
 #[track_caller]
@@ -357,7 +379,9 @@ impl Connector for World {
                 changed = network.changed() => changed.is_ok(),
             };
             if changed && *network.borrow() == Network::Frozen {
-                let _ = network.wait_for(|network| *network != Network::Frozen).await;
+                let _ = network
+                    .wait_for(|network| *network != Network::Frozen)
+                    .await;
             }
         });
         Ok(Box::new(client))

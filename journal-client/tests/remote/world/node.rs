@@ -65,7 +65,8 @@ impl Service {
     }
 
     fn entry_bytes_max(&self) -> u64 {
-        self.script(|script| script.entry_bytes_max).unwrap_or(4 << 20)
+        self.script(|script| script.entry_bytes_max)
+            .unwrap_or(4 << 20)
     }
 
     fn commit(&self, entries: Vec<wire::Entry>) -> wire::Committed {
@@ -75,7 +76,10 @@ impl Service {
                 log.entries.insert(log.tail, (entry.payload, entry.urgent));
                 log.tail += 1;
             }
-            wire::Committed { first, last: log.tail - 1 }
+            wire::Committed {
+                first,
+                last: log.tail - 1,
+            }
         })
     }
 }
@@ -84,7 +88,9 @@ impl Service {
 impl Interceptor for Service {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         match request.metadata().get(proto::CLUSTER_METADATA) {
-            Some(meant) if meant != self.cluster() && !self.script(|script| script.ignores_cluster) => {
+            Some(meant)
+                if meant != self.cluster() && !self.script(|script| script.ignores_cluster) =>
+            {
                 Err(Refusal::new(Reason::WrongCluster, "another cluster").into())
             }
             _ => Ok(request),
@@ -142,9 +148,17 @@ impl Session {
             }
         };
         if let Done::Ended(refusal) = done {
-            self.reply(Outcome::Rejected(wire::Rejected { count: 0, why: Some(refusal.into()) })).await;
+            self.reply(Outcome::Rejected(wire::Rejected {
+                count: 0,
+                why: Some(refusal.into()),
+            }))
+            .await;
         }
-        service.node().counts.open_streams.fetch_sub(1, Ordering::SeqCst);
+        service
+            .node()
+            .counts
+            .open_streams
+            .fetch_sub(1, Ordering::SeqCst);
     }
 
     async fn on_entries(&mut self, mut entries: Vec<wire::Entry>) -> Result<(), Done> {
@@ -155,9 +169,19 @@ impl Session {
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         counts.largest_message.fetch_max(bytes, Ordering::SeqCst);
         self.unanswered += bytes;
-        counts.most_unanswered.fetch_max(self.unanswered, Ordering::SeqCst);
-        if let Some(reason) = self.at.and_then(|at| service.world.with_log(|log| why_not_at(log, at))) {
-            return self.reject(entries.len(), Refusal::new(reason, "the condition does not hold")).await;
+        counts
+            .most_unanswered
+            .fetch_max(self.unanswered, Ordering::SeqCst);
+        if let Some(reason) = self
+            .at
+            .and_then(|at| service.world.with_log(|log| why_not_at(log, at)))
+        {
+            return self
+                .reject(
+                    entries.len(),
+                    Refusal::new(reason, "the condition does not hold"),
+                )
+                .await;
         }
         let step = service.script(|script| script.appends.pop_front());
         match step {
@@ -173,7 +197,11 @@ impl Session {
             Some(OnAppend::TakeAndReplyUnknown) => {
                 let count = entries.len() as u64;
                 service.commit(entries);
-                self.reply(Outcome::Unknown(wire::Unknown { count, why: "a test".into() })).await;
+                self.reply(Outcome::Unknown(wire::Unknown {
+                    count,
+                    why: "a test".into(),
+                }))
+                .await;
                 return Err(Done::Ended(Refusal::new(Reason::ShuttingDown, "a test")));
             }
             Some(OnAppend::Overanswer) => {
@@ -185,7 +213,9 @@ impl Session {
             Some(OnAppend::Reject { commit, reason }) => {
                 let rest = entries.split_off(commit.min(entries.len()));
                 self.answer(entries).await;
-                return self.reject(rest.len(), Refusal::new(reason, "a test")).await;
+                return self
+                    .reject(rest.len(), Refusal::new(reason, "a test"))
+                    .await;
             }
             Some(OnAppend::Move { commit, to }) => {
                 let rest = entries.split_off(commit.min(entries.len()));
@@ -203,15 +233,19 @@ impl Session {
             }
         }
         let max = service.entry_bytes_max();
-        let bad = entries
-            .iter()
-            .position(|entry| entry.payload.len() as u64 > max || crc32fast::hash(&entry.payload) != entry.crc);
+        let bad = entries.iter().position(|entry| {
+            entry.payload.len() as u64 > max || crc32fast::hash(&entry.payload) != entry.crc
+        });
         let Some(bad) = bad else {
             self.answer(entries).await;
             return Ok(());
         };
         let too_large = entries[bad].payload.len() as u64 > max;
-        let reason = if too_large { Reason::TooLarge } else { Reason::BadChecksum };
+        let reason = if too_large {
+            Reason::TooLarge
+        } else {
+            Reason::BadChecksum
+        };
         let rest = entries.split_off(bad);
         self.answer(entries).await;
         self.reject(rest.len(), Refusal::new(reason, "bad")).await
@@ -221,20 +255,29 @@ impl Session {
         if entries.is_empty() {
             return;
         }
-        self.unanswered -= entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
+        self.unanswered -= entries
+            .iter()
+            .map(|entry| entry.payload.len())
+            .sum::<usize>();
         let committed = self.service.commit(entries);
         self.at = self.at.map(|_| committed.last + 1);
         self.reply(Outcome::Committed(committed)).await;
     }
 
     async fn reject(&mut self, count: usize, why: Refusal) -> Result<(), Done> {
-        let rejected = wire::Rejected { count: count as u64, why: Some(why.clone().into()) };
+        let rejected = wire::Rejected {
+            count: count as u64,
+            why: Some(why.clone().into()),
+        };
         self.reply(Outcome::Rejected(rejected)).await;
         Err(Done::Ended(why))
     }
 
     async fn reply(&self, outcome: Outcome) {
-        let reply = wire::AppendReply { term: self.term, outcome: Some(outcome) };
+        let reply = wire::AppendReply {
+            term: self.term,
+            outcome: Some(outcome),
+        };
         let _ = self.replies.send(Ok(reply)).await;
     }
 
@@ -261,29 +304,50 @@ impl wire::journal_server::Journal for Service {
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let mut requests = request.into_inner();
-        let first = requests.message().await?.expect("the first message names the journal");
+        let first = requests
+            .message()
+            .await?
+            .expect("the first message names the journal");
         self.exists(first.journal_id)?;
-        assert!(first.entries.is_empty(), "entries before the stream is open");
+        assert!(
+            first.entries.is_empty(),
+            "entries before the stream is open"
+        );
         let term = self.leads()?;
         add(&self.node().counts.append_streams, 1);
         let (replies, out) = mpsc::channel(16);
-        let at = first.at.filter(|_| !self.script(|script| script.ignores_at)).map(|at| at.max(1));
+        let at = first
+            .at
+            .filter(|_| !self.script(|script| script.ignores_at))
+            .map(|at| at.max(1));
         let opened = wire::Opened {
             conditional: at.is_some(),
             entry_bytes_max: self.entry_bytes_max(),
             inflight_bytes_max: self.script(|s| s.inflight_bytes_max).unwrap_or(4 << 20),
         };
-        let session = Session { service: self.clone(), term, replies, unanswered: 0, at };
+        let session = Session {
+            service: self.clone(),
+            term,
+            replies,
+            unanswered: 0,
+            at,
+        };
         session.reply(Outcome::Opened(opened)).await;
         tokio::spawn(session.run(requests));
-        Ok(Response::new(tokio_stream::wrappers::ReceiverStream::new(out).boxed()))
+        Ok(Response::new(
+            tokio_stream::wrappers::ReceiverStream::new(out).boxed(),
+        ))
     }
 
-    async fn tail(&self, request: Request<wire::TailRequest>) -> Result<Response<Self::TailStream>, Status> {
+    async fn tail(
+        &self,
+        request: Request<wire::TailRequest>,
+    ) -> Result<Response<Self::TailStream>, Status> {
         let request = request.into_inner();
         self.exists(request.journal_id)?;
         add(&self.node().counts.tails, 1);
-        let steps: VecDeque<_> = self.script(|script| script.tails.drain(..1.min(script.tails.len())).collect());
+        let steps: VecDeque<_> =
+            self.script(|script| script.tails.drain(..1.min(script.tails.len())).collect());
         let reader = Reader {
             service: self.clone(),
             changed: self.world.0.changed.subscribe(),
@@ -302,16 +366,26 @@ impl wire::journal_server::Journal for Service {
         self.exists(request.into_inner().journal_id)?;
         let term = self.leads()?;
         add(&self.node().counts.checks, 1);
-        let reply =
-            self.world.with_log(|log| wire::CheckTailReply { tail: log.tail, start: log.start, term, mark: None });
+        let reply = self.world.with_log(|log| wire::CheckTailReply {
+            tail: log.tail,
+            start: log.start,
+            term,
+            mark: None,
+        });
         while self.script(|script| script.hold_checks) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let false_tail = self.script(|script| script.false_tail);
-        Ok(Response::new(wire::CheckTailReply { tail: false_tail.unwrap_or(reply.tail), ..reply }))
+        Ok(Response::new(wire::CheckTailReply {
+            tail: false_tail.unwrap_or(reply.tail),
+            ..reply
+        }))
     }
 
-    async fn trim(&self, request: Request<wire::TrimRequest>) -> Result<Response<wire::TrimReply>, Status> {
+    async fn trim(
+        &self,
+        request: Request<wire::TrimRequest>,
+    ) -> Result<Response<wire::TrimReply>, Status> {
         let request = request.into_inner();
         self.exists(request.journal_id)?;
         self.leads()?;
@@ -326,11 +400,17 @@ impl wire::journal_server::Journal for Service {
         Ok(Response::new(wire::TrimReply { start: start? }))
     }
 
-    async fn close(&self, _: Request<wire::CloseRequest>) -> Result<Response<wire::CloseReply>, Status> {
+    async fn close(
+        &self,
+        _: Request<wire::CloseRequest>,
+    ) -> Result<Response<wire::CloseReply>, Status> {
         Err(Status::unimplemented("this world has no fillings"))
     }
 
-    async fn describe(&self, request: Request<wire::DescribeRequest>) -> Result<Response<wire::DescribeReply>, Status> {
+    async fn describe(
+        &self,
+        request: Request<wire::DescribeRequest>,
+    ) -> Result<Response<wire::DescribeReply>, Status> {
         use wire::describe_request::Which;
         add(&self.node().counts.describes, 1);
         match request.into_inner().which {
@@ -342,13 +422,24 @@ impl wire::journal_server::Journal for Service {
             }
             None => return Err(Status::invalid_argument("which?")),
         }
-        let address =
-            |number: usize| wire::NodeAddress { node_id: number as u64 + 1, address: self.world.address(number) };
+        let address = |number: usize| wire::NodeAddress {
+            node_id: number as u64 + 1,
+            address: self.world.address(number),
+        };
         let (deposed, candidate) = self.script(|script| (script.deposed, script.candidate));
         let hint = self.script(|script| script.hint.clone());
-        let (start, tail, term, leader) = self.world.with_log(|log| (log.start, log.tail, log.term, log.leader));
-        let leader = deposed.map(|_| self.number).or(leader).filter(|_| candidate.is_none()).map(address);
-        let hinted = hint.map(|address| wire::NodeAddress { node_id: 99, address });
+        let (start, tail, term, leader) = self
+            .world
+            .with_log(|log| (log.start, log.tail, log.term, log.leader));
+        let leader = deposed
+            .map(|_| self.number)
+            .or(leader)
+            .filter(|_| candidate.is_none())
+            .map(address);
+        let hinted = hint.map(|address| wire::NodeAddress {
+            node_id: 99,
+            address,
+        });
         Ok(Response::new(wire::DescribeReply {
             journal: Some(info(NAME, 2)),
             start,
@@ -356,7 +447,12 @@ impl wire::journal_server::Journal for Service {
             term: candidate.or(deposed).unwrap_or(term),
             leader: hinted.or(leader),
             cluster_id: self.cluster().into(),
-            nodes: self.world.with_log(|log| log.members.clone()).into_iter().map(address).collect(),
+            nodes: self
+                .world
+                .with_log(|log| log.members.clone())
+                .into_iter()
+                .map(address)
+                .collect(),
             entry_bytes_max: self.entry_bytes_max(),
             ..wire::DescribeReply::default()
         }))
@@ -364,7 +460,12 @@ impl wire::journal_server::Journal for Service {
 }
 
 fn info(name: &str, policy: i32) -> wire::JournalInfo {
-    wire::JournalInfo { id: JOURNAL.0, name: name.into(), policy, ..Default::default() }
+    wire::JournalInfo {
+        id: JOURNAL.0,
+        name: name.into(),
+        policy,
+        ..Default::default()
+    }
 }
 
 struct Reader {
@@ -388,14 +489,21 @@ impl Reader {
             Some(OnTail::EndAfter(runs)) => self.runs_left = Some(runs),
             Some(OnTail::Behind) => {
                 self.ended = true;
-                let behind = wire::Behind { holds_from: self.next + 1 };
-                return self.reply(wire::TailReply { kind: Some(tail_reply::Kind::Behind(behind)) });
+                let behind = wire::Behind {
+                    holds_from: self.next + 1,
+                };
+                return self.reply(wire::TailReply {
+                    kind: Some(tail_reply::Kind::Behind(behind)),
+                });
             }
         }
         loop {
             self.changed.borrow_and_update();
             let one_by_one = self.runs_left.is_some();
-            let kind = self.service.world.with_log(|log| run(log, self.next, one_by_one));
+            let kind = self
+                .service
+                .world
+                .with_log(|log| run(log, self.next, one_by_one));
             if let Some(kind) = kind {
                 if let Some(takes) = self.service.script(|script| script.run_takes) {
                     tokio::time::sleep(takes).await;
@@ -437,15 +545,30 @@ fn run(log: &Log, from: u64, one: bool) -> Option<tail_reply::Kind> {
         }
         bytes += payload.len();
         let crc = crc32fast::hash(payload);
-        entries.push(wire::TailEntry { position, payload: payload.clone(), crc, ..Default::default() });
+        entries.push(wire::TailEntry {
+            position,
+            payload: payload.clone(),
+            crc,
+            ..Default::default()
+        });
     }
-    let run = wire::TailRun { from, to, entries, watermark: log.tail, term: log.term, ..Default::default() };
+    let run = wire::TailRun {
+        from,
+        to,
+        entries,
+        watermark: log.tail,
+        term: log.term,
+        ..Default::default()
+    };
     Some(tail_reply::Kind::Run(run))
 }
 
 #[tonic::async_trait]
 impl wire::catalogue_server::Catalogue for Service {
-    async fn create(&self, request: Request<wire::CreateRequest>) -> Result<Response<wire::CreateReply>, Status> {
+    async fn create(
+        &self,
+        request: Request<wire::CreateRequest>,
+    ) -> Result<Response<wire::CreateReply>, Status> {
         self.leads()?;
         let request = request.into_inner();
         let created = self.world.change(|log| {
@@ -467,23 +590,41 @@ impl wire::catalogue_server::Catalogue for Service {
         Err(Status::unimplemented("this world has no fillings"))
     }
 
-    async fn publish(&self, _: Request<wire::PublishRequest>) -> Result<Response<wire::PublishReply>, Status> {
+    async fn publish(
+        &self,
+        _: Request<wire::PublishRequest>,
+    ) -> Result<Response<wire::PublishReply>, Status> {
         Err(Status::unimplemented("this world has no fillings"))
     }
 
-    async fn delete(&self, request: Request<wire::DeleteRequest>) -> Result<Response<wire::DeleteReply>, Status> {
+    async fn delete(
+        &self,
+        request: Request<wire::DeleteRequest>,
+    ) -> Result<Response<wire::DeleteReply>, Status> {
         self.leads()?;
-        self.world.change(|log| log.deleted.push(request.into_inner().name));
+        self.world
+            .change(|log| log.deleted.push(request.into_inner().name));
         self.after_call()?;
         Ok(Response::new(wire::DeleteReply {}))
     }
 
-    async fn list(&self, _: Request<wire::ListRequest>) -> Result<Response<wire::ListReply>, Status> {
-        let journals = self.world.with_log(|log| log.created.iter().map(|name| info(name, 1)).collect());
-        Ok(Response::new(wire::ListReply { journals, cluster_id: self.cluster().into() }))
+    async fn list(
+        &self,
+        _: Request<wire::ListRequest>,
+    ) -> Result<Response<wire::ListReply>, Status> {
+        let journals = self
+            .world
+            .with_log(|log| log.created.iter().map(|name| info(name, 1)).collect());
+        Ok(Response::new(wire::ListReply {
+            journals,
+            cluster_id: self.cluster().into(),
+        }))
     }
 
-    async fn set_quota(&self, _: Request<wire::SetQuotaRequest>) -> Result<Response<wire::SetQuotaReply>, Status> {
+    async fn set_quota(
+        &self,
+        _: Request<wire::SetQuotaRequest>,
+    ) -> Result<Response<wire::SetQuotaReply>, Status> {
         self.leads()?;
         Err(Status::data_loss("this is not a refusal"))
     }
@@ -492,21 +633,27 @@ impl wire::catalogue_server::Catalogue for Service {
         &self,
         _: Request<wire::SetRetentionRequest>,
     ) -> Result<Response<wire::SetRetentionReply>, Status> {
-        Err(Status::unimplemented("journals of this world have no retention"))
+        Err(Status::unimplemented(
+            "journals of this world have no retention",
+        ))
     }
 
     async fn begin_checkpoint(
         &self,
         _: Request<wire::BeginCheckpointRequest>,
     ) -> Result<Response<wire::BeginCheckpointReply>, Status> {
-        Err(Status::unimplemented("journals of this world have no checkpoints"))
+        Err(Status::unimplemented(
+            "journals of this world have no checkpoints",
+        ))
     }
 
     async fn finish_checkpoint(
         &self,
         _: Request<wire::FinishCheckpointRequest>,
     ) -> Result<Response<wire::FinishCheckpointReply>, Status> {
-        Err(Status::unimplemented("journals of this world have no checkpoints"))
+        Err(Status::unimplemented(
+            "journals of this world have no checkpoints",
+        ))
     }
 }
 

@@ -1,8 +1,9 @@
-//! The interface between the journal and its disk. Production uses `RealFs`; tests use a disk with fault injection
-//! (power cuts, torn writes, flipped bits, full disks). No other module opens a journal's files.
+//! The interface between the journal and its disk. Production uses `RealFs`; tests use a disk with
+//! fault injection (power cuts, torn writes, flipped bits, full disks). No other module opens a
+//! journal's files.
 //!
-//! The calls are synchronous and may block. Call them on the writer's thread or on a thread for blocking work, never on
-//! a thread of the async runtime.
+//! The calls are synchronous and may block. Call them on the writer's thread or on a thread for
+//! blocking work, never on a thread of the async runtime.
 
 #[cfg(feature = "testing")]
 pub mod fault;
@@ -13,8 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A buffer of zeros. Writes that bypass the page cache need an aligned buffer, and 4096 bytes is the largest alignment
-/// that devices require.
+/// A buffer of zeros. Writes that bypass the page cache need an aligned buffer, and 4096 bytes is
+/// the largest alignment that devices require.
 #[repr(align(4096))]
 struct Zeros([u8; 64 << 10]);
 
@@ -28,7 +29,8 @@ pub trait Fs: Debug + Send + Sync + 'static {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Creates a new, empty file. An existing file is an error.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Renames a file within its directory, or moves a directory. Durable only after [`Fs::sync_dir`] of both parents.
+    /// Renames a file within its directory, or moves a directory. Durable only after
+    /// [`Fs::sync_dir`] of both parents.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. Durable only after [`Fs::sync_dir`].
     fn unlink(&self, path: &Path) -> io::Result<()>;
@@ -51,7 +53,8 @@ pub struct Space {
 /// An open file. Handles are shared; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "no caller needs is_empty")]
 pub trait File: Debug + Send + Sync + 'static {
-    /// Fills the buffer from `offset`. Returns `UnexpectedEof` if the file ends before the buffer is full.
+    /// Fills the buffer from `offset`. Returns `UnexpectedEof` if the file ends before the buffer
+    /// is full.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of the buffers, one after the other, from `offset`.
     fn write_all_at(&self, buffers: &[io::IoSlice<'_>], offset: u64) -> io::Result<()>;
@@ -59,12 +62,13 @@ pub trait File: Debug + Send + Sync + 'static {
     fn zero(&self, from: u64, to: u64) -> io::Result<()> {
         write_zeros(from, to, |zeros, at| self.write_all_at(zeros, at))
     }
-    /// `fdatasync`: on return, everything written before the call survives a power cut. The caller must never retry
-    /// after an error. After a failed sync, the kernel may treat pages as clean although they never reached the disk,
-    /// so a second sync could succeed without writing them.
+    /// `fdatasync`: on return, everything written before the call survives a power cut. The caller
+    /// must never retry after an error. After a failed sync, the kernel may treat pages as clean
+    /// although they never reached the disk, so a second sync could succeed without writing them.
     fn sync(&self) -> io::Result<()>;
     fn len(&self) -> io::Result<u64>;
-    /// Evicts the clean pages of the file from the page cache, so that the next reads come from the device.
+    /// Evicts the clean pages of the file from the page cache, so that the next reads come from the
+    /// device.
     fn drop_cache(&self) -> io::Result<()>;
 }
 

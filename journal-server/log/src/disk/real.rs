@@ -1,8 +1,10 @@
-//! The real disk: [`Fs`] and [`File`] on Linux system calls. The only state is the file descriptors.
+//! The real disk: [`Fs`] and [`File`] on Linux system calls. The only state is the file
+//! descriptors.
 //!
-//! A call that a signal interrupts is repeated, and a short write is continued with the remaining bytes. Every other
-//! error goes to the caller unchanged and is never retried, because after a failed `fdatasync` a second one succeeds
-//! without having written anything. Calls block their thread.
+//! A call that a signal interrupts is repeated, and a short write is continued with the remaining
+//! bytes. Every other error goes to the caller unchanged and is never retried, because after a
+//! failed `fdatasync` a second one succeeds without having written anything. Calls block their
+//! thread.
 
 // The standard library has no `pwritev`, `posix_fadvise` or `statvfs`.
 #![allow(unsafe_code)]
@@ -28,14 +30,19 @@ const IOV_MAX: usize = libc::UIO_MAXIOV as usize;
 /// Only the owner may read a journal, because its entries are the clients' data.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
-/// Alignment in bytes for direct writes, which bypass the page cache. No device requires a larger one.
+/// Alignment in bytes for direct writes, which bypass the page cache. No device requires a larger
+/// one.
 const DIRECT_ALIGN: u64 = 4096;
 
 impl Fs for RealFs {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        // Create the directories from the top down, and sync the parent of each. Sync even if the directory exists
-        // already, because an earlier process may have been killed between creating it and syncing its parent.
-        let mut chain: Vec<&Path> = dir.ancestors().filter(|it| !it.as_os_str().is_empty()).collect();
+        // Create the directories from the top down, and sync the parent of each. Sync even if the
+        // directory exists already, because an earlier process may have been killed between
+        // creating it and syncing its parent.
+        let mut chain: Vec<&Path> = dir
+            .ancestors()
+            .filter(|it| !it.as_os_str().is_empty())
+            .collect();
         chain.reverse();
         for part in chain {
             let is_new = match DirBuilder::new().mode(DIR_MODE).create(part) {
@@ -43,10 +50,13 @@ impl Fs for RealFs {
                 Err(_) if part.is_dir() => false,
                 Err(error) => return Err(error),
             };
-            let Some(parent) = part.parent() else { continue };
+            let Some(parent) = part.parent() else {
+                continue;
+            };
             match self.sync_dir(parent) {
-                // If the directory existed already, tolerate a parent that cannot be synced: this process may be
-                // allowed to traverse the parent but not to read it, or the parent's file system may not support sync.
+                // If the directory existed already, tolerate a parent that cannot be synced: this
+                // process may be allowed to traverse the parent but not to read it, or the parent's
+                // file system may not support sync.
                 Err(error) if !is_new && is_sync_unavailable(&error) => {}
                 synced => synced?,
             }
@@ -76,13 +86,18 @@ impl Fs for RealFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        let dir = if dir.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            dir
+        };
         map_descriptor_limit(fs::File::open(dir))?.sync_all()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let mut paths =
-            map_descriptor_limit(fs::read_dir(dir))?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut paths = map_descriptor_limit(fs::read_dir(dir))?
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()?;
         paths.sort_unstable();
         Ok(paths)
     }
@@ -91,14 +106,15 @@ impl Fs for RealFs {
         let path = CString::new(dir.as_os_str().as_bytes())?;
         let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
         retry(|| {
-            // SAFETY: `path` is a NUL-terminated string and `stats` is large enough for the result; both outlive the
-            // call.
+            // SAFETY: `path` is a NUL-terminated string and `stats` is large enough for the result;
+            // both outlive the call.
             match unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } {
                 0 => Ok(()),
                 _ => Err(io::Error::last_os_error()),
             }
         })?;
-        // SAFETY: the call succeeded, so the kernel filled in `stats`, which was zero-initialized anyway.
+        // SAFETY: the call succeeded, so the kernel filled in `stats`, which was zero-initialized
+        // anyway.
         let stats = unsafe { stats.assume_init() };
         Ok(Space {
             total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
@@ -122,14 +138,16 @@ impl File for RealFile {
         write_all(buffers, offset, |slices, at| self.pwritev(slices, at))
     }
 
-    /// Writes the zeros directly to the device if the range is aligned and the file system allows it. If they went
-    /// through the page cache, zeroing a segment would cost as much as writing its entries later, and would evict pages
-    /// that readers use.
+    /// Writes the zeros directly to the device if the range is aligned and the file system allows
+    /// it. If they went through the page cache, zeroing a segment would cost as much as writing its
+    /// entries later, and would evict pages that readers use.
     fn zero(&self, from: u64, to: u64) -> io::Result<()> {
-        let through = |file: &RealFile| write_zeros(from, to, |zeros, at| file.write_all_at(zeros, at));
+        let through =
+            |file: &RealFile| write_zeros(from, to, |zeros, at| file.write_all_at(zeros, at));
         let aligned = from.is_multiple_of(DIRECT_ALIGN) && to.is_multiple_of(DIRECT_ALIGN);
         match aligned.then(|| through(&self.direct()?)) {
-            // Fall back to the page cache, because some file systems refuse direct writes or this alignment.
+            // Fall back to the page cache, because some file systems refuse direct writes or this
+            // alignment.
             Some(Err(error)) if error.kind() == ErrorKind::InvalidInput => through(self),
             None => through(self),
             Some(done) => done,
@@ -147,7 +165,9 @@ impl File for RealFile {
     fn drop_cache(&self) -> io::Result<()> {
         retry(|| {
             // SAFETY: the descriptor is open for as long as `self.file` lives; no memory is passed.
-            match unsafe { libc::posix_fadvise(self.file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) } {
+            match unsafe {
+                libc::posix_fadvise(self.file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED)
+            } {
                 0 => Ok(()),
                 errno => Err(io::Error::from_raw_os_error(errno)),
             }
@@ -158,36 +178,58 @@ impl File for RealFile {
 impl RealFile {
     fn create(path: &Path) -> io::Result<RealFile> {
         let file = map_descriptor_limit(
-            OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path),
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .mode(FILE_MODE)
+                .open(path),
         )?;
         Ok(RealFile { file })
     }
 
-    /// Opens the same file for direct writes, which bypass the page cache. Not every file system supports this.
+    /// Opens the same file for direct writes, which bypass the page cache. Not every file system
+    /// supports this.
     fn direct(&self) -> io::Result<RealFile> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-        let file = map_descriptor_limit(OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path))?;
+        let file = map_descriptor_limit(
+            OpenOptions::new()
+                .write(true)
+                .custom_flags(libc::O_DIRECT)
+                .open(path),
+        )?;
         Ok(RealFile { file })
     }
 
     fn pwritev(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<usize> {
         let count = slices.len().min(IOV_MAX) as libc::c_int;
         let offset = libc::off_t::try_from(offset).map_err(|_| ErrorKind::InvalidInput)?;
-        // SAFETY: `IoSlice` has the layout of `iovec`; `count` is at most the number of slices, each
-        // of which borrows its memory beyond the call; the descriptor is open.
-        let written =
-            unsafe { libc::pwritev(self.file.as_raw_fd(), slices.as_ptr().cast::<libc::iovec>(), count, offset) };
+        // SAFETY: `IoSlice` has the layout of `iovec`; `count` is at most the number of slices,
+        // each of which borrows its memory beyond the call; the descriptor is open.
+        let written = unsafe {
+            libc::pwritev(
+                self.file.as_raw_fd(),
+                slices.as_ptr().cast::<libc::iovec>(),
+                count,
+                offset,
+            )
+        };
         usize::try_from(written).map_err(|_| io::Error::last_os_error())
     }
 }
 
-/// Calls `write` until all buffers are written. A single call may be interrupted, or may write only some of the bytes.
+/// Calls `write` until all buffers are written. A single call may be interrupted, or may write only
+/// some of the bytes.
 fn write_all(
     buffers: &[IoSlice<'_>],
     mut offset: u64,
     mut write: impl FnMut(&[IoSlice<'_>], u64) -> io::Result<usize>,
 ) -> io::Result<()> {
-    let mut owned: Vec<IoSlice<'_>> = buffers.iter().filter(|it| !it.is_empty()).copied().collect();
+    let mut owned: Vec<IoSlice<'_>> = buffers
+        .iter()
+        .filter(|it| !it.is_empty())
+        .copied()
+        .collect();
     let mut rest = owned.as_mut_slice();
     while !rest.is_empty() {
         match retry(|| write(rest, offset))? {
@@ -211,8 +253,8 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Maps "too many open files" to `QuotaExceeded`, so that callers treat it like a full disk: the condition may be
-/// temporary, and the disk has not failed.
+/// Maps "too many open files" to `QuotaExceeded`, so that callers treat it like a full disk: the
+/// condition may be temporary, and the disk has not failed.
 pub(crate) fn map_descriptor_limit<T>(result: io::Result<T>) -> io::Result<T> {
     result.map_err(|error| match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => io::Error::new(ErrorKind::QuotaExceeded, error),
@@ -221,8 +263,10 @@ pub(crate) fn map_descriptor_limit<T>(result: io::Result<T>) -> io::Result<T> {
 }
 
 fn is_sync_unavailable(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
-        || error.raw_os_error() == Some(libc::EINVAL)
+    matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+    ) || error.raw_os_error() == Some(libc::EINVAL)
 }
 
 #[cfg(test)]
@@ -244,7 +288,11 @@ mod tests {
         let whole = parts.concat();
         assert_eq!(file.len().unwrap(), 100 + whole.len() as u64);
         let mut read = vec![0; whole.len()];
-        RealFs.open(&path).unwrap().read_exact_at(&mut read, 100).unwrap();
+        RealFs
+            .open(&path)
+            .unwrap()
+            .read_exact_at(&mut read, 100)
+            .unwrap();
         assert_eq!(read, whole);
     }
 
@@ -304,7 +352,10 @@ mod tests {
         let one = dir.join("one");
         let two = dir.join("two");
         RealFs.create(&one).unwrap();
-        assert_eq!(RealFs.create(&one).unwrap_err().kind(), ErrorKind::AlreadyExists);
+        assert_eq!(
+            RealFs.create(&one).unwrap_err().kind(),
+            ErrorKind::AlreadyExists
+        );
         RealFs.rename(&one, &two).unwrap();
         assert_eq!(RealFs.open(&one).unwrap_err().kind(), ErrorKind::NotFound);
         RealFs.create(&one).unwrap();
@@ -334,13 +385,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = RealFs.create(&dir.path().join("file")).unwrap();
         let end = 5 * DIRECT_ALIGN;
-        file.write_all_at(&slices(&[vec![7; end as usize]]), 0).unwrap();
+        file.write_all_at(&slices(&[vec![7; end as usize]]), 0)
+            .unwrap();
         let mut whole = vec![7; end as usize];
-        for (from, to) in [(DIRECT_ALIGN, 3 * DIRECT_ALIGN), (4 * DIRECT_ALIGN - 5, 4 * DIRECT_ALIGN + 9)] {
+        for (from, to) in [
+            (DIRECT_ALIGN, 3 * DIRECT_ALIGN),
+            (4 * DIRECT_ALIGN - 5, 4 * DIRECT_ALIGN + 9),
+        ] {
             file.zero(from, to).unwrap();
             whole[from as usize..to as usize].fill(0);
         }
-        file.write_all_at(&slices(&[vec![9; 3]]), DIRECT_ALIGN + 1).unwrap();
+        file.write_all_at(&slices(&[vec![9; 3]]), DIRECT_ALIGN + 1)
+            .unwrap();
         whole[DIRECT_ALIGN as usize + 1..][..3].fill(9);
         file.zero(end, 2 * end).unwrap();
         whole.resize(2 * end as usize, 0);

@@ -1,11 +1,13 @@
-//! The on-disk format: segment header, frame header, payloads. This module only encodes and decodes; it opens no files.
-//! `docs/FORMATS.md` describes every byte of the format, and must change together with this module.
+//! The on-disk format: segment header, frame header, payloads. This module only encodes and
+//! decodes; it opens no files. `docs/FORMATS.md` describes every byte of the format, and must
+//! change together with this module.
 //!
-//! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal is the last frame of a full
-//! segment, and the trailer points to it. Together they are called the footer. A frame is a header of
-//! [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the small state of the log at that point (vote,
-//! purge mark, hints, last id, chain), so if a frame is lost, recovery takes that state from any later frame. Only what
-//! a payload holds can be lost with a frame: entries, and versions (copies of the Raft group's replicated state).
+//! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal is the last
+//! frame of a full segment, and the trailer points to it. Together they are called the footer. A
+//! frame is a header of [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the
+//! small state of the log at that point (vote, purge mark, hints, last id, chain), so if a frame is
+//! lost, recovery takes that state from any later frame. Only what a payload holds can be lost with
+//! a frame: entries, and versions (copies of the Raft group's replicated state).
 //!
 //! All numbers are little-endian; frames begin at multiples of 8.
 
@@ -17,26 +19,28 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use segment::is_segment;
-pub(crate) use segment::{BadHeader, SegmentHeader, decode_trailer, encode_trailer, file_name, number_of};
+pub(crate) use segment::{
+    BadHeader, SegmentHeader, decode_trailer, encode_trailer, file_name, number_of,
+};
 
 use super::types::{Ids, Kind, LogEntry, LogId, Stamp, Version, Vote, WriterTable, chain_next};
 
-/// A newer format may be written only from the feature level that brings it, because a node must be able to go back to
-/// the previous release until the level rises.
+/// A newer format may be written only from the feature level that brings it, because a node must be
+/// able to go back to the previous release until the level rises.
 pub(crate) const FORMAT_VERSION: u32 = 1;
-/// The unit, in bytes, that a disk is assumed to lose or keep as a whole. Some kinds of frame are written twice, and
-/// their two copies never share a block.
+/// The unit, in bytes, that a disk is assumed to lose or keep as a whole. Some kinds of frame are
+/// written twice, and their two copies never share a block.
 pub(crate) const BLOCK: u64 = 4096;
 /// Offset of the first frame. Before it lie the segment header and its copy, one block each.
 pub(crate) const DATA_START: u64 = 2 * BLOCK;
 pub(crate) const FRAME_HEADER_BYTES: usize = 192;
 pub(crate) const ENTRY_RECORD_BYTES: usize = 16;
-/// Maximum number of distinct writers (clients) among the entries of one frame, because the frame's table identifies
-/// each entry's writer by one byte.
+/// Maximum number of distinct writers (clients) among the entries of one frame, because the frame's
+/// table identifies each entry's writer by one byte.
 pub(crate) const FRAME_WRITERS_MAX: usize = u8::MAX as usize;
 pub(crate) const TRAILER_BYTES: u64 = 64;
-/// Largest payload, in bytes, of a frame that is written twice. A frame with a larger payload is written only once,
-/// even if its kind normally has two copies (see [`FrameKind::is_double`]).
+/// Largest payload, in bytes, of a frame that is written twice. A frame with a larger payload is
+/// written only once, even if its kind normally has two copies (see [`FrameKind::is_double`]).
 pub(crate) const DOUBLE_PAYLOAD_MAX: usize = 1 << 20;
 
 pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"JfRm");
@@ -49,31 +53,33 @@ pub(crate) const fn align8(value: u64) -> u64 {
     align_up(value, 8)
 }
 
-/// The type of a frame. The numbers are stored on disk. `at`, `aux` and `sub` are fields of [`FrameHeader`] whose
-/// meaning depends on the type.
+/// The type of a frame. The numbers are stored on disk. `at`, `aux` and `sub` are fields of
+/// [`FrameHeader`] whose meaning depends on the type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// The whole state of the log at this point, without entries. It is the first frame of each segment, and of each
-    /// incarnation (opening of the log) within a segment. Payload: the versions of the replicated state. `aux`: the
-    /// chain at the purge mark.
+    /// The whole state of the log at this point, without entries. It is the first frame of each
+    /// segment, and of each incarnation (opening of the log) within a segment. Payload: the
+    /// versions of the replicated state. `aux`: the chain at the purge mark.
     State = 1,
-    /// Consecutive entries of one term. `at`: the first entry's id. Payload: a table with one row per entry, then the
-    /// entries' bodies. `aux`: the length of the table in bytes.
+    /// Consecutive entries of one term. `at`: the first entry's id. Payload: a table with one row
+    /// per entry, then the entries' bodies. `aux`: the length of the table in bytes.
     Entries = 2,
     /// A new vote. There is no payload, because the header holds the vote.
     Vote = 3,
     /// Removes all entries after `at`, or all entries if `at` is absent. `aux`: the chain at `at`.
     Truncate = 4,
-    /// A new purge mark, which the header holds. `aux`: the chain at the mark. `sub` is 1 if all entries were dropped.
+    /// A new purge mark, which the header holds. `aux`: the chain at the mark. `sub` is 1 if all
+    /// entries were dropped.
     Purge = 5,
-    /// A version of the replicated state, which is in force from the entry `at` on. Payload: the version's bytes.
+    /// A version of the replicated state, which is in force from the entry `at` on. Payload: the
+    /// version's bytes.
     Version = 6,
-    /// An installed snapshot: the log begins after `at`. `sub` is 1 if all entries were dropped, and 0 if the entries
-    /// after `at` are kept. `aux`: the chain at `at`.
+    /// An installed snapshot: the log begins after `at`. `sub` is 1 if all entries were dropped,
+    /// and 0 if the entries after `at` are kept. `aux`: the chain at `at`.
     Snapshot = 7,
-    /// Carries no data, and only proves that all earlier frames are synced. `sub` says why it was written: 1 after a
-    /// short idle time, 2 at a clean stop, 3 after a long idle time.
+    /// Carries no data, and only proves that all earlier frames are synced. `sub` says why it was
+    /// written: 1 after a short idle time, 2 at a clean stop, 3 after a long idle time.
     Mark = 8,
     /// The last frame of a segment. Payload: the segment's index (`SealIndex`).
     Seal = 9,
@@ -82,20 +88,25 @@ pub enum FrameKind {
 impl FrameKind {
     fn from_u8(byte: u8) -> Option<FrameKind> {
         use FrameKind::*;
-        [State, Entries, Vote, Truncate, Purge, Version, Snapshot, Mark, Seal]
-            .into_iter()
-            .find(|kind| *kind as u8 == byte)
+        [
+            State, Entries, Vote, Truncate, Purge, Version, Snapshot, Mark, Seal,
+        ]
+        .into_iter()
+        .find(|kind| *kind as u8 == byte)
     }
 
-    /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
+    /// True if the frame is written twice, in two different blocks, before the same sync. One good
+    /// copy is enough.
     ///
-    /// A Mark frame proves that the frames before it are synced, but it may share a block with them. If that block were
-    /// lost, the proof would be lost too, and recovery would mistake the damage for the end of the log. So a Mark frame
-    /// has a second copy. The exception is the mark written after a short idle time (`SUB_IDLE`), because such a mark
-    /// may follow every entry, and each second copy costs up to a block of disk space.
+    /// A Mark frame proves that the frames before it are synced, but it may share a block with
+    /// them. If that block were lost, the proof would be lost too, and recovery would mistake the
+    /// damage for the end of the log. So a Mark frame has a second copy. The exception is the mark
+    /// written after a short idle time (`SUB_IDLE`), because such a mark may follow every entry,
+    /// and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
-        matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)
+        matches!(self, State | Vote | Truncate | Purge | Version | Snapshot)
+            || (self == Mark && sub != SUB_IDLE)
     }
 }
 
@@ -107,8 +118,8 @@ pub(crate) const SUB_INCARNATION: u8 = 1;
 
 /// The value of `truncated_low` in a segment without truncations.
 pub(crate) const NOT_TRUNCATED: u64 = u64::MAX;
-/// Exclusive upper limit for terms and positions. No log reaches it, so a header with a number at or above it is
-/// invalid. The limit ensures that arithmetic on valid numbers cannot overflow.
+/// Exclusive upper limit for terms and positions. No log reaches it, so a header with a number at
+/// or above it is invalid. The limit ensures that arithmetic on valid numbers cannot overflow.
 pub const NUMBERS_END: u64 = 1 << 62;
 /// Like [`NUMBERS_END`], but for a header's `incarnation`, `truncations` and `versions`.
 const COUNTS_END: u32 = 1 << 31;
@@ -117,8 +128,8 @@ fn is_possible(id: LogId) -> bool {
     id.term < NUMBERS_END && id.position < NUMBERS_END
 }
 
-/// The header of a frame. The vote, purge mark and hints include the effect of this frame; `last`, `chain`,
-/// `truncations`, `truncated_low` and `versions` describe the log *before* this frame.
+/// The header of a frame. The vote, purge mark and hints include the effect of this frame; `last`,
+/// `chain`, `truncations`, `truncated_low` and `versions` describe the log *before* this frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrameHeader {
     pub segment: u64,
@@ -131,19 +142,23 @@ pub struct FrameHeader {
     pub copy: bool,
     /// True if this frame is the first of two copies.
     pub doubled: bool,
-    /// Distance in bytes to the next frame. In the first of two copies, the distance also spans the second copy.
+    /// Distance in bytes to the next frame. In the first of two copies, the distance also spans the
+    /// second copy.
     pub frame_len: u32,
     pub payload_len: u32,
-    /// CRC-32 of the payload. In an Entries frame it covers only the table, because each body has its own CRC.
+    /// CRC-32 of the payload. In an Entries frame it covers only the table, because each body has
+    /// its own CRC.
     pub payload_crc: u32,
     pub count: u32,
-    /// Number of truncations in this segment before this frame. Dropping all entries counts as a truncation.
+    /// Number of truncations in this segment before this frame. Dropping all entries counts as a
+    /// truncation.
     pub truncations: u32,
     /// The lowest position that those truncations removed, or `NOT_TRUNCATED` if there were none.
     pub truncated_low: u64,
     /// Number of Version and Snapshot frames in this segment before this frame.
     pub versions: u32,
-    /// Everything in this segment below this offset, and all segments before it, are known to be synced.
+    /// Everything in this segment below this offset, and all segments before it, are known to be
+    /// synced.
     pub synced_upto: u64,
     pub twin: u64,
     pub last: Option<LogId>,
@@ -163,7 +178,8 @@ pub(crate) struct Hints {
     pub applied: Option<LogId>,
 }
 
-/// The log state that a frame header records: the counters of its segment, the vote, the purge mark and the hints.
+/// The log state that a frame header records: the counters of its segment, the vote, the purge mark
+/// and the hints.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeaderState {
     pub incarnation: u32,
@@ -198,7 +214,10 @@ impl HeaderState {
             versions: header.versions,
             vote: header.vote,
             purged: header.purged,
-            hints: Hints { committed: header.committed, applied: header.applied },
+            hints: Hints {
+                committed: header.committed,
+                applied: header.applied,
+            },
         }
     }
 }
@@ -215,8 +234,9 @@ const PRESENT_ALL: u16 = 255;
 const FLAG_COPY: u8 = 1;
 const FLAG_DOUBLED: u8 = 2;
 
-/// A hash of the log's ids, the segment number and the incarnation. Every frame header stores it, so that `decode` can
-/// refuse an otherwise valid frame that was written for another log or segment.
+/// A hash of the log's ids, the segment number and the incarnation. Every frame header stores it,
+/// so that `decode` can refuse an otherwise valid frame that was written for another log or
+/// segment.
 fn salt(ids: &Ids, segment: u64, incarnation: u32) -> u64 {
     let mut bytes = [0u8; 44];
     bytes[0..16].copy_from_slice(&ids.cluster.to_le_bytes());
@@ -264,7 +284,9 @@ impl FrameHeader {
         debug_assert_eq!(out.len(), FRAME_HEADER_BYTES);
         out.fill(0);
         let present = self.last.map_or(0, |_| PRESENT_LAST)
-            | self.vote.map_or(0, |v| PRESENT_VOTE | if v.committed { VOTE_COMMITTED } else { 0 })
+            | self.vote.map_or(0, |v| {
+                PRESENT_VOTE | if v.committed { VOTE_COMMITTED } else { 0 }
+            })
             | self.purged.map_or(0, |_| PRESENT_PURGED)
             | self.committed.map_or(0, |_| PRESENT_COMMITTED)
             | self.applied.map_or(0, |_| PRESENT_APPLIED)
@@ -276,7 +298,8 @@ impl FrameHeader {
         put.u64(16, self.offset);
         put.u32(24, self.incarnation);
         put.0[28] = self.kind as u8;
-        put.0[29] = if self.copy { FLAG_COPY } else { 0 } | if self.doubled { FLAG_DOUBLED } else { 0 };
+        put.0[29] =
+            if self.copy { FLAG_COPY } else { 0 } | if self.doubled { FLAG_DOUBLED } else { 0 };
         put.u16(30, present);
         put.u32(32, self.payload_len);
         put.u32(36, self.payload_crc);
@@ -302,8 +325,14 @@ impl FrameHeader {
         out[4..8].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Decodes the header at this offset. `None` for garbage and for a frame of another log, segment or offset.
-    pub(crate) fn decode(bytes: &[u8], ids: &Ids, segment: u64, offset: u64) -> Option<FrameHeader> {
+    /// Decodes the header at this offset. `None` for garbage and for a frame of another log,
+    /// segment or offset.
+    pub(crate) fn decode(
+        bytes: &[u8],
+        ids: &Ids,
+        segment: u64,
+        offset: u64,
+    ) -> Option<FrameHeader> {
         if bytes.len() < FRAME_HEADER_BYTES || get_u32(bytes, 0) != FRAME_MAGIC {
             return None;
         }
@@ -355,10 +384,20 @@ impl FrameHeader {
     }
 
     fn is_sane(&self) -> bool {
-        let mut ids = [self.last, self.purged, self.committed, self.applied, self.at].into_iter().flatten();
+        let mut ids = [
+            self.last,
+            self.purged,
+            self.committed,
+            self.applied,
+            self.at,
+        ]
+        .into_iter()
+        .flatten();
         ids.all(is_possible)
             && self.vote.is_none_or(|vote| vote.term < NUMBERS_END)
-            && [self.incarnation, self.truncations, self.versions].iter().all(|count| *count < COUNTS_END)
+            && [self.incarnation, self.truncations, self.versions]
+                .iter()
+                .all(|count| *count < COUNTS_END)
             && (self.doubled || u64::from(self.frame_len) == self.own_len())
             && self.frame_len.is_multiple_of(8)
             && self.offset.is_multiple_of(8)
@@ -401,7 +440,8 @@ impl FrameHeader {
 
     /// Offset of the bodies in the payload of an Entries frame.
     pub(crate) fn table_bytes(&self) -> usize {
-        self.aux.expect("a valid Entries header has the length of its table") as usize
+        self.aux
+            .expect("a valid Entries header has the length of its table") as usize
     }
 
     /// The last position of an Entries frame.
@@ -410,8 +450,8 @@ impl FrameHeader {
     }
 }
 
-/// Offset of the second copy of a frame whose first copy lies at `offset`. The second copy begins at the next block
-/// boundary after the first copy, so that the two share no block.
+/// Offset of the second copy of a frame whose first copy lies at `offset`. The second copy begins
+/// at the next block boundary after the first copy, so that the two share no block.
 pub(crate) fn second_copy_offset(offset: u64, own_len: u64) -> u64 {
     align_up(offset + own_len, BLOCK)
 }
@@ -431,17 +471,26 @@ impl EntryRecord {
         // The low two bytes hold the kind and the writer.
         let time_ms = get_u64(row, 8) >> 16;
         let stamp = Stamp::new(time_ms, writer);
-        Some(EntryRecord { len: get_u32(row, 0), crc: get_u32(row, 4), kind: Kind::from_u8(row[8])?, stamp })
+        Some(EntryRecord {
+            len: get_u32(row, 0),
+            crc: get_u32(row, 4),
+            kind: Kind::from_u8(row[8])?,
+            stamp,
+        })
     }
 }
 
-/// Appends the table of an Entries frame: a row for each entry, the names of their writers, and padding.
+/// Appends the table of an Entries frame: a row for each entry, the names of their writers, and
+/// padding.
 pub(crate) fn encode_table<'a>(entries: impl IntoIterator<Item = &'a LogEntry>, out: &mut Vec<u8>) {
     let from = out.len();
     let mut writers = WriterTable::default();
     for entry in entries {
         let writer = writers.number_of(entry.stamp.writer());
-        assert!(writer as usize <= FRAME_WRITERS_MAX, "too many distinct writers in one frame");
+        assert!(
+            writer as usize <= FRAME_WRITERS_MAX,
+            "too many distinct writers in one frame"
+        );
         out.extend_from_slice(&(entry.body.len() as u32).to_le_bytes());
         out.extend_from_slice(&entry.crc.to_le_bytes());
         out.extend_from_slice(&[entry.kind as u8, writer as u8]);
@@ -454,8 +503,8 @@ pub(crate) fn encode_table<'a>(entries: impl IntoIterator<Item = &'a LogEntry>, 
     out.resize(from + (out.len() - from).next_multiple_of(8), 0);
 }
 
-/// Decodes the writers' names, which follow the rows of a table. Every name has at least one byte, so a length of 0
-/// marks the start of the padding.
+/// Decodes the writers' names, which follow the rows of a table. Every name has at least one byte,
+/// so a length of 0 marks the start of the padding.
 fn decode_writers(mut bytes: &[u8]) -> Option<WriterTable> {
     let mut names = Vec::new();
     while let Some((len, rest)) = bytes.split_first().filter(|(len, _)| **len > 0) {
@@ -494,7 +543,12 @@ pub(crate) fn chain_after(header: &FrameHeader, records: &[EntryRecord]) -> u64 
 }
 
 pub(crate) fn record_of(entry: &LogEntry) -> EntryRecord {
-    EntryRecord { len: entry.body.len() as u32, crc: entry.crc, kind: entry.kind, stamp: entry.stamp.clone() }
+    EntryRecord {
+        len: entry.body.len() as u32,
+        crc: entry.crc,
+        kind: entry.kind,
+        stamp: entry.stamp.clone(),
+    }
 }
 
 /// The payload of a State frame.
@@ -521,14 +575,17 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
         if end > payload.len() {
             return None;
         }
-        versions.push(Version { at: id, bytes: payload.slice(at + 24..end) });
+        versions.push(Version {
+            at: id,
+            bytes: payload.slice(at + 24..end),
+        });
         at = end;
     }
     (at == payload.len()).then_some(versions)
 }
 
-/// An item of a segment's sparse index, which lists only some of the entries. The frame at `offset` holds the entry at
-/// `position`, so a scan for that entry or a later one can start there.
+/// An item of a segment's sparse index, which lists only some of the entries. The frame at `offset`
+/// holds the entry at `position`, so a scan for that entry or a later one can start there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     pub position: u64,
@@ -538,7 +595,8 @@ pub(crate) struct Place {
 /// The payload of a Seal frame.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SealIndex {
-    /// The sparse index of this segment, sorted by position, without the places of truncated entries.
+    /// The sparse index of this segment, sorted by position, without the places of truncated
+    /// entries.
     pub places: Vec<Place>,
     /// For each term, the id of its first entry in this segment. Truncated entries do not count.
     pub term_starts: Vec<LogId>,
@@ -569,18 +627,28 @@ impl SealIndex {
         if payload.len() != 8 + (places.checked_add(terms)?).checked_mul(16)? {
             return None;
         }
-        let mut pairs = payload[8..].chunks_exact(16).map(|pair| (get_u64(pair, 0), get_u64(pair, 8)));
-        let places: Vec<Place> =
-            pairs.by_ref().take(places).map(|(position, offset)| Place { position, offset }).collect();
-        let term_starts: Vec<LogId> = pairs.map(|(term, position)| LogId { term, position }).collect();
+        let mut pairs = payload[8..]
+            .chunks_exact(16)
+            .map(|pair| (get_u64(pair, 0), get_u64(pair, 8)));
+        let places: Vec<Place> = pairs
+            .by_ref()
+            .take(places)
+            .map(|(position, offset)| Place { position, offset })
+            .collect();
+        let term_starts: Vec<LogId> = pairs
+            .map(|(term, position)| LogId { term, position })
+            .collect();
         let rise = places.is_sorted_by(|a, b| a.position < b.position && a.offset < b.offset)
             && term_starts.is_sorted_by(|a, b| a.term < b.term && a.position < b.position);
-        rise.then_some(SealIndex { places, term_starts })
+        rise.then_some(SealIndex {
+            places,
+            term_starts,
+        })
     }
 }
 
-/// Recomputes checksums after a fuzzer changed the bytes, because the decoders would otherwise reject the input before
-/// they parse anything else.
+/// Recomputes checksums after a fuzzer changed the bytes, because the decoders would otherwise
+/// reject the input before they parse anything else.
 pub(crate) mod reseal {
     use super::segment::SEGMENT_HEADER_BYTES;
     use super::*;
@@ -590,7 +658,8 @@ pub(crate) mod reseal {
         block[SEGMENT_HEADER_BYTES - 4..SEGMENT_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Sets the checksum, the salt and the offset of a frame header. Does not change the payload's checksum.
+    /// Sets the checksum, the salt and the offset of a frame header. Does not change the payload's
+    /// checksum.
     pub(crate) fn frame_header(header: &mut [u8], ids: &Ids, segment: u64, offset: u64) {
         let incarnation = get_u32(header, 24);
         let mut put = Put(header);

@@ -1,8 +1,10 @@
-//! Tracks which ids a log holds. The outline stores no entries, only the purge mark, the first id of each term, and the
-//! last id. It is small and does no I/O, so checking whether an id is in the log needs no disk access.
+//! Tracks which ids a log holds. The outline stores no entries, only the purge mark, the first id
+//! of each term, and the last id. It is small and does no I/O, so checking whether an id is in the
+//! log needs no disk access.
 //!
-//! Invariants: The ids in `term_starts` increase in both position and term. `term_starts` is empty exactly when the log
-//! holds no entry, and then `last == purged`. The log holds the positions `[term_starts[0].position, last.position]`.
+//! Invariants: The ids in `term_starts` increase in both position and term. `term_starts` is empty
+//! exactly when the log holds no entry, and then `last == purged`. The log holds the positions
+//! `[term_starts[0].position, last.position]`.
 
 use crate::types::{LogId, Version, next_position};
 
@@ -16,7 +18,11 @@ pub(crate) struct Outline {
 impl Outline {
     /// The outline of a log that begins after `mark`.
     pub(crate) fn starting_after(mark: Option<LogId>) -> Self {
-        Outline { purged: mark, term_starts: Vec::new(), last: mark }
+        Outline {
+            purged: mark,
+            term_starts: Vec::new(),
+            last: mark,
+        }
     }
 
     pub(crate) fn purged(&self) -> Option<LogId> {
@@ -34,7 +40,9 @@ impl Outline {
 
     /// The lowest present position, or the position of the next entry if there is none.
     pub(crate) fn first_position(&self) -> u64 {
-        self.term_starts.first().map_or_else(|| next_position(self.purged), |id| id.position)
+        self.term_starts
+            .first()
+            .map_or_else(|| next_position(self.purged), |id| id.position)
     }
 
     /// Whether an entry with this id may come next. An empty log accepts any first id.
@@ -47,7 +55,8 @@ impl Outline {
 
     pub(crate) fn push(&mut self, first: LogId, count: u64) {
         debug_assert!(count > 0);
-        let continues = !self.term_starts.is_empty() && self.last.is_some_and(|last| last.term == first.term);
+        let continues =
+            !self.term_starts.is_empty() && self.last.is_some_and(|last| last.term == first.term);
         if !continues {
             self.term_starts.push(first);
         }
@@ -62,7 +71,9 @@ impl Outline {
         if self.last.is_none_or(|last| position > last.position) {
             return None;
         }
-        let after = self.term_starts.partition_point(|start| start.position <= position);
+        let after = self
+            .term_starts
+            .partition_point(|start| start.position <= position);
         let start = self.term_starts.get(after.checked_sub(1)?)?;
         Some(LogId::new(start.term, position))
     }
@@ -77,7 +88,9 @@ impl Outline {
         if next_position(self.last) <= first_removed {
             return;
         }
-        let keep = self.term_starts.partition_point(|start| start.position < first_removed);
+        let keep = self
+            .term_starts
+            .partition_point(|start| start.position < first_removed);
         self.term_starts.truncate(keep);
         self.last = match self.term_starts.last() {
             Some(start) => Some(LogId::new(start.term, first_removed - 1)),
@@ -87,13 +100,21 @@ impl Outline {
 
     /// Removes everything up to an id that the log holds.
     pub(crate) fn purge(&mut self, upto: LogId) {
-        assert!(self.contains(upto), "the purge mark {upto} is not in the log");
+        assert!(
+            self.contains(upto),
+            "the purge mark {upto} is not in the log"
+        );
         let next = LogId::new(0, upto.position + 1);
         let following = self.id_at(next.position);
-        let keep_from = self.term_starts.partition_point(|start| start.position <= upto.position);
+        let keep_from = self
+            .term_starts
+            .partition_point(|start| start.position <= upto.position);
         self.term_starts.drain(..keep_from);
         if let Some(following) = following
-            && self.term_starts.first().is_none_or(|start| start.position != following.position)
+            && self
+                .term_starts
+                .first()
+                .is_none_or(|start| start.position != following.position)
         {
             self.term_starts.insert(0, following);
         }
@@ -108,30 +129,39 @@ impl Outline {
         !self.term_starts.is_empty() && self.last.is_some_and(|last| last.position >= position)
     }
 
-    /// During recovery: creates the outline for the part of the log before the oldest segment. Only the last id and the
-    /// purge mark of that part are known. Until [`Outline::is_complete`] returns true, the ids between `purged` and
-    /// `last` may be unknown.
+    /// During recovery: creates the outline for the part of the log before the oldest segment. Only
+    /// the last id and the purge mark of that part are known. Until [`Outline::is_complete`]
+    /// returns true, the ids between `purged` and `last` may be unknown.
     pub(crate) fn unknown_upto(last: Option<LogId>, purged: Option<LogId>) -> Self {
-        Outline { purged, term_starts: Vec::new(), last }
+        Outline {
+            purged,
+            term_starts: Vec::new(),
+            last,
+        }
     }
 
-    /// During recovery: removes every position from `first_removed` on, whether or not its id is known. The log then
-    /// continues after `before`.
+    /// During recovery: removes every position from `first_removed` on, whether or not its id is
+    /// known. The log then continues after `before`.
     pub(crate) fn cut_after(&mut self, first_removed: u64, before: Option<LogId>) {
         if next_position(self.last) <= first_removed {
             return;
         }
-        let keep = self.term_starts.partition_point(|start| start.position < first_removed);
+        let keep = self
+            .term_starts
+            .partition_point(|start| start.position < first_removed);
         self.term_starts.truncate(keep);
-        // The last remaining term may be too high: recovery cannot read the entries in a hole, so it gives them all the
-        // term of the hole's last entry. `before` has the true term, because it comes from the Truncate frame. So if
-        // the term of `before` is lower, it replaces the guessed term.
+        // The last remaining term may be too high: recovery cannot read the entries in a hole, so
+        // it gives them all the term of the hole's last entry. `before` has the true term, because
+        // it comes from the Truncate frame. So if the term of `before` is lower, it replaces the
+        // guessed term.
         let stated = before.filter(|before| before.position + 1 == first_removed);
         if let (Some(stated), Some(start)) = (stated, self.term_starts.last_mut())
             && stated.term < start.term
         {
             start.term = stated.term;
-            if self.term_starts.len() > 1 && self.term_starts[self.term_starts.len() - 2].term == stated.term {
+            if self.term_starts.len() > 1
+                && self.term_starts[self.term_starts.len() - 2].term == stated.term
+            {
                 self.term_starts.pop();
             }
         }
@@ -147,8 +177,9 @@ impl Outline {
         if !self.term_starts.is_empty() && self.contains(mark) {
             self.purge(mark);
         }
-        // If the last id is above the mark, keep it, even if `term_starts` is empty. The entries up to that id may lie
-        // before the oldest segment, and then recovery knows only the last of their ids.
+        // If the last id is above the mark, keep it, even if `term_starts` is empty. The entries up
+        // to that id may lie before the oldest segment, and then recovery knows only the last of
+        // their ids.
         self.purged = Some(mark);
         self.last = last.or(Some(mark));
         if last.is_none() {
@@ -180,8 +211,8 @@ impl Outline {
     }
 }
 
-/// The versions of the replicated state from the purge mark on, oldest first. If the first version is at or below the
-/// purge mark, it serves as Raft's snapshot.
+/// The versions of the replicated state from the purge mark on, oldest first. If the first version
+/// is at or below the purge mark, it serves as Raft's snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Versions(Vec<Version>);
 
@@ -194,15 +225,15 @@ impl Versions {
         &self.0
     }
 
-    /// Saves a version. Drops all versions at the same id or a higher id, because they come from an earlier execution
-    /// of the same entries.
+    /// Saves a version. Drops all versions at the same id or a higher id, because they come from an
+    /// earlier execution of the same entries.
     pub(crate) fn save(&mut self, version: Version) {
         self.0.retain(|old| old.at < version.at);
         self.0.push(version);
     }
 
-    /// Makes a snapshot's version the first one, and removes all versions at or below its id. Returns how many versions
-    /// were removed.
+    /// Makes a snapshot's version the first one, and removes all versions at or below its id.
+    /// Returns how many versions were removed.
     pub(crate) fn install(&mut self, version: Version) -> usize {
         let before = self.0.len();
         self.0.retain(|old| old.at > version.at);
@@ -212,17 +243,23 @@ impl Versions {
 
     /// The index of the version in force at `mark`, which is the newest version at or below `mark`.
     pub(crate) fn base(&self, mark: LogId) -> Option<usize> {
-        self.0.partition_point(|version| version.at <= mark).checked_sub(1)
+        self.0
+            .partition_point(|version| version.at <= mark)
+            .checked_sub(1)
     }
 
     pub(crate) fn keep_first(&mut self, count: usize) {
         self.0.truncate(count);
     }
 
-    /// Removes all versions older than the version in force at `upto`. Only a truncation below `upto` could bring an
-    /// older version back into force, and the log cannot be truncated below its purge mark.
+    /// Removes all versions older than the version in force at `upto`. Only a truncation below
+    /// `upto` could bring an older version back into force, and the log cannot be truncated below
+    /// its purge mark.
     pub(crate) fn purge(&mut self, upto: LogId) {
-        let keep_from = self.0.partition_point(|version| version.at <= upto).saturating_sub(1);
+        let keep_from = self
+            .0
+            .partition_point(|version| version.at <= upto)
+            .saturating_sub(1);
         self.0.drain(..keep_from);
     }
 
@@ -230,11 +267,13 @@ impl Versions {
         self.0.retain(|version| version.at.position < first_removed);
     }
 
-    /// Keeps only the versions whose id is in the log, or at or below its purge mark. Returns how many it dropped.
+    /// Keeps only the versions whose id is in the log, or at or below its purge mark. Returns how
+    /// many it dropped.
     pub(crate) fn drop_unknown(&mut self, outline: &Outline) -> usize {
         let before = self.0.len();
-        self.0
-            .retain(|version| outline.purged().is_some_and(|mark| version.at <= mark) || outline.contains(version.at));
+        self.0.retain(|version| {
+            outline.purged().is_some_and(|mark| version.at <= mark) || outline.contains(version.at)
+        });
         before - self.0.len()
     }
 }

@@ -1,5 +1,6 @@
-//! Reads one segment file frame by frame and reports what it finds at each offset: a good frame, or a bad frame with
-//! its header if that is readable. Does not interpret the frames, and changes nothing.
+//! Reads one segment file frame by frame and reports what it finds at each offset: a good frame, or
+//! a bad frame with its header if that is readable. Does not interpret the frames, and changes
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,16 +9,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    BLOCK, DOUBLE_PAYLOAD_MAX, EntryRecord, FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, FrameKind, decode_table,
-    second_copy_offset,
+    BLOCK, DOUBLE_PAYLOAD_MAX, EntryRecord, FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader,
+    FrameKind, decode_table, second_copy_offset,
 };
 use crate::disk::File;
 use crate::types::{Ids, LogEntry, LogId};
 
 /// A buffered reader of a file.
 ///
-/// Blocks that the device cannot read are returned as zeros and remembered. A frame that touches such a block fails its
-/// checksums, so bad blocks are handled like any other damage.
+/// Blocks that the device cannot read are returned as zeros and remembered. A frame that touches
+/// such a block fails its checksums, so bad blocks are handled like any other damage.
 pub(crate) struct Window {
     file: Arc<dyn File>,
     /// The offset at which reading stops (exclusive).
@@ -31,7 +32,14 @@ pub(crate) struct Window {
 
 impl Window {
     pub(crate) fn new(file: Arc<dyn File>, end: u64, piece_bytes: u64) -> Self {
-        Window { file, end, piece_bytes, at: 0, piece: Bytes::new(), unreadable: BTreeSet::new() }
+        Window {
+            file,
+            end,
+            piece_bytes,
+            at: 0,
+            piece: Bytes::new(),
+            unreadable: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn end(&self) -> u64 {
@@ -43,7 +51,9 @@ impl Window {
         let len = len.min(self.end.saturating_sub(offset));
         let is_buffered = offset >= self.at && offset + len <= self.at + self.piece.len() as u64;
         if !is_buffered {
-            let want = len.max(self.piece_bytes).min(self.end.saturating_sub(offset));
+            let want = len
+                .max(self.piece_bytes)
+                .min(self.end.saturating_sub(offset));
             let mut piece = vec![0u8; want as usize];
             if let Err(error) = self.file.read_exact_at(&mut piece, offset) {
                 self.read_around(&mut piece, offset, error)?;
@@ -60,10 +70,10 @@ impl Window {
         self.unreadable.range(offset / BLOCK * BLOCK..).copied()
     }
 
-    /// After a read of `piece` has failed with `error`, reads the piece block by block and skips the bad blocks. If
-    /// every block is unreadable, the cause may be an outage of the whole device, perhaps a brief one, and not damage.
-    /// To tell the two apart, this function reads the first block of the file. If that read fails too, it assumes an
-    /// outage and returns `error`.
+    /// After a read of `piece` has failed with `error`, reads the piece block by block and skips
+    /// the bad blocks. If every block is unreadable, the cause may be an outage of the whole
+    /// device, perhaps a brief one, and not damage. To tell the two apart, this function reads the
+    /// first block of the file. If that read fails too, it assumes an outage and returns `error`.
     fn read_around(&mut self, piece: &mut [u8], offset: u64, error: io::Error) -> io::Result<()> {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Err(error);
@@ -74,15 +84,16 @@ impl Window {
             if !self.is_beginning_readable() {
                 return Err(error);
             }
-            // The device works now. Either the whole piece is bad, or the device has just recovered from an outage.
-            // Read the piece again to find out which.
+            // The device works now. Either the whole piece is bad, or the device has just recovered
+            // from an outage. Read the piece again to find out which.
             unreadable = self.read_blocks(piece, offset);
         }
         self.unreadable.extend(unreadable);
         Ok(())
     }
 
-    /// Reads a piece block by block. Returns the offsets of unreadable blocks, which are zeros in the piece.
+    /// Reads a piece block by block. Returns the offsets of unreadable blocks, which are zeros in
+    /// the piece.
     fn read_blocks(&self, piece: &mut [u8], offset: u64) -> Vec<u64> {
         let end = offset + piece.len() as u64;
         let mut at = offset;
@@ -100,15 +111,19 @@ impl Window {
         unreadable
     }
 
-    /// True if the device itself, and not only the page cache, can return the first block of the file.
+    /// True if the device itself, and not only the page cache, can return the first block of the
+    /// file.
     fn is_beginning_readable(&self) -> bool {
         let mut block = [0; BLOCK as usize];
-        self.file.drop_cache().and_then(|()| self.file.read_exact_at(&mut block, 0)).is_ok()
+        self.file
+            .drop_cache()
+            .and_then(|()| self.file.read_exact_at(&mut block, 0))
+            .is_ok()
     }
 }
 
-/// An Entries frame whose header and table (one record for each entry) have passed their checksums. The bodies of the
-/// entries are not verified yet.
+/// An Entries frame whose header and table (one record for each entry) have passed their checksums.
+/// The bodies of the entries are not verified yet.
 pub(crate) struct EntriesFrame {
     pub header: FrameHeader,
     pub records: Vec<EntryRecord>,
@@ -116,22 +131,45 @@ pub(crate) struct EntriesFrame {
 }
 
 impl EntriesFrame {
-    /// The entries at `[from, to)`, each with a verified body. `Err` holds the position of a damaged entry.
-    pub(crate) fn entries(&self, from: u64, to: u64) -> impl Iterator<Item = Result<LogEntry, u64>> + '_ {
+    /// The entries at `[from, to)`, each with a verified body. `Err` holds the position of a
+    /// damaged entry.
+    pub(crate) fn entries(
+        &self,
+        from: u64,
+        to: u64,
+    ) -> impl Iterator<Item = Result<LogEntry, u64>> + '_ {
         let first = self.header.first();
         let mut at = self.header.table_bytes();
-        self.records.iter().enumerate().filter_map(move |(i, record)| {
-            let start = at;
-            at += record.len as usize;
-            let id = LogId::new(first.term, first.position + i as u64);
-            if id.position < from || id.position >= to {
-                return None;
-            }
-            let body = self.payload.slice(start..at);
-            let whole = crc32fast::hash(&body) == record.crc;
-            let EntryRecord { kind, crc, ref stamp, .. } = *record;
-            Some(if whole { Ok(LogEntry { id, kind, crc, stamp: stamp.clone(), body }) } else { Err(id.position) })
-        })
+        self.records
+            .iter()
+            .enumerate()
+            .filter_map(move |(i, record)| {
+                let start = at;
+                at += record.len as usize;
+                let id = LogId::new(first.term, first.position + i as u64);
+                if id.position < from || id.position >= to {
+                    return None;
+                }
+                let body = self.payload.slice(start..at);
+                let whole = crc32fast::hash(&body) == record.crc;
+                let EntryRecord {
+                    kind,
+                    crc,
+                    ref stamp,
+                    ..
+                } = *record;
+                Some(if whole {
+                    Ok(LogEntry {
+                        id,
+                        kind,
+                        crc,
+                        stamp: stamp.clone(),
+                        body,
+                    })
+                } else {
+                    Err(id.position)
+                })
+            })
     }
 
     /// Positions whose bodies are damaged.
@@ -144,7 +182,8 @@ impl EntriesFrame {
 pub(crate) enum FrameRead {
     /// Header and table are good. The caller verifies the bodies.
     Entries(EntriesFrame),
-    /// A good frame of any other kind, with its payload. If the frame is stored twice, only this copy was read.
+    /// A good frame of any other kind, with its payload. If the frame is stored twice, only this
+    /// copy was read.
     Other(FrameHeader, Bytes),
     /// The header is good, but the payload is not.
     BadPayload(FrameHeader),
@@ -152,8 +191,8 @@ pub(crate) enum FrameRead {
     NoFrame,
 }
 
-/// The frame header at `offset`, if there is one. Ignores a header from an incarnation before `incarnation`, because
-/// such a header is a leftover of an earlier opening of the log.
+/// The frame header at `offset`, if there is one. Ignores a header from an incarnation before
+/// `incarnation`, because such a header is a leftover of an earlier opening of the log.
 pub(crate) fn header_at(
     window: &mut Window,
     ids: &Ids,
@@ -162,7 +201,8 @@ pub(crate) fn header_at(
     incarnation: u32,
 ) -> io::Result<Option<FrameHeader>> {
     let head = window.get(offset, FRAME_HEADER_BYTES as u64)?;
-    Ok(FrameHeader::decode(&head, ids, segment, offset).filter(|header| header.incarnation >= incarnation))
+    Ok(FrameHeader::decode(&head, ids, segment, offset)
+        .filter(|header| header.incarnation >= incarnation))
 }
 
 /// Reads the frame at `offset`.
@@ -177,13 +217,20 @@ pub(crate) fn read_frame(
     let Some(header) = header.filter(|header| header.end() <= window.end()) else {
         return Ok(FrameRead::NoFrame);
     };
-    let payload = window.get(offset + FRAME_HEADER_BYTES as u64, u64::from(header.payload_len))?;
+    let payload = window.get(
+        offset + FRAME_HEADER_BYTES as u64,
+        u64::from(header.payload_len),
+    )?;
     if payload.len() != header.payload_len as usize {
         return Ok(FrameRead::BadPayload(header));
     }
     Ok(match header.kind {
         FrameKind::Entries => match decode_table(&header, &payload) {
-            Some(records) => FrameRead::Entries(EntriesFrame { header, records, payload }),
+            Some(records) => FrameRead::Entries(EntriesFrame {
+                header,
+                records,
+                payload,
+            }),
             None => FrameRead::BadPayload(header),
         },
         _ if crc32fast::hash(&payload) == header.payload_crc => FrameRead::Other(header, payload),
@@ -191,8 +238,9 @@ pub(crate) fn read_frame(
     })
 }
 
-/// Some kinds of frames are stored twice. If the copy at `offset` is damaged, this finds the second copy. The returned
-/// header has the offset of the second copy, so its `end()` is the offset of the next frame.
+/// Some kinds of frames are stored twice. If the copy at `offset` is damaged, this finds the second
+/// copy. The returned header has the offset of the second copy, so its `end()` is the offset of the
+/// next frame.
 pub(crate) fn second_copy(
     window: &mut Window,
     ids: &Ids,
@@ -219,7 +267,8 @@ pub(crate) fn second_copy(
     Ok(None)
 }
 
-/// Finds the first readable frame header at or after `from`. Skips headers from incarnations before `incarnation`.
+/// Finds the first readable frame header at or after `from`. Skips headers from incarnations before
+/// `incarnation`.
 pub(crate) fn next_header(
     window: &mut Window,
     ids: &Ids,
@@ -270,5 +319,7 @@ pub(crate) fn dirty_end(window: &mut Window, from: u64) -> io::Result<u64> {
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     // A comparison of slices is a `memcmp`, which is fast even in a build that is hardly optimised.
     static ZEROS: [u8; 4096] = [0; 4096];
-    bytes.chunks(ZEROS.len()).all(|chunk| *chunk == ZEROS[..chunk.len()])
+    bytes
+        .chunks(ZEROS.len())
+        .all(|chunk| *chunk == ZEROS[..chunk.len()])
 }

@@ -1,10 +1,11 @@
-//! The name of a segment's file, the segment header, and the trailer at the end of a sealed segment.
+//! The name of a segment's file, the segment header, and the trailer at the end of a sealed
+//! segment.
 
 use std::path::Path;
 
 use super::{
-    BLOCK, COUNTS_END, FORMAT_VERSION, NOT_TRUNCATED, NUMBERS_END, Put, TRAILER_BYTES, get_id, get_u32, get_u64,
-    is_possible, salt,
+    BLOCK, COUNTS_END, FORMAT_VERSION, NOT_TRUNCATED, NUMBERS_END, Put, TRAILER_BYTES, get_id,
+    get_u32, get_u64, is_possible, salt,
 };
 use crate::types::{Ids, LogId};
 
@@ -19,7 +20,8 @@ pub(crate) fn file_name(number: u64) -> String {
 
 /// True if the path has the name of a segment file.
 pub fn is_segment(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| number_of(&name.to_string_lossy()).is_some())
+    path.file_name()
+        .is_some_and(|name| number_of(&name.to_string_lossy()).is_some())
 }
 
 pub(crate) fn number_of(name: &str) -> Option<u64> {
@@ -73,7 +75,9 @@ impl SegmentHeader {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<SegmentHeader, BadHeader> {
-        let bytes = bytes.get(..SEGMENT_HEADER_BYTES).ok_or(BadHeader::Damaged)?;
+        let bytes = bytes
+            .get(..SEGMENT_HEADER_BYTES)
+            .ok_or(BadHeader::Damaged)?;
         let crc = crc32fast::hash(&bytes[..SEGMENT_HEADER_BYTES - 4]);
         if bytes[0..8] != SEGMENT_MAGIC || get_u32(bytes, SEGMENT_HEADER_BYTES - 4) != crc {
             return Err(BadHeader::Damaged);
@@ -97,11 +101,15 @@ impl SegmentHeader {
             previous_truncations: get_u32(bytes, 96),
             previous_versions: get_u32(bytes, 100),
         };
-        if header.is_sane() { Ok(header) } else { Err(BadHeader::Damaged) }
+        if header.is_sane() {
+            Ok(header)
+        } else {
+            Err(BadHeader::Damaged)
+        }
     }
 
-    /// A substitute for a lost segment header. The state before the segment is unknown, so the `previous_*` fields are
-    /// those of an empty log.
+    /// A substitute for a lost segment header. The state before the segment is unknown, so the
+    /// `previous_*` fields are those of an empty log.
     pub(crate) fn unknown(ids: &Ids, number: u64) -> SegmentHeader {
         SegmentHeader {
             ids: *ids,
@@ -117,7 +125,11 @@ impl SegmentHeader {
     }
 
     fn is_sane(&self) -> bool {
-        let counts = [self.incarnation, self.previous_truncations, self.previous_versions];
+        let counts = [
+            self.incarnation,
+            self.previous_truncations,
+            self.previous_versions,
+        ];
         self.number < NUMBERS_END
             && self.previous_last.is_none_or(is_possible)
             && counts.iter().all(|count| *count < COUNTS_END)
@@ -131,7 +143,11 @@ pub(crate) enum BadHeader {
 }
 
 /// The last bytes of a sealed file, which hold the offset of its Seal frame.
-pub(crate) fn encode_trailer(ids: &Ids, segment: u64, seal_offset: u64) -> [u8; TRAILER_BYTES as usize] {
+pub(crate) fn encode_trailer(
+    ids: &Ids,
+    segment: u64,
+    seal_offset: u64,
+) -> [u8; TRAILER_BYTES as usize] {
     let mut out = [0u8; TRAILER_BYTES as usize];
     out[0..8].copy_from_slice(&TRAILER_MAGIC);
     out[8..16].copy_from_slice(&salt(ids, segment, 0).to_le_bytes());

@@ -1,4 +1,5 @@
-//! Lists the contents of a segment for the operator's tool: all readable frames, and the ranges that cannot be read.
+//! Lists the contents of a segment for the operator's tool: all readable frames, and the ranges
+//! that cannot be read.
 
 use std::io;
 use std::path::Path;
@@ -28,10 +29,7 @@ pub enum Line {
         whole: bool,
     },
     /// No frame can be read in these bytes.
-    Unreadable {
-        offset: u64,
-        end: u64,
-    },
+    Unreadable { offset: u64, end: u64 },
 }
 
 /// One entry of an Entries frame.
@@ -46,19 +44,24 @@ pub struct EntryLine {
     pub whole: bool,
 }
 
-/// Reads the segment at `path` and reports all its frames in order. Returns `None` if the file has no readable segment
-/// header.
+/// Reads the segment at `path` and reports all its frames in order. Returns `None` if the file has
+/// no readable segment header.
 pub fn dump(
     fs: &dyn Fs,
     path: &Path,
     mut opening: impl FnMut(Opening) -> io::Result<()>,
     mut line: impl FnMut(Line) -> io::Result<()>,
 ) -> Result<Option<()>, Error> {
-    let reading = |source| Error::Io { what: format!("reading {}", path.display()), source };
+    let reading = |source| Error::Io {
+        what: format!("reading {}", path.display()),
+        source,
+    };
     let writing = Error::io("writing the dump");
     let file = fs.open(path).map_err(reading)?;
     let file_bytes = file.len().map_err(reading)?;
-    let Ok(header) = read_header(&file, file_bytes) else { return Ok(None) };
+    let Ok(header) = read_header(&file, file_bytes) else {
+        return Ok(None);
+    };
     let ids = header.ids;
     let number = header.number;
     let written = opening(Opening {
@@ -90,14 +93,29 @@ pub fn dump(
                     }
                 };
                 let entries = frame.records.iter().enumerate().map(entry).collect();
-                Line::Frame { header: Box::new(frame.header), entries, whole: bad.is_empty() }
+                Line::Frame {
+                    header: Box::new(frame.header),
+                    entries,
+                    whole: bad.is_empty(),
+                }
             }
-            FrameRead::Other(header, _) => Line::Frame { header: Box::new(header), entries: Vec::new(), whole: true },
-            FrameRead::BadPayload(header) => {
-                Line::Frame { header: Box::new(header), entries: Vec::new(), whole: false }
-            }
-            FrameRead::NoFrame => match next_header(&mut window, &ids, number, at + 8, incarnation).map_err(reading)? {
-                Some(next) => Line::Unreadable { offset: at, end: next.offset },
+            FrameRead::Other(header, _) => Line::Frame {
+                header: Box::new(header),
+                entries: Vec::new(),
+                whole: true,
+            },
+            FrameRead::BadPayload(header) => Line::Frame {
+                header: Box::new(header),
+                entries: Vec::new(),
+                whole: false,
+            },
+            FrameRead::NoFrame => match next_header(&mut window, &ids, number, at + 8, incarnation)
+                .map_err(reading)?
+            {
+                Some(next) => Line::Unreadable {
+                    offset: at,
+                    end: next.offset,
+                },
                 None => break,
             },
         };
@@ -115,5 +133,8 @@ pub fn dump(
 
 /// The segments of a log, in order.
 pub fn segments(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<std::path::PathBuf>> {
-    Ok(super::verify::segments(fs, dir)?.into_iter().map(|(_, path)| path).collect())
+    Ok(super::verify::segments(fs, dir)?
+        .into_iter()
+        .map(|(_, path)| path)
+        .collect())
 }

@@ -1,5 +1,5 @@
-//! Verifies a log offline, byte by byte, while no node uses it. It changes nothing: it does not repair damage, and it
-//! skips the cleanup that the next start would do.
+//! Verifies a log offline, byte by byte, while no node uses it. It changes nothing: it does not
+//! repair damage, and it skips the cleanup that the next start would do.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,8 +28,8 @@ pub struct Verification {
     pub clean: bool,
     /// Holes: synced entries that the log still needs, but that cannot be read.
     pub holes: Vec<Hole>,
-    /// The version of the replicated state at the purge mark cannot be read. Entries from peers cannot restore it,
-    /// because the entries that produced it are purged.
+    /// The version of the replicated state at the purge mark cannot be read. Entries from peers
+    /// cannot restore it, because the entries that produced it are purged.
     pub state_lost: bool,
     /// Why the files are not a valid log.
     pub invalid: Option<String>,
@@ -46,7 +46,10 @@ impl Verification {
 
 /// The number of bytes that [`verify`] will read from a log.
 pub fn size(fs: &dyn Fs, dir: &Path) -> io::Result<u64> {
-    segments(fs, dir)?.into_iter().map(|(_, path)| fs.open(&path)?.len()).sum()
+    segments(fs, dir)?
+        .into_iter()
+        .map(|(_, path)| fs.open(&path)?.len())
+        .sum()
 }
 
 /// Verifies the log in `dir`. Calls `progress` with the number of bytes of each read.
@@ -63,28 +66,49 @@ pub fn verify(
     let files = segments(fs, dir).map_err(reading(dir))?;
     let numbers: BTreeSet<u64> = files.iter().map(|(number, _)| *number).collect();
     for (number, path) in files {
-        let file: Arc<dyn File> =
-            Arc::new(CountedFile { file: fs.open(&path).map_err(reading(&path))?, progress: progress.clone() });
+        let file: Arc<dyn File> = Arc::new(CountedFile {
+            file: fs.open(&path).map_err(reading(&path))?,
+            progress: progress.clone(),
+        });
         let file_bytes = file.len().map_err(reading(&path))?;
         verdict.bytes += file_bytes;
         match read_header(&file, file_bytes) {
             Ok(header) if header.ids != ids || header.number != number => {
-                invalid.push(format!("{} belongs to another journal, node or cluster", path.display()));
+                invalid.push(format!(
+                    "{} belongs to another journal, node or cluster",
+                    path.display()
+                ));
             }
             Ok(header) => {
-                if begun.last().is_some_and(|last: &BegunSegment| last.number + 1 != number) {
-                    invalid.push(format!("the segment before {} is missing or unreadable", path.display()));
+                if begun
+                    .last()
+                    .is_some_and(|last: &BegunSegment| last.number + 1 != number)
+                {
+                    invalid.push(format!(
+                        "the segment before {} is missing or unreadable",
+                        path.display()
+                    ));
                 }
-                begun.push(BegunSegment { number, path, file, file_bytes, header });
+                begun.push(BegunSegment {
+                    number,
+                    path,
+                    file,
+                    file_bytes,
+                    header,
+                });
             }
             Err(BadHeader::Version(version)) => {
-                invalid
-                    .push(format!("{} has format version {version}, which this build does not know", path.display()));
+                invalid.push(format!(
+                    "{} has format version {version}, which this build does not know",
+                    path.display()
+                ));
             }
             Err(BadHeader::Damaged) => {
                 let mut window = Window::new(file, file_bytes, 1 << 20);
                 let mut from = DATA_START;
-                while let Some(frame) = next_header(&mut window, &ids, number, from, 0).map_err(reading(&path))? {
+                while let Some(frame) =
+                    next_header(&mut window, &ids, number, from, 0).map_err(reading(&path))?
+                {
                     if frame.synced_upto > DATA_START {
                         let why = "its header cannot be read, but frames after it were synced";
                         invalid.push(format!("{}: {why}", path.display()));
@@ -111,7 +135,10 @@ pub fn verify(
         invalid.push(error.to_string());
     }
     if begun.is_empty() && invalid.is_empty() {
-        invalid.push(format!("{} holds no segment with a valid header", dir.display()));
+        invalid.push(format!(
+            "{} holds no segment with a valid header",
+            dir.display()
+        ));
     }
     let registers = &replay.registers;
     verdict.segments = begun.len();
@@ -121,7 +148,11 @@ pub fn verify(
     verdict.last = registers.outline.last();
     verdict.committed = registers.committed;
     verdict.vote = registers.vote;
-    verdict.holes = replay.open_holes.iter().map(|open_hole| open_hole.hole.clone()).collect();
+    verdict.holes = replay
+        .open_holes
+        .iter()
+        .map(|open_hole| open_hole.hole.clone())
+        .collect();
     verdict.state_lost = replay.state_lost;
     verdict.findings = replay.findings;
     verdict.invalid = (!invalid.is_empty()).then(|| invalid.join("; "));
@@ -130,8 +161,11 @@ pub fn verify(
 
 pub(crate) fn segments(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let number = |path: &PathBuf| number_of(&path.file_name()?.to_string_lossy());
-    let mut numbered: Vec<(u64, PathBuf)> =
-        fs.list(dir)?.into_iter().filter_map(|path| Some((number(&path)?, path))).collect();
+    let mut numbered: Vec<(u64, PathBuf)> = fs
+        .list(dir)?
+        .into_iter()
+        .filter_map(|path| Some((number(&path)?, path)))
+        .collect();
     numbered.sort();
     Ok(numbered)
 }

@@ -1,6 +1,6 @@
-//! Reads entries from synced segments and verifies their checksums. A reader looks up an offset in the sparse index,
-//! and scans the frames from there. The reader fetches large pieces of the file, and entry bodies are slices of those
-//! pieces.
+//! Reads entries from synced segments and verifies their checksums. A reader looks up an offset in
+//! the sparse index, and scans the frames from there. The reader fetches large pieces of the file,
+//! and entry bodies are slices of those pieces.
 
 pub(crate) mod scrub;
 
@@ -42,11 +42,17 @@ struct SegmentScan<'a> {
 impl<'a> SegmentScan<'a> {
     fn new(shared: &'a Shared, segment: Segment, offset: u64, piece_bytes: u64) -> Self {
         let window = Window::new(segment.file.clone(), segment.end, piece_bytes);
-        SegmentScan { shared, segment, window, offset }
+        SegmentScan {
+            shared,
+            segment,
+            window,
+            offset,
+        }
     }
 
-    /// Returns the next Entries frame, without verifying its bodies. `position` is the next entry that the reader
-    /// wants. An unreadable frame is skipped if it is known to hold no entry at or after `position`.
+    /// Returns the next Entries frame, without verifying its bodies. `position` is the next entry
+    /// that the reader wants. An unreadable frame is skipped if it is known to hold no entry at or
+    /// after `position`.
     fn next(&mut self, position: u64) -> Result<Option<EntriesFrame>, Stop> {
         while self.offset < self.segment.end {
             let ids = &self.shared.ids;
@@ -66,7 +72,9 @@ impl<'a> SegmentScan<'a> {
                 }
                 FrameRead::BadPayload(_) => return Err(Stop::Damage { segment: number }),
                 FrameRead::NoFrame => {
-                    match second_copy(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
+                    match second_copy(&mut self.window, ids, number, self.offset, 0)
+                        .map_err(reading)?
+                    {
                         Some((header, _)) => self.offset = header.end(),
                         None => return Err(Stop::Damage { segment: number }),
                     }
@@ -77,18 +85,25 @@ impl<'a> SegmentScan<'a> {
     }
 }
 
-/// Runs `read` for `position`. If the read hits damage, the segment is inspected once. If the inspection finds a hole
-/// at `position`, returns that hole as an error. If it finds no hole there, the entry itself is readable, so `read`
-/// runs again. The second read avoids the damage: either the inspection has added an offset after the damage to the
-/// index, or a repair has replaced the file in the meantime.
-fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T, Stop>) -> Result<T, Error> {
+/// Runs `read` for `position`. If the read hits damage, the segment is inspected once. If the
+/// inspection finds a hole at `position`, returns that hole as an error. If it finds no hole there,
+/// the entry itself is readable, so `read` runs again. The second read avoids the damage: either
+/// the inspection has added an offset after the damage to the index, or a repair has replaced the
+/// file in the meantime.
+fn read_at<T>(
+    shared: &Shared,
+    position: u64,
+    mut read: impl FnMut() -> Result<T, Stop>,
+) -> Result<T, Error> {
     let segment = match read() {
         Ok(value) => return Ok(value),
         Err(Stop::Error(error)) => return Err(error),
         Err(Stop::Damage { segment }) => segment,
     };
     if let Some(hole) = inspect(shared, segment, position)? {
-        return Err(Error::Damaged { hole: Box::new(hole) });
+        return Err(Error::Damaged {
+            hole: Box::new(hole),
+        });
     }
     read().map_err(|stop| match stop {
         Stop::Error(error) => error,
@@ -100,7 +115,10 @@ fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T
 }
 
 fn reading(segment: &Segment, error: io::Error) -> Error {
-    Error::Io { what: format!("reading {}", segment.path.display()), source: error }
+    Error::Io {
+        what: format!("reading {}", segment.path.display()),
+        source: error,
+    }
 }
 
 /// The readable range of the log.
@@ -109,17 +127,27 @@ struct Bounds {
     last: Option<LogId>,
 }
 
-pub(crate) fn read_blocking(shared: &Shared, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, Error> {
+pub(crate) fn read_blocking(
+    shared: &Shared,
+    from: u64,
+    to: u64,
+    max_bytes: usize,
+) -> Result<Vec<LogEntry>, Error> {
     let mut out: Vec<LogEntry> = Vec::new();
     let mut bytes = 0usize;
     let mut at = from;
     loop {
         let stop = {
             let state = shared.state.lock();
-            let bounds = Bounds { purged: state.outline.purged(), last: state.outline.last() };
+            let bounds = Bounds {
+                purged: state.outline.purged(),
+                last: state.outline.last(),
+            };
             if at < next_position(bounds.purged) {
                 if out.is_empty() {
-                    return Err(Error::Purged { first: next_position(bounds.purged) });
+                    return Err(Error::Purged {
+                        first: next_position(bounds.purged),
+                    });
                 }
                 return Ok(out);
             }
@@ -130,10 +158,13 @@ pub(crate) fn read_blocking(shared: &Shared, from: u64, to: u64, max_bytes: usiz
             state.ring.first().map_or(stop, |first| first.min(stop))
         };
         let before = out.len();
-        match read_at(shared, at, || read_disk(shared, at, stop, max_bytes, &mut bytes, &mut out)) {
+        match read_at(shared, at, || {
+            read_disk(shared, at, stop, max_bytes, &mut bytes, &mut out)
+        }) {
             Ok(full) if full => return Ok(out),
             Ok(_) => {}
-            // Return the entries before the hole. The caller gets the error when its next read begins in the hole.
+            // Return the entries before the hole. The caller gets the error when its next read
+            // begins in the hole.
             Err(Error::Damaged { .. }) if !out.is_empty() => return Ok(out),
             Err(error) => {
                 if purged_meanwhile(shared, at).is_some() {
@@ -160,8 +191,9 @@ fn purged_meanwhile(shared: &Shared, position: u64) -> Option<u64> {
     (position < first).then_some(first)
 }
 
-/// Reads entries from `from` on, but only within one `Stretch`: the part of a segment between two offsets of the index.
-/// If there is damage after the first entry, stops before the damage. Returns true if `max_bytes` is reached.
+/// Reads entries from `from` on, but only within one `Stretch`: the part of a segment between two
+/// offsets of the index. If there is damage after the first entry, stops before the damage. Returns
+/// true if `max_bytes` is reached.
 fn read_disk(
     shared: &Shared,
     from: u64,
@@ -170,12 +202,18 @@ fn read_disk(
     bytes: &mut usize,
     out: &mut Vec<LogEntry>,
 ) -> Result<bool, Stop> {
-    let Some(Stretch { segment, offset, limit }) = shared.index.read().find(from) else {
+    let Some(Stretch {
+        segment,
+        offset,
+        limit,
+    }) = shared.index.read().find(from)
+    else {
         return Ok(false);
     };
     let stop = to.min(limit);
     let mut at = from;
-    let budget = (max_bytes.saturating_sub(*bytes) as u64).saturating_add(shared.options.index_step_bytes);
+    let budget =
+        (max_bytes.saturating_sub(*bytes) as u64).saturating_add(shared.options.index_step_bytes);
     let mut walk = SegmentScan::new(shared, segment, offset, budget.clamp(16 << 10, PIECE_BYTES));
     while at < stop {
         let frame = match walk.next(at) {
@@ -185,7 +223,13 @@ fn read_disk(
         let Some(frame) = frame else { break };
         for entry in frame.entries(at, stop) {
             let Ok(entry) = entry else {
-                return if at > from { Ok(false) } else { Err(Stop::Damage { segment: walk.segment.number }) };
+                return if at > from {
+                    Ok(false)
+                } else {
+                    Err(Stop::Damage {
+                        segment: walk.segment.number,
+                    })
+                };
             };
             if entry.id.position != at {
                 return Err(reading(
@@ -205,8 +249,8 @@ fn read_disk(
     Ok(*bytes >= max_bytes)
 }
 
-/// The chain checksum at a position. The chain at the purge mark and the chains that other nodes have reported are in
-/// memory. Any other chain is computed from the frame that holds the position.
+/// The chain checksum at a position. The chain at the purge mark and the chains that other nodes
+/// have reported are in memory. Any other chain is computed from the frame that holds the position.
 pub(crate) fn chain_at(shared: &Shared, position: u64) -> Result<u64, Error> {
     {
         let state = shared.state.lock();
@@ -219,9 +263,22 @@ pub(crate) fn chain_at(shared: &Shared, position: u64) -> Result<u64, Error> {
 }
 
 fn chain_on_disk(shared: &Shared, position: u64) -> Result<u64, Stop> {
-    let not_there = || Stop::Error(Error::Refused { why: format!("position {position} is not in a segment") });
-    let found = shared.index.read().find(position).filter(|stretch| position < stretch.limit);
-    let Some(Stretch { segment, offset, .. }) = found else { return Err(not_there()) };
+    let not_there = || {
+        Stop::Error(Error::Refused {
+            why: format!("position {position} is not in a segment"),
+        })
+    };
+    let found = shared
+        .index
+        .read()
+        .find(position)
+        .filter(|stretch| position < stretch.limit);
+    let Some(Stretch {
+        segment, offset, ..
+    }) = found
+    else {
+        return Err(not_there());
+    };
     let mut walk = SegmentScan::new(shared, segment, offset, 64 << 10);
     while let Some(frame) = walk.next(position)? {
         let first = frame.header.first();

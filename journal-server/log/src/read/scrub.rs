@@ -1,5 +1,5 @@
-//! The scrubber: rereads sealed segments in small steps, so that bit rot is found while other nodes still have the
-//! entries.
+//! The scrubber: rereads sealed segments in small steps, so that bit rot is found while other nodes
+//! still have the entries.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ pub enum Scrubbed {
     PassDone,
 }
 
-/// Reads the sealed segments of a log. Reports damage as a hole of the log ([`crate::Log::watch_holes`]). The hole is
-/// then repaired with entries from peers.
+/// Reads the sealed segments of a log. Reports damage as a hole of the log
+/// ([`crate::Log::watch_holes`]). The hole is then repaired with entries from peers.
 pub struct Scrubber {
     shared: Arc<Shared>,
     /// The scrubber continues with the first sealed segment whose number is at least this.
@@ -32,13 +32,19 @@ pub struct Scrubber {
 
 impl Scrubber {
     pub(crate) fn new(shared: Arc<Shared>) -> Scrubber {
-        Scrubber { shared, number: 0, reading: None, done_bytes: 0 }
+        Scrubber {
+            shared,
+            number: 0,
+            reading: None,
+            done_bytes: 0,
+        }
     }
 
     /// Reads about [`crate::Options::scrub_step_bytes`] more bytes.
     pub fn step_blocking(&mut self) -> Result<Scrubbed, Error> {
         let shared = self.shared.clone();
-        let Some((segment, mut window, mut offset)) = self.reading.take().or_else(|| self.next()) else {
+        let Some((segment, mut window, mut offset)) = self.reading.take().or_else(|| self.next())
+        else {
             (self.number, self.done_bytes) = (0, 0);
             shared.metrics.scrub_passes.increment(1);
             shared.metrics.scrub_progress.set(1.0);
@@ -48,7 +54,10 @@ impl Scrubber {
         let from = offset;
         if offset == DATA_START {
             // Read from the device and not from the page cache.
-            let dropping = |source| Error::Io { what: format!("reading {}", segment.path.display()), source };
+            let dropping = |source| Error::Io {
+                what: format!("reading {}", segment.path.display()),
+                source,
+            };
             segment.file.drop_cache().map_err(dropping)?;
         }
         let mut damaged = false;
@@ -68,8 +77,17 @@ impl Scrubber {
         }
         self.done_bytes += bytes;
         shared.metrics.scrub_bytes.increment(bytes);
-        let all: u64 = shared.index.read().segments().filter(|it| it.sealed).map(|it| it.end - DATA_START).sum();
-        shared.metrics.scrub_progress.set((self.done_bytes as f64 / all.max(1) as f64).min(1.0));
+        let all: u64 = shared
+            .index
+            .read()
+            .segments()
+            .filter(|it| it.sealed)
+            .map(|it| it.end - DATA_START)
+            .sum();
+        shared
+            .metrics
+            .scrub_progress
+            .set((self.done_bytes as f64 / all.max(1) as f64).min(1.0));
         Ok(Scrubbed::Bytes(bytes))
     }
 
@@ -80,30 +98,45 @@ impl Scrubber {
 
     fn next(&self) -> Option<(Segment, Window, u64)> {
         let index = self.shared.index.read();
-        let segment = index.segments().find(|segment| segment.sealed && segment.number >= self.number)?.clone();
+        let segment = index
+            .segments()
+            .find(|segment| segment.sealed && segment.number >= self.number)?
+            .clone();
         let piece = self.shared.options.scrub_step_bytes.min(256 << 10);
         let window = Window::new(segment.file.clone(), segment.end, piece);
         Some((segment, window, DATA_START))
     }
 
-    /// Returns the end offset of the frame at `offset`, if the frame is good or its content can be read elsewhere.
-    /// `None` means damage.
-    fn good_frame_end(&self, segment: &Segment, window: &mut Window, offset: u64) -> Result<Option<u64>, Error> {
+    /// Returns the end offset of the frame at `offset`, if the frame is good or its content can be
+    /// read elsewhere. `None` means damage.
+    fn good_frame_end(
+        &self,
+        segment: &Segment,
+        window: &mut Window,
+        offset: u64,
+    ) -> Result<Option<u64>, Error> {
         let shared = &self.shared;
         let ids = &shared.ids;
         let number = segment.number;
-        let reading = |source| Error::Io { what: format!("reading {}", segment.path.display()), source };
-        Ok(match read_frame(window, ids, number, offset, 0).map_err(reading)? {
-            FrameRead::Entries(frame) => frame.bad_bodies().is_empty().then_some(frame.header.end()),
-            FrameRead::Other(header, _) => Some(header.end()),
-            FrameRead::BadPayload(header) if header.kind == FrameKind::Entries => None,
-            // This frame holds no entries, so its bad payload leaves no hole. Its content can be read elsewhere: in its
-            // second copy, or in later headers and State frames.
-            FrameRead::BadPayload(header) => Some(header.end()),
-            FrameRead::NoFrame => {
-                let copy = second_copy(window, ids, number, offset, 0).map_err(reading)?;
-                copy.map(|(header, _)| header.end())
-            }
-        })
+        let reading = |source| Error::Io {
+            what: format!("reading {}", segment.path.display()),
+            source,
+        };
+        Ok(
+            match read_frame(window, ids, number, offset, 0).map_err(reading)? {
+                FrameRead::Entries(frame) => {
+                    frame.bad_bodies().is_empty().then_some(frame.header.end())
+                }
+                FrameRead::Other(header, _) => Some(header.end()),
+                FrameRead::BadPayload(header) if header.kind == FrameKind::Entries => None,
+                // This frame holds no entries, so its bad payload leaves no hole. Its content can
+                // be read elsewhere: in its second copy, or in later headers and State frames.
+                FrameRead::BadPayload(header) => Some(header.end()),
+                FrameRead::NoFrame => {
+                    let copy = second_copy(window, ids, number, offset, 0).map_err(reading)?;
+                    copy.map(|(header, _)| header.end())
+                }
+            },
+        )
     }
 }

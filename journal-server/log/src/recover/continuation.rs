@@ -33,17 +33,17 @@ pub(crate) struct Continuation {
     pub layout: FrameLayout,
     pub preallocator: Arc<Preallocator>,
     pub index: Index,
-    /// Set if writing must begin with a new segment, because the log has no segment yet or its last one is sealed.
-    /// Holds the new segment's number, and the end of the previous segment.
+    /// Set if writing must begin with a new segment, because the log has no segment yet or its last
+    /// one is sealed. Holds the new segment's number, and the end of the previous segment.
     begins: Option<(u64, PreviousSegment)>,
 }
 
 impl Continuation {
     /// Moves the state of the log, the index and the last segment out of `replay`.
     ///
-    /// With `seals = false`, the last segment has no size limit, so it is never sealed. A log with holes needs this,
-    /// because recovery normally reads only the footer of a sealed segment. If the segment were sealed, the next start
-    /// would skip its frames and miss the holes.
+    /// With `seals = false`, the last segment has no size limit, so it is never sealed. A log with
+    /// holes needs this, because recovery normally reads only the footer of a sealed segment. If
+    /// the segment were sealed, the next start would skip its frames and miss the holes.
     pub(crate) fn on(
         location: &LogLocation,
         replay: &mut Replay,
@@ -52,7 +52,10 @@ impl Continuation {
         seals: bool,
     ) -> Continuation {
         let index = std::mem::take(&mut replay.index);
-        let last_number = index.segments().next_back().map_or(0, |segment| segment.number);
+        let last_number = index
+            .segments()
+            .next_back()
+            .map_or(0, |segment| segment.number);
         let preallocator = Arc::new(Preallocator::new(
             location.fs.clone(),
             &location.dir,
@@ -62,7 +65,8 @@ impl Continuation {
         if let Some((number, next)) = unused {
             preallocator.put(number, next);
         }
-        // A placeholder for a log that has no segment yet. `open_segment` replaces it before anything is written.
+        // A placeholder for a log that has no segment yet. `open_segment` replaces it before
+        // anything is written.
         let mut active = Active::new(0, Arc::new(NoFile), 0);
         let mut begins = Some((last_number + 1, PreviousSegment::NONE));
         if let Some(tail) = replay.tail.take() {
@@ -93,13 +97,25 @@ impl Continuation {
         if !seals {
             options.segment_bytes = u64::MAX;
         }
-        let layout =
-            FrameLayout::new(location.ids, incarnation, &options, registers, active, preallocator.clone(), lookup);
-        Continuation { layout, preallocator, index, begins }
+        let layout = FrameLayout::new(
+            location.ids,
+            incarnation,
+            &options,
+            registers,
+            active,
+            preallocator.clone(),
+            lookup,
+        );
+        Continuation {
+            layout,
+            preallocator,
+            index,
+            begins,
+        }
     }
 
-    /// Writes and syncs the frames that the callback `what` lays out. Begins a new segment first if necessary. The last
-    /// argument of the callback says whether a segment was begun.
+    /// Writes and syncs the frames that the callback `what` lays out. Begins a new segment first if
+    /// necessary. The last argument of the callback says whether a segment was begun.
     pub(crate) fn write(
         &mut self,
         what: impl FnOnce(&mut FrameLayout, &mut DiskOps, bool) -> std::io::Result<()>,

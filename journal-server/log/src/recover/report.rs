@@ -8,7 +8,8 @@ pub struct Report {
     pub frames: u64,
     /// Bytes that were cut, from the first torn frame to the last non-zero byte after it.
     pub torn_bytes: u64,
-    /// Number of torn ends that were cut. A segment's torn end counts once, however many frames it spans.
+    /// Number of torn ends that were cut. A segment's torn end counts once, however many frames it
+    /// spans.
     pub torn_frames: u64,
     /// Frames that were synced and cannot be read.
     pub damaged_frames: u64,

@@ -1,11 +1,11 @@
-//! A log that must be repaired before it can run, because synced frames or the state at its purge mark are unreadable.
-//! The log waits for repair by its peers, and refuses everything else.
+//! A log that must be repaired before it can run, because synced frames or the state at its purge
+//! mark are unreadable. The log waits for repair by its peers, and refuses everything else.
 //!
 //! **Nothing is guessed.** A hole is filled only with entries that are proven to be the lost ones
-//! (`shared/open_hole.rs`). Alternatively, the caller may cut the log at the hole, after other nodes have confirmed
-//! that the entries in the hole cannot have been committed. Before a cut, the node stores a newer vote
-//! ([`Damaged::store_vote`]). That vote makes the node reject older leaders, so it cannot later help one of them commit
-//! the dropped entries.
+//! (`shared/open_hole.rs`). Alternatively, the caller may cut the log at the hole, after other
+//! nodes have confirmed that the entries in the hole cannot have been committed. Before a cut, the
+//! node stores a newer vote ([`Damaged::store_vote`]). That vote makes the node reject older
+//! leaders, so it cannot later help one of them commit the dropped entries.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,8 @@ use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 
 pub struct Damaged {
     pub(crate) location: LogLocation,
-    /// All holes that are not repaired on disk yet. A hole is called complete once peers have supplied all its entries.
+    /// All holes that are not repaired on disk yet. A hole is called complete once peers have
+    /// supplied all its entries.
     open_holes: Vec<OpenHole>,
     /// Those of `open_holes` that are not complete, and so still wait for entries.
     holes: Vec<Hole>,
@@ -41,8 +42,8 @@ pub struct Damaged {
     metrics: Metrics,
 }
 
-/// Maximum number of unreadable positions that one call of [`Damaged::read`] returns, so that a large hole does not
-/// make the answer large. The caller asks again for the rest.
+/// Maximum number of unreadable positions that one call of [`Damaged::read`] returns, so that a
+/// large hole does not make the answer large. The caller asks again for the rest.
 const BAD_MAX: usize = 4096;
 
 impl std::fmt::Debug for Damaged {
@@ -56,15 +57,26 @@ impl std::fmt::Debug for Damaged {
 }
 
 impl Damaged {
-    pub(crate) fn new(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallocated)>) -> Damaged {
-        let lookup = Box::new(|position| Err(Error::Refused { why: format!("the log below {position} is damaged") }));
+    pub(crate) fn new(
+        location: LogLocation,
+        mut replay: Replay,
+        unused: Option<(u64, Preallocated)>,
+    ) -> Damaged {
+        let lookup = Box::new(|position| {
+            Err(Error::Refused {
+                why: format!("the log below {position} is damaged"),
+            })
+        });
         let registers = &replay.registers;
         let vote = registers.vote;
         let committed = registers.committed;
         let purged = registers.outline.purged();
         let last = registers.outline.last();
         let open_holes = std::mem::take(&mut replay.open_holes);
-        let holes: Vec<Hole> = open_holes.iter().map(|open_hole| open_hole.hole.clone()).collect();
+        let holes: Vec<Hole> = open_holes
+            .iter()
+            .map(|open_hole| open_hole.hole.clone())
+            .collect();
         for hole in &holes {
             tracing::error!(trouble = %proto::Trouble::DAMAGED, journal = &*location.options.name, "damaged: {hole}");
         }
@@ -94,8 +106,14 @@ impl Damaged {
             failed: None,
             metrics,
         };
-        damaged.metrics.damaged_frames.increment(damaged.report.damaged_frames);
-        damaged.metrics.damaged_segments.set(damaged.damaged_segments() as f64);
+        damaged
+            .metrics
+            .damaged_frames
+            .increment(damaged.report.damaged_frames);
+        damaged
+            .metrics
+            .damaged_segments
+            .set(damaged.damaged_segments() as f64);
         damaged
     }
 
@@ -109,8 +127,8 @@ impl Damaged {
         &self.holes
     }
 
-    /// The durable vote. The vote is known even if its frame is damaged: a frame counts as damaged only if a later
-    /// write exists, and every later frame repeats the vote.
+    /// The durable vote. The vote is known even if its frame is damaged: a frame counts as damaged
+    /// only if a later write exists, and every later frame repeats the vote.
     pub fn vote(&self) -> Option<Vote> {
         self.vote
     }
@@ -124,13 +142,14 @@ impl Damaged {
         self.last
     }
 
-    /// The commit hint, if exactly that id is in this node's log. The entry itself may be in a hole.
+    /// The commit hint, if exactly that id is in this node's log. The entry itself may be in a
+    /// hole.
     pub fn committed(&self) -> Option<LogId> {
         self.committed
     }
 
-    /// True if the state at the purge mark is lost as well. Entries from peers cannot restore that state, so the node
-    /// must be replaced.
+    /// True if the state at the purge mark is lost as well. Entries from peers cannot restore that
+    /// state, so the node must be replaced.
     pub fn is_state_lost(&self) -> bool {
         self.state_lost
     }
@@ -155,17 +174,23 @@ impl Damaged {
 
     /// Number of segments with holes.
     pub fn damaged_segments(&self) -> u64 {
-        self.open_holes.iter().map(|open_hole| open_hole.hole.segment).collect::<BTreeSet<u64>>().len() as u64
+        self.open_holes
+            .iter()
+            .map(|open_hole| open_hole.hole.segment)
+            .collect::<BTreeSet<u64>>()
+            .len() as u64
     }
 
     /// The fatal error after which nothing is written any more.
     pub fn failed(&self) -> Option<io::Error> {
-        self.failed.as_ref().map(|(kind, why)| io::Error::new(*kind, why.clone()))
+        self.failed
+            .as_ref()
+            .map(|(kind, why)| io::Error::new(*kind, why.clone()))
     }
 
-    /// Reads `[from, to)`, and returns the readable entries and the unreadable positions. The entries are limited to
-    /// `max_bytes`, but the first one is returned whatever its size. A hole counts as readable once peers have supplied
-    /// all its entries.
+    /// Reads `[from, to)`, and returns the readable entries and the unreadable positions. The
+    /// entries are limited to `max_bytes`, but the first one is returned whatever its size. A hole
+    /// counts as readable once peers have supplied all its entries.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> (Vec<LogEntry>, Vec<u64>) {
         let mut entries = Vec::new();
         let mut bad = Vec::new();
@@ -192,9 +217,13 @@ impl Damaged {
         bytes: &mut usize,
         out: &mut Vec<LogEntry>,
     ) -> io::Result<()> {
-        if let Some(open_hole) = self.open_holes.iter().find(|open_hole| open_hole.lacks(*at)) {
-            // Serve the peers' entries from memory, because they reach the file only once all holes of the segment are
-            // complete.
+        if let Some(open_hole) = self
+            .open_holes
+            .iter()
+            .find(|open_hole| open_hole.lacks(*at))
+        {
+            // Serve the peers' entries from memory, because they reach the file only once all holes
+            // of the segment are complete.
             if open_hole.is_complete() {
                 for (_, entry) in open_hole.offered.range(*at..end) {
                     if !out.is_empty() && *bytes + entry.weight() > max_bytes {
@@ -208,7 +237,14 @@ impl Damaged {
             }
             return Ok(());
         }
-        let Some(Stretch { segment, mut offset, limit }) = self.continuation.index.find(*at) else { return Ok(()) };
+        let Some(Stretch {
+            segment,
+            mut offset,
+            limit,
+        }) = self.continuation.index.find(*at)
+        else {
+            return Ok(());
+        };
         let stop = end.min(limit);
         let ids = &self.location.ids;
         let mut window = Window::new(segment.file.clone(), segment.end, 256 << 10);
@@ -231,11 +267,13 @@ impl Damaged {
                     }
                 }
                 FrameRead::Other(header, _) => offset = header.end(),
-                FrameRead::BadPayload(header) if header.kind != FrameKind::Entries || header.last_position() < *at => {
+                FrameRead::BadPayload(header)
+                    if header.kind != FrameKind::Entries || header.last_position() < *at =>
+                {
                     offset = header.end();
                 }
-                // Without a second copy, stop here. `read` then lists positions as unreadable until it reaches one that
-                // the index locates after the damage.
+                // Without a second copy, stop here. `read` then lists positions as unreadable until
+                // it reaches one that the index locates after the damage.
                 FrameRead::BadPayload(_) | FrameRead::NoFrame => {
                     match second_copy(&mut window, ids, segment.number, offset, 0)? {
                         Some((header, _)) => offset = header.end(),
@@ -247,11 +285,12 @@ impl Damaged {
         Ok(())
     }
 
-    /// Offers entries from a peer for the holes. A segment is rewritten once peers have supplied the entries of all its
-    /// holes. Returns true when no hole is left; then call [`Damaged::reopen`].
+    /// Offers entries from a peer for the holes. A segment is rewritten once peers have supplied
+    /// the entries of all its holes. Returns true when no hole is left; then call
+    /// [`Damaged::reopen`].
     ///
-    /// [`Error::Refused`] means that the offered entries are not the lost ones. The caller can then try the entries of
-    /// another peer.
+    /// [`Error::Refused`] means that the offered entries are not the lost ones. The caller can then
+    /// try the entries of another peer.
     pub fn fill(&mut self, entries: &[LogEntry]) -> Result<bool, Error> {
         self.check_usable()?;
         let mut refused = None;
@@ -275,48 +314,75 @@ impl Damaged {
             .filter(|open_hole| !open_hole.is_complete())
             .map(|open_hole| open_hole.hole.clone())
             .collect();
-        self.metrics.damaged_segments.set(self.damaged_segments() as f64);
+        self.metrics
+            .damaged_segments
+            .set(self.damaged_segments() as f64);
         match refused {
             Some(why) => Err(Error::Refused { why }),
             None => Ok(self.open_holes.is_empty()),
         }
     }
 
-    /// Returns a segment that can be rewritten, because peers have supplied the entries of all its holes. The last
-    /// segment must also wait until that is true for every other segment. Until then, `store_vote` and `cut` may still
-    /// append frames to the last segment's present file.
+    /// Returns a segment that can be rewritten, because peers have supplied the entries of all its
+    /// holes. The last segment must also wait until that is true for every other segment. Until
+    /// then, `store_vote` and `cut` may still append frames to the last segment's present file.
     fn complete_segment(&self) -> Option<u64> {
         let last = self.continuation.index.segments().next_back()?.number;
         let is_complete = |number: u64| {
             let waits = |open_hole: &&OpenHole| open_hole.hole.segment == number || number == last;
-            self.open_holes.iter().filter(waits).all(OpenHole::is_complete)
+            self.open_holes
+                .iter()
+                .filter(waits)
+                .all(OpenHole::is_complete)
         };
-        self.open_holes.iter().map(|open_hole| open_hole.hole.segment).filter(|number| is_complete(*number)).min()
+        self.open_holes
+            .iter()
+            .map(|open_hole| open_hole.hole.segment)
+            .filter(|number| is_complete(*number))
+            .min()
     }
 
     fn repair(&mut self, number: u64) -> Result<(), Error> {
-        let Some(segment) = self.continuation.index.segment(number) else { return Ok(()) };
+        let Some(segment) = self.continuation.index.segment(number) else {
+            return Ok(());
+        };
         let layout = &self.continuation.layout;
         let end = match self.continuation.index.segment(number + 1) {
             Some(next) => match read_header(&next.file, next.file_bytes) {
                 Ok(header) => End::Followed(header),
-                Err(_) => return Err(Error::Refused { why: "the next segment cannot be read any more".into() }),
+                Err(_) => {
+                    return Err(Error::Refused {
+                        why: "the next segment cannot be read any more".into(),
+                    });
+                }
             },
             None => {
                 let last = (layout.registers.outline.last(), layout.registers.chain);
-                End::Last { last: (!self.chain_lost).then_some(last), header_state: layout.header_state() }
+                End::Last {
+                    last: (!self.chain_lost).then_some(last),
+                    header_state: layout.header_state(),
+                }
             }
         };
-        let (of_segment, rest): (Vec<OpenHole>, Vec<OpenHole>) =
-            self.open_holes.iter().cloned().partition(|open_hole| open_hole.hole.segment == number);
+        let (of_segment, rest): (Vec<OpenHole>, Vec<OpenHole>) = self
+            .open_holes
+            .iter()
+            .cloned()
+            .partition(|open_hole| open_hole.hole.segment == number);
         let context = RepairContext {
             ids: &self.location.ids,
             options: &self.location.options,
             preallocator: &self.continuation.preallocator,
-            // Require no other positions. If the old file has new damage, the recovery in `reopen` finds that hole.
+            // Require no other positions. If the old file has new damage, the recovery in `reopen`
+            // finds that hole.
             required: 0..0,
         };
-        let replay = rewrite(&context, segment, &end, &of_segment.iter().collect::<Vec<_>>())?;
+        let replay = rewrite(
+            &context,
+            segment,
+            &end,
+            &of_segment.iter().collect::<Vec<_>>(),
+        )?;
         self.continuation.index.replace(number, &replay.index);
         for open_hole in &of_segment {
             tracing::info!(journal = self.name(), "repaired: {}", open_hole.hole);
@@ -329,8 +395,14 @@ impl Damaged {
 
     /// Makes a vote durable. Refuses a vote that is older than the stored one.
     pub fn store_vote(&mut self, vote: Vote) -> Result<(), Error> {
-        if let Some(old) = self.vote.filter(|old| (vote.term, vote.committed) < (old.term, old.committed)) {
-            let why = format!("a newer vote is stored: term={} committed={}", old.term, old.committed);
+        if let Some(old) = self
+            .vote
+            .filter(|old| (vote.term, vote.committed) < (old.term, old.committed))
+        {
+            let why = format!(
+                "a newer vote is stored: term={} committed={}",
+                old.term, old.committed
+            );
             return Err(Error::Refused { why });
         }
         self.write(|continuation| continuation.write(|layout, ops, _| layout.vote(ops, vote)))?;
@@ -338,34 +410,46 @@ impl Damaged {
         Ok(())
     }
 
-    /// Drops all entries from `from` on. `from` must be the first position of the lowest hole. Call this only after
-    /// other nodes have confirmed that none of these entries can have been committed. Returns an error if this node
-    /// knows that one of the entries was committed.
+    /// Drops all entries from `from` on. `from` must be the first position of the lowest hole. Call
+    /// this only after other nodes have confirmed that none of these entries can have been
+    /// committed. Returns an error if this node knows that one of the entries was committed.
     pub fn cut(&mut self, from: u64) -> Result<(), Error> {
         if let Some(committed) = self.committed.filter(|id| id.position >= from) {
-            return Err(Error::Refused { why: format!("this node knows that {committed} was committed") });
+            return Err(Error::Refused {
+                why: format!("this node knows that {committed} was committed"),
+            });
         }
         self.cut_anyway(from)
     }
 
-    /// The operator's last resort when no peer has the missing entries: drops everything from the lowest hole on,
-    /// acknowledged or not. Returns the first and last lost position.
+    /// The operator's last resort when no peer has the missing entries: drops everything from the
+    /// lowest hole on, acknowledged or not. Returns the first and last lost position.
     pub fn accept_loss(&mut self) -> Result<Option<(u64, u64)>, Error> {
-        let Some(first) = self.holes.iter().map(|hole| hole.first).min() else { return Ok(None) };
+        let Some(first) = self.holes.iter().map(|hole| hole.first).min() else {
+            return Ok(None);
+        };
         let last = self.last.map_or(first, |last| last.position);
         self.cut_anyway(first)?;
-        tracing::warn!(journal = self.name(), first, last, "positions were given up by the operator");
+        tracing::warn!(
+            journal = self.name(),
+            first,
+            last,
+            "positions were given up by the operator"
+        );
         Ok(Some((first, last)))
     }
 
     /// Returns the error with which [`Damaged::accept_loss`] would refuse, if any. Changes nothing.
     pub fn check_accept_loss(&self) -> Result<(), Error> {
-        let Some(first) = self.holes.iter().map(|hole| hole.first).min() else { return Ok(()) };
+        let Some(first) = self.holes.iter().map(|hole| hole.first).min() else {
+            return Ok(());
+        };
         self.end_after_cut(first)?;
         self.check_writable()
     }
 
-    /// The log's last id and chain checksum after a cut at `from`. Refuses if the log cannot be cut there.
+    /// The log's last id and chain checksum after a cut at `from`. Refuses if the log cannot be cut
+    /// there.
     fn end_after_cut(&self, from: u64) -> Result<(Option<LogId>, u64), Error> {
         let refused = |why: &str| Err(Error::Refused { why: why.into() });
         let Some(lowest) = self.holes.iter().min_by_key(|hole| hole.first) else {
@@ -387,7 +471,9 @@ impl Damaged {
 
     fn cut_anyway(&mut self, from: u64) -> Result<(), Error> {
         let (before, chain) = self.end_after_cut(from)?;
-        self.write(|continuation| continuation.write(|layout, ops, _| layout.truncate_to(ops, before, chain)))?;
+        self.write(|continuation| {
+            continuation.write(|layout, ops, _| layout.truncate_to(ops, before, chain))
+        })?;
         self.open_holes.clear();
         self.holes.clear();
         self.last = before;
@@ -397,31 +483,44 @@ impl Damaged {
     fn check_writable(&self) -> Result<(), Error> {
         self.check_usable()?;
         if self.open_holes.is_empty() {
-            return Err(Error::Refused { why: "the log has no holes left, and must be reopened".into() });
+            return Err(Error::Refused {
+                why: "the log has no holes left, and must be reopened".into(),
+            });
         }
         if self.chain_lost {
-            return Err(Error::Refused { why: "the hole at the end of the log must be repaired first".into() });
+            return Err(Error::Refused {
+                why: "the hole at the end of the log must be repaired first".into(),
+            });
         }
         Ok(())
     }
 
-    fn write(&mut self, what: impl FnOnce(&mut Continuation) -> io::Result<()>) -> Result<(), Error> {
+    fn write(
+        &mut self,
+        what: impl FnOnce(&mut Continuation) -> io::Result<()>,
+    ) -> Result<(), Error> {
         self.check_writable()?;
-        let written = self.erase_trailers().and_then(|()| what(&mut self.continuation));
+        let written = self
+            .erase_trailers()
+            .and_then(|()| what(&mut self.continuation));
         written.map_err(|error| {
             self.failed = Some((error.kind(), error.to_string()));
             self.location.writing()(error)
         })
     }
 
-    /// Erases the trailers of segments with holes. If a segment has a trailer and another segment follows, recovery may
-    /// skip its frames, and would then miss the holes. Without the trailer, every start reads the segment frame by
-    /// frame and finds the holes again.
+    /// Erases the trailers of segments with holes. If a segment has a trailer and another segment
+    /// follows, recovery may skip its frames, and would then miss the holes. Without the trailer,
+    /// every start reads the segment frame by frame and finds the holes again.
     fn erase_trailers(&self) -> io::Result<()> {
         for open_hole in &self.open_holes {
-            let Some(segment) = self.continuation.index.segment(open_hole.hole.segment) else { continue };
+            let Some(segment) = self.continuation.index.segment(open_hole.hole.segment) else {
+                continue;
+            };
             let file = &segment.file;
-            let Some(at) = segment.file_bytes.checked_sub(TRAILER_BYTES) else { continue };
+            let Some(at) = segment.file_bytes.checked_sub(TRAILER_BYTES) else {
+                continue;
+            };
             let mut trailer = [0; TRAILER_BYTES as usize];
             // Erase only a valid trailer, because recovery ignores an unreadable trailer anyway.
             if file.read_exact_at(&mut trailer, at).is_ok()
@@ -439,7 +538,9 @@ impl Damaged {
             return Err(Error::Failed(why.clone()));
         }
         if self.state_lost {
-            return Err(Error::Refused { why: "the journal's state is lost: this node must be replaced".into() });
+            return Err(Error::Refused {
+                why: "the journal's state is lost: this node must be replaced".into(),
+            });
         }
         Ok(())
     }

@@ -1,9 +1,10 @@
-//! Repair of holes that are found while the log is in use, by readers or by the scrubber. Once peers have supplied the
-//! lost entries, the whole segment is rewritten (`rewrite.rs`).
+//! Repair of holes that are found while the log is in use, by readers or by the scrubber. Once
+//! peers have supplied the lost entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the recovery code (`Replay`) reads the whole segment, and the result is compared with the
-//! current log. Damage is a hole only if it destroyed entries that the log still needs. Truncated and purged entries
-//! are not needed. The index directs readers past all other damage.
+//! To find all damage, the recovery code (`Replay`) reads the whole segment, and the result is
+//! compared with the current log. Damage is a hole only if it destroyed entries that the log still
+//! needs. Truncated and purged entries are not needed. The index directs readers past all other
+//! damage.
 
 pub(crate) mod damaged;
 pub(crate) mod rewrite;
@@ -33,8 +34,8 @@ impl Shared {
         }
     }
 
-    /// Records holes of a segment. If the writer still appends to the segment, makes the writer move on to a new one,
-    /// because only a sealed segment can be repaired.
+    /// Records holes of a segment. If the writer still appends to the segment, makes the writer
+    /// move on to a new one, because only a sealed segment can be repaired.
     fn remember(&self, segment: &Segment, open_holes: Vec<OpenHole>) {
         if open_holes.is_empty() {
             return;
@@ -43,7 +44,9 @@ impl Shared {
             let mut holes = self.holes.lock();
             for open_hole in open_holes {
                 let offset = open_hole.hole.offset;
-                if holes.iter().any(|known| (known.hole.segment, known.hole.offset) == (segment.number, offset)) {
+                if holes.iter().any(|known| {
+                    (known.hole.segment, known.hole.offset) == (segment.number, offset)
+                }) {
                     continue;
                 }
                 tracing::error!(
@@ -63,7 +66,10 @@ impl Shared {
     }
 
     fn report_holes(&self, holes: &[OpenHole]) {
-        let segments: BTreeSet<u64> = holes.iter().map(|open_hole| open_hole.hole.segment).collect();
+        let segments: BTreeSet<u64> = holes
+            .iter()
+            .map(|open_hole| open_hole.hole.segment)
+            .collect();
         self.metrics.damaged_segments.set(segments.len() as f64);
         self.holes_count.send_replace(holes.len());
     }
@@ -71,12 +77,15 @@ impl Shared {
     /// The open hole that contains a position.
     fn known_hole(&self, position: u64) -> Option<Hole> {
         let holes = self.holes.lock();
-        holes.iter().find(|open_hole| open_hole.lacks(position)).map(|open_hole| open_hole.hole.clone())
+        holes
+            .iter()
+            .find(|open_hole| open_hole.lacks(position))
+            .map(|open_hole| open_hole.hole.clone())
     }
 }
 
-/// Finds all damage in a segment, and returns the hole that contains `position`. If the position is outside all holes,
-/// returns `None`, and the index directs readers past the damage from now on.
+/// Finds all damage in a segment, and returns the hole that contains `position`. If the position is
+/// outside all holes, returns `None`, and the index directs readers past the damage from now on.
 pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Option<Hole>, Error> {
     if let Some(hole) = shared.known_hole(position) {
         return Ok(Some(hole));
@@ -85,29 +94,42 @@ pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Op
     Ok(shared.known_hole(position))
 }
 
-/// Reads a whole segment. Records a hole wherever damage has destroyed entries that the log still needs.
+/// Reads a whole segment. Records a hole wherever damage has destroyed entries that the log still
+/// needs.
 pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
     // Wait while a repair replaces the file.
     let _patching = shared.patching.lock();
-    let Some(segment) = shared.index.read().segment(segment).cloned() else { return Ok(()) };
+    let Some(segment) = shared.index.read().segment(segment).cloned() else {
+        return Ok(());
+    };
     let replay = examine(shared, &segment)?;
     if replay.ends_unread {
-        // The segment ends with unreadable frames, and no later header shows what they held. So make the writer begin a
-        // new segment. The header of the new segment will show what the unreadable frames held, and will prove to crash
-        // recovery that these frames were synced. The next inspection then finds the hole.
+        // The segment ends with unreadable frames, and no later header shows what they held. So
+        // make the writer begin a new segment. The header of the new segment will show what the
+        // unreadable frames held, and will prove to crash recovery that these frames were synced.
+        // The next inspection then finds the hole.
         shared.end_segment(segment.number);
     }
-    shared.index.write().add_places(segment.number, replay.index.places());
+    shared
+        .index
+        .write()
+        .add_places(segment.number, replay.index.places());
     shared.remember(&segment, needed(shared, &segment, replay));
     Ok(())
 }
 
-/// Rereads the segments of all open holes. Closes holes that can be read now, because some disk errors are temporary.
-/// Also closes holes whose positions this node has purged in the meantime. Such a hole needs no repair, and could stay
-/// open forever, because the peers may have purged those entries as well.
+/// Rereads the segments of all open holes. Closes holes that can be read now, because some disk
+/// errors are temporary. Also closes holes whose positions this node has purged in the meantime.
+/// Such a hole needs no repair, and could stay open forever, because the peers may have purged
+/// those entries as well.
 pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
     let _patching = shared.patching.lock();
-    let damaged_numbers: BTreeSet<u64> = shared.holes.lock().iter().map(|open_hole| open_hole.hole.segment).collect();
+    let damaged_numbers: BTreeSet<u64> = shared
+        .holes
+        .lock()
+        .iter()
+        .map(|open_hole| open_hole.hole.segment)
+        .collect();
     for number in damaged_numbers {
         let segment = shared.index.read().segment(number).cloned();
         let Some(segment) = segment else {
@@ -115,7 +137,10 @@ pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
             continue;
         };
         // Read from the device and not from the page cache.
-        segment.file.drop_cache().map_err(Error::io(format!("reading {}", segment.path.display())))?;
+        segment
+            .file
+            .drop_cache()
+            .map_err(Error::io(format!("reading {}", segment.path.display())))?;
         let open_holes = needed(shared, &segment, examine(shared, &segment)?);
         let is_the_same = |hole: &Hole| open_holes.iter().any(|open_hole| open_hole.hole == *hole);
         shared.forget_holes(|hole| hole.segment == number && !is_the_same(hole));
@@ -126,8 +151,8 @@ pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
 
 /// Reads a whole segment.
 fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
-    // An unreadable header is tolerable, because the segment is in the index and so belongs to this log. Only the state
-    // before the segment is then unknown.
+    // An unreadable header is tolerable, because the segment is in the index and so belongs to this
+    // log. Only the state before the segment is then unknown.
     let header = read_header(&segment.file, segment.file_bytes);
     let begun = BegunSegment {
         number: segment.number,
@@ -137,10 +162,15 @@ fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
         header: header.unwrap_or_else(|_| SegmentHeader::unknown(&shared.ids, segment.number)),
     };
     let mut replay = Replay::for_inspection(shared.ids, shared.options.index_step_bytes);
-    // `segment` is a copy from the index, and may be out of date. If the copy is not marked as sealed, ignore the next
-    // segment's header. The writer may have added frames and sealed the segment since the copy was made. The header
-    // would then record an end beyond `segment.end`, and replay would report the added frames as a hole.
-    let next = if segment.sealed { next_header(shared, segment) } else { None };
+    // `segment` is a copy from the index, and may be out of date. If the copy is not marked as
+    // sealed, ignore the next segment's header. The writer may have added frames and sealed the
+    // segment since the copy was made. The header would then record an end beyond `segment.end`,
+    // and replay would report the added frames as a hole.
+    let next = if segment.sealed {
+        next_header(shared, segment)
+    } else {
+        None
+    };
     replay.inspect(&begun, next.as_ref())?;
     Ok(replay)
 }
@@ -150,10 +180,14 @@ fn next_header(shared: &Shared, segment: &Segment) -> Option<SegmentHeader> {
     read_header(&next.file, next.file_bytes).ok()
 }
 
-/// Returns the holes of `replay` whose entries the current log still needs. Fills in the ids of these entries from the
-/// log's outline.
+/// Returns the holes of `replay` whose entries the current log still needs. Fills in the ids of
+/// these entries from the log's outline.
 fn needed(shared: &Shared, segment: &Segment, replay: Replay) -> Vec<OpenHole> {
-    replay.open_holes.into_iter().filter_map(|open_hole| needed_part(shared, segment, open_hole)).collect()
+    replay
+        .open_holes
+        .into_iter()
+        .filter_map(|open_hole| needed_part(shared, segment, open_hole))
+        .collect()
 }
 
 fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Option<OpenHole> {
@@ -162,20 +196,23 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
         (state.outline.clone(), state.purged_chain)
     };
     if let Some(mark) = outline.purged() {
-        let chain = purged_chain.filter(|(at, _)| *at == mark).map(|(_, chain)| chain);
+        let chain = purged_chain
+            .filter(|(at, _)| *at == mark)
+            .map(|(_, chain)| chain);
         open_hole.forget_upto(mark, chain);
     }
     if open_hole.is_void() {
         return None;
     }
-    // A truncation may have removed entries of this hole. The index then locates their positions elsewhere, at the
-    // entries that replaced them. Those entries were written later, so drop the positions that the index locates after
-    // the damaged bytes.
+    // A truncation may have removed entries of this hole. The index then locates their positions
+    // elsewhere, at the entries that replaced them. Those entries were written later, so drop the
+    // positions that the index locates after the damaged bytes.
     let index = shared.index.read();
     let first = open_hole.hole.first;
     let end = open_hole.hole.end;
-    let here =
-        index.find(first).is_some_and(|stretch| stretch.segment.number == segment.number && stretch.offset < end);
+    let here = index
+        .find(first)
+        .is_some_and(|stretch| stretch.segment.number == segment.number && stretch.offset < end);
     if !here {
         return None;
     }
@@ -183,7 +220,9 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
         .spots_from(first + 1)
         .find(|spot| spot.segment != segment.number || spot.place.offset >= end)
         .map(|spot| spot.place.position);
-    let next = elsewhere.unwrap_or(u64::MAX).min(next_position(outline.last()));
+    let next = elsewhere
+        .unwrap_or(u64::MAX)
+        .min(next_position(outline.last()));
     if let Some(last) = next.checked_sub(1).and_then(|last| outline.id_at(last)) {
         open_hole.end_at(last, None);
     }
@@ -191,19 +230,30 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
         return None;
     }
     let hole = &mut open_hole.hole;
-    hole.identities = (hole.first..=hole.last).map(|position| outline.id_at(position)).collect();
-    hole.before = hole.before.or_else(|| outline.id_at(hole.first.checked_sub(1)?));
-    // Compare the hole's last id (`after`) with the id that the log now has at that position. If they differ, another
-    // entry has replaced the damaged one, so drop the hole.
-    let is_there = hole.identities.as_ref().and_then(|ids| ids.last()).is_none_or(|last| *last == hole.after);
+    hole.identities = (hole.first..=hole.last)
+        .map(|position| outline.id_at(position))
+        .collect();
+    hole.before = hole
+        .before
+        .or_else(|| outline.id_at(hole.first.checked_sub(1)?));
+    // Compare the hole's last id (`after`) with the id that the log now has at that position. If
+    // they differ, another entry has replaced the damaged one, so drop the hole.
+    let is_there = hole
+        .identities
+        .as_ref()
+        .and_then(|ids| ids.last())
+        .is_none_or(|last| *last == hole.after);
     is_there.then_some(open_hole)
 }
 
-/// Offers entries for holes. A segment is rewritten once the entries of all its holes have been offered.
+/// Offers entries for holes. A segment is rewritten once the entries of all its holes have been
+/// offered.
 pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<(), Error> {
     let _patching = shared.patching.lock();
     if shared.state.lock().closing {
-        return Err(Error::Refused { why: "the log is closed".into() });
+        return Err(Error::Refused {
+            why: "the log is closed".into(),
+        });
     }
     let mut open_holes = shared.holes.lock().clone();
     let mut refused = None;
@@ -213,16 +263,22 @@ pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<()
         }
         shared.keep_offered(open_hole);
     }
-    let damaged_numbers: BTreeSet<u64> = open_holes.iter().map(|open_hole| open_hole.hole.segment).collect();
+    let damaged_numbers: BTreeSet<u64> = open_holes
+        .iter()
+        .map(|open_hole| open_hole.hole.segment)
+        .collect();
     for number in damaged_numbers {
-        let of_segment: Vec<&OpenHole> =
-            open_holes.iter().filter(|open_hole| open_hole.hole.segment == number).collect();
+        let of_segment: Vec<&OpenHole> = open_holes
+            .iter()
+            .filter(|open_hole| open_hole.hole.segment == number)
+            .collect();
         if !of_segment.iter().all(|open_hole| open_hole.is_complete()) {
             continue;
         }
         match repair(shared, number, &of_segment) {
             Err(Error::Refused { why }) => refused = Some(why),
-            // A full disk is not fatal, because the log is unchanged and a later attempt may find space.
+            // A full disk is not fatal, because the log is unchanged and a later attempt may find
+            // space.
             Err(Error::Io { what, source }) if !is_full(&source) => {
                 let why = format!("{what}: {source}");
                 shared.fail(&why);
@@ -237,20 +293,28 @@ pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<()
     }
 }
 
-/// Rewrites a segment if it is sealed. If the writer still appends to the segment, does nothing; the first offer after
-/// the segment is sealed then repairs it.
+/// Rewrites a segment if it is sealed. If the writer still appends to the segment, does nothing;
+/// the first offer after the segment is sealed then repairs it.
 fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), Error> {
     let segment = shared.index.read().segment(number).cloned();
-    let Some(segment) = segment.filter(|segment| segment.sealed) else { return Ok(()) };
-    let Some(next) = next_header(shared, &segment) else {
-        return Err(Error::Refused { why: format!("the header of segment {} cannot be read", number + 1) });
+    let Some(segment) = segment.filter(|segment| segment.sealed) else {
+        return Ok(());
     };
-    // The old file may have been damaged again after its inspection. The new file would then lack the newly damaged
-    // entries. It must not replace the old file in that case, because only the old file's index shows that these
-    // entries belong in this segment.
+    let Some(next) = next_header(shared, &segment) else {
+        return Err(Error::Refused {
+            why: format!("the header of segment {} cannot be read", number + 1),
+        });
+    };
+    // The old file may have been damaged again after its inspection. The new file would then lack
+    // the newly damaged entries. It must not replace the old file in that case, because only the
+    // old file's index shows that these entries belong in this segment.
     let required = positions_in(shared, number);
-    let context =
-        RepairContext { ids: &shared.ids, options: &shared.options, preallocator: &shared.preallocator, required };
+    let context = RepairContext {
+        ids: &shared.ids,
+        options: &shared.options,
+        preallocator: &shared.preallocator,
+        required,
+    };
     let replay = match rewrite(&context, &segment, &End::Followed(next), open_holes) {
         Err(refused @ Error::Refused { .. }) => {
             if let Ok(replay) = examine(shared, &segment) {
@@ -263,9 +327,15 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     shared.index.write().replace(number, &replay.index);
     shared.forget_holes(|hole| hole.segment == number);
     shared.metrics.repaired.increment(open_holes.len() as u64);
-    shared.repaired.fetch_add(open_holes.len() as u64, Ordering::Relaxed);
+    shared
+        .repaired
+        .fetch_add(open_holes.len() as u64, Ordering::Relaxed);
     for open_hole in open_holes {
-        tracing::info!(journal = &*shared.options.name, "repaired: {}", open_hole.hole);
+        tracing::info!(
+            journal = &*shared.options.name,
+            "repaired: {}",
+            open_hole.hole
+        );
     }
     Ok(())
 }
@@ -276,7 +346,12 @@ fn positions_in(shared: &Shared, number: u64) -> Range<u64> {
     let first = next_position(outline.purged());
     let end = next_position(outline.last());
     let index = shared.index.read();
-    let begin_of = |number| index.spots_from(0).find(|spot| spot.segment >= number).map_or(end, |it| it.place.position);
+    let begin_of = |number| {
+        index
+            .spots_from(0)
+            .find(|spot| spot.segment >= number)
+            .map_or(end, |it| it.place.position)
+    };
     begin_of(number).max(first)..begin_of(number + 1).min(end)
 }
 
@@ -284,7 +359,10 @@ impl Shared {
     fn keep_offered(&self, open_hole: &OpenHole) {
         let mut holes = self.holes.lock();
         let key = (open_hole.hole.segment, open_hole.hole.offset);
-        if let Some(known) = holes.iter_mut().find(|known| (known.hole.segment, known.hole.offset) == key) {
+        if let Some(known) = holes
+            .iter_mut()
+            .find(|known| (known.hole.segment, known.hole.offset) == key)
+        {
             *known = open_hole.clone();
         }
     }
@@ -300,12 +378,31 @@ mod tests {
 
     #[test]
     fn a_segment_that_ends_during_its_inspection_has_no_hole() {
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
-        let opened = crate::open(FaultDisk::new(1).mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, mut writer, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let opened = crate::open(
+            FaultDisk::new(1).mount(),
+            Path::new("/1"),
+            ids,
+            Options::default(),
+        );
+        let Ok(Opened::Ready {
+            log, mut writer, ..
+        }) = opened
+        else {
+            panic!("an empty disk is not damaged")
+        };
         let mut append = |position| {
-            log.append(vec![LogEntry::new(LogId::new(1, position), Kind::Entry, "entry")], Box::new(|_| ()));
-            let Step::Write(batch) = writer.take() else { panic!("there is something to write") };
+            log.append(
+                vec![LogEntry::new(LogId::new(1, position), Kind::Entry, "entry")],
+                Box::new(|_| ()),
+            );
+            let Step::Write(batch) = writer.take() else {
+                panic!("there is something to write")
+            };
             let result = writer.perform(&batch);
             writer.done(batch, result);
         };
@@ -314,7 +411,10 @@ mod tests {
         append(1);
         log.shared.end_segment(1);
         append(2);
-        assert!(log.shared.index.read().segment(2).is_some(), "the segment has not ended");
+        assert!(
+            log.shared.index.read().segment(2).is_some(),
+            "the segment has not ended"
+        );
         let open_holes = examine(&log.shared, &segment).unwrap().open_holes;
         assert!(open_holes.is_empty(), "{open_holes:?}");
     }

@@ -1,6 +1,7 @@
-//! The sparse index that locates the synced part of the log on disk. It holds the list of segments, and a list of
-//! places in position order. A place is a position and the offset of its frame. Readers use the index for every entry
-//! that is not in the ring (the in-memory cache of recent entries).
+//! The sparse index that locates the synced part of the log on disk. It holds the list of segments,
+//! and a list of places in position order. A place is a position and the offset of its frame.
+//! Readers use the index for every entry that is not in the ring (the in-memory cache of recent
+//! entries).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -34,21 +35,21 @@ pub(crate) struct Index {
     /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
-    /// The position of the purge mark as of the newest sync. Only synced purges count, because a crash may undo an
-    /// unsynced purge, and the log then still needs its old segments.
+    /// The position of the purge mark as of the newest sync. Only synced purges count, because a
+    /// crash may undo an unsynced purge, and the log then still needs its old segments.
     purged: Option<u64>,
     /// The last position of the log, also as of the newest sync.
     last: Option<u64>,
 }
 
-/// The part of a segment between two places of the index. A reader starts its scan at `offset`, and takes only
-/// positions below `limit`.
+/// The part of a segment between two places of the index. A reader starts its scan at `offset`, and
+/// takes only positions below `limit`.
 #[derive(Debug)]
 pub(crate) struct Stretch {
     pub segment: Segment,
     pub offset: u64,
-    /// The position of the next place. The scan may still meet entries at or beyond this position, but those are old
-    /// entries that a truncation has removed from the log.
+    /// The position of the next place. The scan may still meet entries at or beyond this position,
+    /// but those are old entries that a truncation has removed from the log.
     pub limit: u64,
 }
 
@@ -70,7 +71,11 @@ impl Index {
     }
 
     pub(crate) fn add_place(&mut self, segment: u64, place: Place) {
-        debug_assert!(self.spots.back().is_none_or(|last| last.place.position < place.position));
+        debug_assert!(
+            self.spots
+                .back()
+                .is_none_or(|last| last.place.position < place.position)
+        );
         self.spots.push_back(Spot { segment, place });
     }
 
@@ -79,14 +84,18 @@ impl Index {
         self.spots.iter().map(|spot| spot.place)
     }
 
-    /// Adds the places that a full read of a segment found, if the log still uses them. A truncation during that read
-    /// may have replaced some of the entries. The new entries were written later, at higher offsets or in a later
-    /// segment. So a place is added only if the place before it in the index is in the same segment and has a lower
-    /// offset.
+    /// Adds the places that a full read of a segment found, if the log still uses them. A
+    /// truncation during that read may have replaced some of the entries. The new entries were
+    /// written later, at higher offsets or in a later segment. So a place is added only if the
+    /// place before it in the index is in the same segment and has a lower offset.
     pub(crate) fn add_places(&mut self, segment: u64, places: impl Iterator<Item = Place>) {
         for place in places.filter(|place| Some(place.position) <= self.last) {
-            let after = self.spots.partition_point(|spot| spot.place.position <= place.position);
-            let before = after.checked_sub(1).and_then(|before| self.spots.get(before));
+            let after = self
+                .spots
+                .partition_point(|spot| spot.place.position <= place.position);
+            let before = after
+                .checked_sub(1)
+                .and_then(|before| self.spots.get(before));
             let is_new = |before: &Spot| {
                 let Place { position, offset } = before.place;
                 before.segment == segment && position < place.position && offset < place.offset
@@ -99,37 +108,63 @@ impl Index {
 
     /// Switches to a rewritten segment: the same entries in another file, at other offsets.
     pub(crate) fn replace(&mut self, segment: u64, rewritten: &Index) {
-        let Some(file) = rewritten.segment(segment) else { return };
+        let Some(file) = rewritten.segment(segment) else {
+            return;
+        };
         self.segments.insert(segment, file.clone());
         let begin = self.spots.partition_point(|spot| spot.segment < segment);
         let end = self.spots.partition_point(|spot| spot.segment <= segment);
-        let limit = self.spots.get(end).map_or(u64::MAX, |next| next.place.position);
+        let limit = self
+            .spots
+            .get(end)
+            .map_or(u64::MAX, |next| next.place.position);
         let rest = self.spots.split_off(end);
         self.spots.truncate(begin);
         let last = self.last;
         let holds = |place: &Place| place.position < limit && Some(place.position) <= last;
-        self.spots.extend(rewritten.places().filter(holds).map(|place| Spot { segment, place }));
+        self.spots.extend(
+            rewritten
+                .places()
+                .filter(holds)
+                .map(|place| Spot { segment, place }),
+        );
         self.spots.extend(rest);
     }
 
     pub(crate) fn cut(&mut self, first_removed: u64) {
-        while self.spots.back().is_some_and(|spot| spot.place.position >= first_removed) {
+        while self
+            .spots
+            .back()
+            .is_some_and(|spot| spot.place.position >= first_removed)
+        {
             self.spots.pop_back();
         }
     }
 
     /// Where to start the scan for a position. `None` if no place on disk is known to hold it.
     pub(crate) fn find(&self, position: u64) -> Option<Stretch> {
-        let after = self.spots.partition_point(|spot| spot.place.position <= position);
+        let after = self
+            .spots
+            .partition_point(|spot| spot.place.position <= position);
         let spot = self.spots.get(after.checked_sub(1)?)?;
         let segment = self.segments.get(&spot.segment)?.clone();
-        let limit = self.spots.get(after).map_or(u64::MAX, |next| next.place.position);
-        Some(Stretch { segment, offset: spot.place.offset, limit })
+        let limit = self
+            .spots
+            .get(after)
+            .map_or(u64::MAX, |next| next.place.position);
+        Some(Stretch {
+            segment,
+            offset: spot.place.offset,
+            limit,
+        })
     }
 
     /// The places at or above a position, in order.
     pub(crate) fn spots_from(&self, position: u64) -> impl Iterator<Item = &Spot> {
-        self.spots.range(self.spots.partition_point(|spot| spot.place.position < position)..)
+        self.spots.range(
+            self.spots
+                .partition_point(|spot| spot.place.position < position)..,
+        )
     }
 
     /// Sets the synced range of the log. Call it after the places of the index are up to date.
@@ -138,8 +173,8 @@ impl Index {
         self.last = last.map(|id| id.position);
     }
 
-    /// The oldest segment, if the durable purge mark covers everything in it. The segment that is being written is
-    /// never returned, because it holds the current state of the log.
+    /// The oldest segment, if the durable purge mark covers everything in it. The segment that is
+    /// being written is never returned, because it holds the current state of the log.
     pub(crate) fn purged_segment(&self) -> Option<&Segment> {
         let purged = self.purged?;
         if self.segments.len() < 2 {
@@ -156,14 +191,23 @@ impl Index {
 
     /// Removes the oldest segment from the index, after its file was durably deleted.
     pub(crate) fn forget_oldest(&mut self) {
-        let Some((oldest, _)) = self.segments.pop_first() else { return };
-        while self.spots.front().is_some_and(|spot| spot.segment == oldest) {
+        let Some((oldest, _)) = self.segments.pop_first() else {
+            return;
+        };
+        while self
+            .spots
+            .front()
+            .is_some_and(|spot| spot.segment == oldest)
+        {
             self.spots.pop_front();
         }
     }
 
     pub(crate) fn disk_bytes(&self) -> u64 {
-        self.segments.values().map(|segment| segment.file_bytes).sum()
+        self.segments
+            .values()
+            .map(|segment| segment.file_bytes)
+            .sum()
     }
 
     pub(crate) fn written_bytes(&self) -> u64 {
@@ -172,8 +216,14 @@ impl Index {
 
     /// Bytes from the first place above a position to the end of the log.
     pub(crate) fn bytes_above(&self, position: u64) -> u64 {
-        let Some(first) = self.spots_from(position.saturating_add(1)).next() else { return 0 };
-        let to_the_end: u64 = self.segments.range(first.segment..).map(|(_, segment)| segment.end).sum();
+        let Some(first) = self.spots_from(position.saturating_add(1)).next() else {
+            return 0;
+        };
+        let to_the_end: u64 = self
+            .segments
+            .range(first.segment..)
+            .map(|(_, segment)| segment.end)
+            .sum();
         to_the_end.saturating_sub(first.place.offset)
     }
 }
@@ -185,16 +235,23 @@ mod tests {
     use super::*;
     use crate::disk::fault::FaultDisk;
 
-    /// A reader that hits damage reads the whole segment, and then adds the places that it found to the index. During
-    /// that read, a new leader may replace the segment's newest entries. The places of the replaced entries must stay
-    /// out of the index.
+    /// A reader that hits damage reads the whole segment, and then adds the places that it found to
+    /// the index. During that read, a new leader may replace the segment's newest entries. The
+    /// places of the replaced entries must stay out of the index.
     #[test]
     fn no_place_leads_to_an_entry_that_was_truncated() {
         let path = Path::new("/1.seg");
         let file = FaultDisk::new(1).mount().create(path).unwrap();
         let place = |position, offset| Place { position, offset };
         let mut index = Index::default();
-        index.add_segment(Segment { number: 1, path: path.into(), file, end: 1000, file_bytes: 1000, sealed: false });
+        index.add_segment(Segment {
+            number: 1,
+            path: path.into(),
+            file,
+            end: 1000,
+            file_bytes: 1000,
+            sealed: false,
+        });
         let found = [place(10, 100), place(12, 300), place(14, 500)];
         found.iter().for_each(|place| index.add_place(1, *place));
 
@@ -202,8 +259,13 @@ mod tests {
         index.add_place(1, place(12, 700));
         index.set_written(None, Some(LogId::new(2, 20)));
         index.add_places(1, found.into_iter());
-        let offset_for = |index: &Index, position| index.find(position).map(|stretch| stretch.offset);
-        assert_eq!(offset_for(&index, 14), Some(700), "the index points to the truncated entry");
+        let offset_for =
+            |index: &Index, position| index.find(position).map(|stretch| stretch.offset);
+        assert_eq!(
+            offset_for(&index, 14),
+            Some(700),
+            "the index points to the truncated entry"
+        );
         index.add_places(1, [place(14, 900)].into_iter());
         assert_eq!(offset_for(&index, 14), Some(900));
     }

@@ -1,5 +1,5 @@
-//! State shared by the log, its writer, its keeper and its repair: the state of the log including all queued requests,
-//! the writer's queue, and the index.
+//! State shared by the log, its writer, its keeper and its repair: the state of the log including
+//! all queued requests, the writer's queue, and the index.
 
 pub(crate) mod index;
 pub(crate) mod open_hole;
@@ -56,22 +56,24 @@ pub(crate) struct State {
     pub outline: Outline,
     pub vote: Option<Vote>,
     pub versions: Versions,
-    /// Hints for the headers of the next frames. A hint is stored here if the queue is empty when it arrives. Otherwise
-    /// it waits in the queue, as an `Item::Hints`.
+    /// Hints for the headers of the next frames. A hint is stored here if the queue is empty when
+    /// it arrives. Otherwise it waits in the queue, as an `Item::Hints`.
     pub hints: Hints,
     pub queue: VecDeque<Item>,
-    /// Number of truncations, purges and snapshots in the queue. While it is 0, `settle_durable` need not search the
-    /// queue for requests that remove entries.
+    /// Number of truncations, purges and snapshots in the queue. While it is 0, `settle_durable`
+    /// need not search the queue for requests that remove entries.
     pub rewinds_queued: usize,
     pub ring: Ring,
     pub durable: Option<LogId>,
     /// The last id as of the newest sync; later requests do not change it.
     pub written: Option<LogId>,
     pub purged_durable: Option<LogId>,
-    /// The purge mark and its chain checksum. `None` if there is no mark, or if the checksum is not known.
+    /// The purge mark and its chain checksum. `None` if there is no mark, or if the checksum is not
+    /// known.
     pub purged_chain: Option<(LogId, u64)>,
-    /// Chain checksums from other nodes, for positions whose frames are damaged here. Only the newest few are kept.
-    /// That is enough, because each node reports just one checksum: the one at its own purge mark.
+    /// Chain checksums from other nodes, for positions whose frames are damaged here. Only the
+    /// newest few are kept. That is enough, because each node reports just one checksum: the one at
+    /// its own purge mark.
     pub reported_chains: VecDeque<(LogId, u64)>,
     pub recovered_commit: Option<LogId>,
     pub recovered_applied: Option<LogId>,
@@ -86,8 +88,8 @@ impl State {
         !self.queue.is_empty() || self.closing || self.failed.is_some()
     }
 
-    /// Updates the last durable id after a sync. Entries that a queued truncation or snapshot removes do not count as
-    /// durable.
+    /// Updates the last durable id after a sync. Entries that a queued truncation or snapshot
+    /// removes do not count as durable.
     pub(crate) fn settle_durable(&mut self, written: Option<LogId>) {
         self.written = written;
         let mut durable = written;
@@ -124,7 +126,8 @@ pub(crate) struct Shared {
     /// Held while a segment is inspected or repaired, or its file removed.
     pub patching: Mutex<()>,
     pub holes_count: watch::Sender<usize>,
-    /// Number of holes that were repaired since the process started, including those repaired before the log was ready.
+    /// Number of holes that were repaired since the process started, including those repaired
+    /// before the log was ready.
     pub repaired: AtomicU64,
     pub metrics: Metrics,
 }
@@ -132,9 +135,10 @@ pub(crate) struct Shared {
 impl Shared {
     /// Unlocks the state, and then wakes the thread or task that runs the writer, if it is waiting.
     ///
-    /// The order matters for latency. A thread that is notified under the lock is queued for the lock, and
-    /// `parking_lot` then often hands the lock directly to it. The writer would own the lock while it is still waking
-    /// up, and would block the runtime's thread, which needs the lock again to send the same entries to the followers.
+    /// The order matters for latency. A thread that is notified under the lock is queued for the
+    /// lock, and `parking_lot` then often hands the lock directly to it. The writer would own the
+    /// lock while it is still waking up, and would block the runtime's thread, which needs the lock
+    /// again to send the same entries to the followers.
     pub(crate) fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
         let was_parked = std::mem::take(&mut state.parked);
         drop(state);
@@ -153,9 +157,9 @@ impl Shared {
         }
     }
 
-    /// Stops the log with a fatal error: all open requests are answered with it, and nothing is ever written again. A
-    /// failed write must not be retried, because after a failed sync the kernel may mark pages as clean although they
-    /// never reached the disk.
+    /// Stops the log with a fatal error: all open requests are answered with it, and nothing is
+    /// ever written again. A failed write must not be retried, because after a failed sync the
+    /// kernel may mark pages as clean although they never reached the disk.
     pub(crate) fn fail(&self, why: &str) {
         let mut waiters: Vec<Done> = Vec::new();
         {
@@ -170,7 +174,11 @@ impl Shared {
                     | Item::Vote { done, .. }
                     | Item::Snapshot { done, .. }
                     | Item::Barrier(done) => waiters.push(done),
-                    Item::Truncate(_) | Item::Purge(_) | Item::Version(_) | Item::EndSegment(_) | Item::Hints(_) => {}
+                    Item::Truncate(_)
+                    | Item::Purge(_)
+                    | Item::Version(_)
+                    | Item::EndSegment(_)
+                    | Item::Hints(_) => {}
                 }
             }
             state.rewinds_queued = 0;
@@ -193,12 +201,14 @@ pub(crate) struct KeeperWakeup {
     pub state: Mutex<Wakeup>,
     pub wake: Condvar,
     pub notify: Notify,
-    /// True if the keeper's last step failed, so that it pauses before it retries. While a preallocated segment is due,
-    /// the writer normally wakes the keeper after every batch. It must not do so during this pause, because each wakeup
-    /// would cause a retry, which creates a file and logs a line.
+    /// True if the keeper's last step failed, so that it pauses before it retries. While a
+    /// preallocated segment is due, the writer normally wakes the keeper after every batch. It must
+    /// not do so during this pause, because each wakeup would cause a retry, which creates a file
+    /// and logs a line.
     pub retries: AtomicBool,
-    /// True while write batches are too large for preallocation: see `Options::preallocate_batch_bytes`. Durability
-    /// does not depend on this, because the writer begins an empty file whenever no preallocated segment is ready.
+    /// True while write batches are too large for preallocation: see
+    /// `Options::preallocate_batch_bytes`. Durability does not depend on this, because the writer
+    /// begins an empty file whenever no preallocated segment is ready.
     pub is_flooded: AtomicBool,
 }
 

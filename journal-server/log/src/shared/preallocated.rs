@@ -1,5 +1,5 @@
-//! Provides the next segment's file: the preallocated segment if the keeper has made one, otherwise a new, empty
-//! file that grows as it is written. The writer never waits for the preallocation.
+//! Provides the next segment's file: the preallocated segment if the keeper has made one, otherwise
+//! a new, empty file that grows as it is written. The writer never waits for the preallocation.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -12,8 +12,8 @@ use crate::disk::{File, Fs};
 use crate::format::file_name;
 
 const ZEROING_NAME: &str = "next.tmp";
-/// Number of pieces in which a preallocated segment is zeroed and synced. Small pieces keep each sync short, which
-/// matters because the writer's own syncs wait behind it.
+/// Number of pieces in which a preallocated segment is zeroed and synced. Small pieces keep each
+/// sync short, which matters because the writer's own syncs wait behind it.
 const PIECES: u64 = 64;
 /// Minimum size of a piece in bytes: one block, because a sync writes at least a block.
 const PIECE_BYTES_MIN: u64 = 4096;
@@ -44,7 +44,8 @@ pub(crate) struct Preallocator {
 
 #[derive(Debug)]
 struct Slot {
-    /// The highest segment number in use. A preallocated segment for this number or a lower one is useless.
+    /// The highest segment number in use. A preallocated segment for this number or a lower one is
+    /// useless.
     taken: u64,
     next: Option<(u64, Preallocated)>,
 }
@@ -70,13 +71,17 @@ impl Preallocator {
         {
             return Ok(next);
         }
-        // No preallocated segment is ready, so create the file. It may exist already, if the keeper renamed a
-        // preallocated segment to this name but then failed to sync the directory.
+        // No preallocated segment is ready, so create the file. It may exist already, if the keeper
+        // renamed a preallocated segment to this name but then failed to sync the directory.
         let path = self.dir.join(file_name(number));
         let file = self.create_or_open(&path)?;
         let file_bytes = file.len()?;
         self.sync_names()?;
-        Ok(Preallocated { path, file, file_bytes })
+        Ok(Preallocated {
+            path,
+            file,
+            file_bytes,
+        })
     }
 
     fn create_or_open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -86,17 +91,20 @@ impl Preallocator {
         }
     }
 
-    /// Syncs the directory. A failed sync must be fatal, because a later sync does not make the lost changes durable.
-    /// But callers retry after an error that looks like a full disk. To prevent that retry, this changes the error's
-    /// kind to `Other`.
+    /// Syncs the directory. A failed sync must be fatal, because a later sync does not make the
+    /// lost changes durable. But callers retry after an error that looks like a full disk. To
+    /// prevent that retry, this changes the error's kind to `Other`.
     ///
-    /// One error keeps its kind: `QuotaExceeded` without an OS error number. `Fs` returns it when the process has run
-    /// out of file descriptors. The sync has then not started, so a retry is safe.
+    /// One error keeps its kind: `QuotaExceeded` without an OS error number. `Fs` returns it when
+    /// the process has run out of file descriptors. The sync has then not started, so a retry is
+    /// safe.
     pub(crate) fn sync_names(&self) -> io::Result<()> {
-        self.fs.sync_dir(&self.dir).map_err(|error| match (error.kind(), error.raw_os_error()) {
-            (ErrorKind::QuotaExceeded, None) => error,
-            _ => io::Error::other(error),
-        })
+        self.fs
+            .sync_dir(&self.dir)
+            .map_err(|error| match (error.kind(), error.raw_os_error()) {
+                (ErrorKind::QuotaExceeded, None) => error,
+                _ => io::Error::other(error),
+            })
     }
 
     /// Stores the unused preallocated segment that recovery found.
@@ -113,17 +121,23 @@ impl Preallocator {
         self.ready_bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins the next preallocated segment, under a temporary name. Recovery deletes a file that still has this name.
+    /// Begins the next preallocated segment, under a temporary name. Recovery deletes a file that
+    /// still has this name.
     pub(crate) fn begin(&self) -> io::Result<PartlyZeroed> {
         // If an earlier attempt failed and left its file behind, reuse that file.
         let path = self.dir.join(ZEROING_NAME);
-        Ok(PartlyZeroed { file: self.create_or_open(&path)?, path, zeroed: 0 })
+        Ok(PartlyZeroed {
+            file: self.create_or_open(&path)?,
+            path,
+            zeroed: 0,
+        })
     }
 
-    /// Zeroes and syncs one more piece of the preallocated segment. It works in pieces, because one sync for the whole
-    /// file would delay the writer's syncs until the disk has written a whole segment. Returns true if the preallocated
-    /// segment is complete and now has the next segment's name. If zeroing fails (on a full disk, for example), the
-    /// file is deleted, and the writer works without a preallocated segment.
+    /// Zeroes and syncs one more piece of the preallocated segment. It works in pieces, because one
+    /// sync for the whole file would delay the writer's syncs until the disk has written a whole
+    /// segment. Returns true if the preallocated segment is complete and now has the next segment's
+    /// name. If zeroing fails (on a full disk, for example), the file is deleted, and the writer
+    /// works without a preallocated segment.
     pub(crate) fn advance(&self, next: &mut PartlyZeroed) -> io::Result<bool> {
         match self.zero_piece(next) {
             Ok(()) if next.zeroed < self.segment_bytes => Ok(false),
@@ -145,14 +159,14 @@ impl Preallocator {
         next.file.sync()
     }
 
-    /// Returns `StorageFull` if writing `bytes` more would leave less than `kept` bytes free. This reserves the last
-    /// free space for votes: failing to write a vote is fatal for the log, whereas a preallocated segment or a repair
-    /// can wait.
+    /// Returns `StorageFull` if writing `bytes` more would leave less than `kept` bytes free. This
+    /// reserves the last free space for votes: failing to write a vote is fatal for the log,
+    /// whereas a preallocated segment or a repair can wait.
     pub(crate) fn check_free_space(&self, bytes: u64, kept: u64) -> io::Result<()> {
         match self.fs.space(&self.dir) {
             Ok(space) if space.free_bytes < bytes + kept => Err(ErrorKind::StorageFull.into()),
-            // Either there is enough space, or the free space cannot be read. That error can be ignored, because a
-            // failed disk also fails the next write.
+            // Either there is enough space, or the free space cannot be read. That error can be
+            // ignored, because a failed disk also fails the next write.
             _ => Ok(()),
         }
     }
@@ -163,8 +177,16 @@ impl Preallocator {
         let path = self.dir.join(file_name(number));
         self.fs.rename(&next.path, &path)?;
         self.sync_names()?;
-        self.ready_bytes.store(self.segment_bytes, Ordering::Relaxed);
-        slot.next = Some((number, Preallocated { path, file: next.file.clone(), file_bytes: self.segment_bytes }));
+        self.ready_bytes
+            .store(self.segment_bytes, Ordering::Relaxed);
+        slot.next = Some((
+            number,
+            Preallocated {
+                path,
+                file: next.file.clone(),
+                file_bytes: self.segment_bytes,
+            },
+        ));
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
-//! The ring: a cache of the newest entries in memory, for readers near the end of the log. The cache always holds all
-//! unsynced entries, because it is the only place where readers can find them.
+//! The ring: a cache of the newest entries in memory, for readers near the end of the log. The
+//! cache always holds all unsynced entries, because it is the only place where readers can find
+//! them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +18,12 @@ pub(crate) struct Ring {
 
 impl Ring {
     pub(crate) fn new(bytes_max: usize, budget: Arc<RingBudget>) -> Self {
-        Ring { entries: VecDeque::new(), bytes: 0, bytes_max, budget }
+        Ring {
+            entries: VecDeque::new(),
+            bytes: 0,
+            bytes_max,
+            budget,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -29,15 +35,26 @@ impl Ring {
     }
 
     pub(crate) fn push(&mut self, entry: LogEntry) {
-        let follows = self.entries.back().is_none_or(|last| last.id.position + 1 == entry.id.position);
-        assert!(follows, "entry {} does not follow the last entry of the ring", entry.id);
+        let follows = self
+            .entries
+            .back()
+            .is_none_or(|last| last.id.position + 1 == entry.id.position);
+        assert!(
+            follows,
+            "entry {} does not follow the last entry of the ring",
+            entry.id
+        );
         self.bytes += entry.weight();
         self.budget.take(entry.weight());
         self.entries.push_back(entry);
     }
 
     pub(crate) fn cut(&mut self, first_removed: u64) {
-        while self.entries.back().is_some_and(|last| last.id.position >= first_removed) {
+        while self
+            .entries
+            .back()
+            .is_some_and(|last| last.id.position >= first_removed)
+        {
             let last = self.entries.pop_back().expect("there is a last entry");
             self.give_back(last.weight());
         }
@@ -53,8 +70,9 @@ impl Ring {
         self.budget.give_back(bytes);
     }
 
-    /// Evicts the oldest entries until the ring holds at most `bytes_max` bytes, and at most as many bytes as are still
-    /// free in the budget that all rings share. Entries above `durable` always stay.
+    /// Evicts the oldest entries until the ring holds at most `bytes_max` bytes, and at most as
+    /// many bytes as are still free in the budget that all rings share. Entries above `durable`
+    /// always stay.
     pub(crate) fn evict(&mut self, durable: Option<u64>) {
         self.evict_to(durable, self.bytes_max);
     }
@@ -68,15 +86,18 @@ impl Ring {
     fn evict_to(&mut self, durable: Option<u64>, bytes: usize) {
         let Some(durable) = durable else { return };
         while self.bytes > bytes.min(self.budget.free())
-            && self.entries.front().is_some_and(|first| first.id.position <= durable)
+            && self
+                .entries
+                .front()
+                .is_some_and(|first| first.id.position <= durable)
         {
             let first = self.entries.pop_front().expect("there is a first entry");
             self.give_back(first.weight());
         }
     }
 
-    /// Appends entries of `[from, to)` to `out` until they reach `max_bytes`. If `out` is empty, the first entry is
-    /// appended whatever its size. Returns false if `from` is not in the ring.
+    /// Appends entries of `[from, to)` to `out` until they reach `max_bytes`. If `out` is empty,
+    /// the first entry is appended whatever its size. Returns false if `from` is not in the ring.
     pub(crate) fn read(
         &self,
         from: u64,
@@ -85,8 +106,13 @@ impl Ring {
         bytes: &mut usize,
         out: &mut Vec<LogEntry>,
     ) -> bool {
-        let Some(first) = self.first() else { return false };
-        let Some(skip) = from.checked_sub(first).and_then(|skip| usize::try_from(skip).ok()) else {
+        let Some(first) = self.first() else {
+            return false;
+        };
+        let Some(skip) = from
+            .checked_sub(first)
+            .and_then(|skip| usize::try_from(skip).ok())
+        else {
             return false;
         };
         if skip >= self.entries.len() {
@@ -122,7 +148,9 @@ mod tests {
         const OWN_MAX: usize = 100 << 10;
         const RINGS: usize = 40;
         let budget = Arc::new(RingBudget::new(BUDGET));
-        let mut rings: Vec<Ring> = (0..RINGS).map(|_| Ring::new(OWN_MAX, budget.clone())).collect();
+        let mut rings: Vec<Ring> = (0..RINGS)
+            .map(|_| Ring::new(OWN_MAX, budget.clone()))
+            .collect();
         let entry = |position| LogEntry::new(LogId::new(1, position), Kind::Entry, vec![0; 100]);
         let slack = 10 * entry(0).weight();
         let write = |ring: &mut Ring, positions: std::ops::Range<u64>| {
@@ -132,15 +160,28 @@ mod tests {
             }
         };
         for position in 0..1000 {
-            rings.iter_mut().for_each(|ring| write(ring, position..position + 1));
+            rings
+                .iter_mut()
+                .for_each(|ring| write(ring, position..position + 1));
         }
         for ring in &rings {
-            assert!(ring.bytes.abs_diff(BUDGET / (RINGS + 1)) < slack, "{}", ring.bytes);
+            assert!(
+                ring.bytes.abs_diff(BUDGET / (RINGS + 1)) < slack,
+                "{}",
+                ring.bytes
+            );
         }
-        // Idle rings free their memory. The shared budget then has room, so only the busy ring's own limit applies.
-        rings[1..].iter_mut().for_each(|ring| ring.shrink(Some(999)));
+        // Idle rings free their memory. The shared budget then has room, so only the busy ring's
+        // own limit applies.
+        rings[1..]
+            .iter_mut()
+            .for_each(|ring| ring.shrink(Some(999)));
         write(&mut rings[0], 1000..2000);
-        assert!(rings[0].bytes.abs_diff(OWN_MAX) < slack, "{}", rings[0].bytes);
+        assert!(
+            rings[0].bytes.abs_diff(OWN_MAX) < slack,
+            "{}",
+            rings[0].bytes
+        );
         // Unsynced entries stay, even if they exceed the budget.
         (2000..20_000).for_each(|position| rings[0].push(entry(position)));
         rings[0].evict(Some(1999));

@@ -1,8 +1,9 @@
-//! Runs the writer: on a thread of its own in production, and as a task on simulated time in the simulator.
+//! Runs the writer: on a thread of its own in production, and as a task on simulated time in the
+//! simulator.
 //!
-//! All writes and syncs happen on the writer's thread, never on the caller's. The caller's thread belongs to the async
-//! runtime, which also sends heartbeats and serves all other journals. A stalled disk must delay only the log that
-//! waits for it.
+//! All writes and syncs happen on the writer's thread, never on the caller's. The caller's thread
+//! belongs to the async runtime, which also sends heartbeats and serves all other journals. A
+//! stalled disk must delay only the log that waits for it.
 
 use std::future::Future;
 use std::io;
@@ -15,7 +16,9 @@ use crate::shared::Shared;
 
 /// Runs the writer on a thread of its own until the log is closed or fails.
 pub fn spawn_writer_thread(writer: Writer, name: String) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || writer.run_blocking())
+    std::thread::Builder::new()
+        .name(name)
+        .spawn(move || writer.run_blocking())
 }
 
 impl Writer {
@@ -40,7 +43,8 @@ impl Writer {
     }
 }
 
-/// Blocks until something is queued, at most for `limit`. Returns true if the time ran out and nothing was queued.
+/// Blocks until something is queued, at most for `limit`. Returns true if the time ran out and
+/// nothing was queued.
 fn wait(shared: &Shared, limit: Option<Duration>) -> bool {
     let mut state = shared.state.lock();
     if state.has_work() {
@@ -58,8 +62,8 @@ fn wait(shared: &Shared, limit: Option<Duration>) -> bool {
     timed_out && !state.has_work()
 }
 
-/// Runs the writer as a task, on simulated time. `pause` simulates the latency of the disk: it is awaited before a
-/// batch is performed, and again before the outcome is reported.
+/// Runs the writer as a task, on simulated time. `pause` simulates the latency of the disk: it is
+/// awaited before a batch is performed, and again before the outcome is reported.
 pub async fn drive_writer<P>(mut writer: Writer, mut pause: P)
 where
     P: FnMut(&WriteBatch) -> Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -74,7 +78,11 @@ where
                     continue;
                 }
                 let woken = match writer.idle_timeout(mark_due) {
-                    Some(idle_timeout) => tokio::time::timeout(idle_timeout, shared.notify.notified()).await.is_ok(),
+                    Some(idle_timeout) => {
+                        tokio::time::timeout(idle_timeout, shared.notify.notified())
+                            .await
+                            .is_ok()
+                    }
                     None => {
                         shared.notify.notified().await;
                         true
@@ -86,7 +94,11 @@ where
                 }
             }
         };
-        let watched = shared.options.sync_watch.as_ref().map(|watch| watch.begins());
+        let watched = shared
+            .options
+            .sync_watch
+            .as_ref()
+            .map(|watch| watch.begins());
         pause(&batch).await;
         let result = writer.perform(&batch);
         pause(&batch).await;
@@ -95,7 +107,8 @@ where
     }
 }
 
-/// Records that the writer is about to wait for `notify`. Returns false if there is work, so the writer must not wait.
+/// Records that the writer is about to wait for `notify`. Returns false if there is work, so the
+/// writer must not wait.
 fn park(shared: &Shared) -> bool {
     let mut state = shared.state.lock();
     state.parked = !state.has_work();
@@ -165,39 +178,74 @@ mod tests {
         }
     }
 
-    /// The watch must begin before a batch's writes, and not only at its sync. While a file system is frozen for a
-    /// backup, a write does not return, so the sync after it never begins.
+    /// The watch must begin before a batch's writes, and not only at its sync. While a file system
+    /// is frozen for a backup, a write does not return, so the sync after it never begins.
     #[test]
     fn a_write_that_hangs_is_watched() {
         let disk = FaultDisk::new(1);
-        let watch = WatchedBatches { disk: disk.clone(), writes: Arc::default() };
-        let options = Options { sync_watch: Some(Arc::new(watch.clone())), ..Options::default() };
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let watch = WatchedBatches {
+            disk: disk.clone(),
+            writes: Arc::default(),
+        };
+        let options = Options {
+            sync_watch: Some(Arc::new(watch.clone())),
+            ..Options::default()
+        };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
         let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, mut writer, .. }) = opened else { panic!("an empty disk is not damaged") };
-        log.append(vec![LogEntry::new(LogId::new(1, 0), Kind::Entry, "entry")], Box::new(|_| ()));
-        let Step::Write(batch) = writer.take() else { panic!("there is something to write") };
+        let Ok(Opened::Ready {
+            log, mut writer, ..
+        }) = opened
+        else {
+            panic!("an empty disk is not damaged")
+        };
+        log.append(
+            vec![LogEntry::new(LogId::new(1, 0), Kind::Entry, "entry")],
+            Box::new(|_| ()),
+        );
+        let Step::Write(batch) = writer.take() else {
+            panic!("there is something to write")
+        };
         let result = writer.perform(&batch);
         writer.done(batch, result);
         let writes = watch.writes.lock().clone();
-        assert!(matches!(writes.as_slice(), [before, after] if before < after), "{writes:?}");
+        assert!(
+            matches!(writes.as_slice(), [before, after] if before < after),
+            "{writes:?}"
+        );
     }
 
     /// Callers must not block, because their thread also sends the heartbeats of all journals.
     #[test]
     fn a_stalled_sync_delays_no_caller() {
         let disk = Arc::new(Stall::default());
-        let options = Options { sync_watch: Some(disk.clone()), ..Options::default() };
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let options = Options {
+            sync_watch: Some(disk.clone()),
+            ..Options::default()
+        };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
         let opened = crate::open(FaultDisk::new(1).mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, writer, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+            panic!("an empty disk is not damaged")
+        };
         let thread = spawn_writer_thread(writer, "writer".into()).unwrap();
         let (done, synced) = mpsc::channel();
         let appender = log.clone();
         let append = move |position| {
             let done = done.clone();
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, "entry");
-            appender.append(vec![entry], Box::new(move |result| done.send(result.is_ok()).unwrap()));
+            appender.append(
+                vec![entry],
+                Box::new(move |result| done.send(result.is_ok()).unwrap()),
+            );
         };
         // Begin with a lightly loaded log whose syncs are all fast.
         for position in 0..20 {
@@ -211,8 +259,13 @@ mod tests {
             (20..40).for_each(append);
             returned.send(()).unwrap();
         });
-        returns.recv_timeout(Duration::from_secs(120)).expect("append must not wait for the disk");
-        assert!(synced.try_recv().is_err(), "an append was answered although the disk is stalled");
+        returns
+            .recv_timeout(Duration::from_secs(120))
+            .expect("append must not wait for the disk");
+        assert!(
+            synced.try_recv().is_err(),
+            "an append was answered although the disk is stalled"
+        );
         drop(stalled);
         assert!(synced.recv().unwrap());
         log.close();

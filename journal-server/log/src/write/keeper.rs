@@ -1,5 +1,5 @@
-//! The keeper: a thread beside the writer that preallocates the next segment and deletes segments whose entries are all
-//! purged. It never touches bytes that the writer writes.
+//! The keeper: a thread beside the writer that preallocates the next segment and deletes segments
+//! whose entries are all purged. It never touches bytes that the writer writes.
 
 use std::future::Future;
 use std::io;
@@ -12,13 +12,13 @@ use std::time::Duration;
 use crate::shared::Shared;
 use crate::shared::preallocated::PartlyZeroed;
 
-/// Time until the next attempt after a failure. The usual cause is a full disk, which has free space again only after
-/// something is deleted.
+/// Time until the next attempt after a failure. The usual cause is a full disk, which has free
+/// space again only after something is deleted.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The keeper fills the next segment with zeros, one piece at a time. It pauses this long between two
-/// pieces, so that other writes get most of the disk. A preallocated segment of 64 pieces takes about a third of a
-/// second.
+/// The keeper fills the next segment with zeros, one piece at a time. It pauses this long between
+/// two pieces, so that other writes get most of the disk. A preallocated segment of 64 pieces takes
+/// about a third of a second.
 const PIECE_PAUSE: Duration = Duration::from_millis(4);
 
 pub struct Keeper {
@@ -35,7 +35,10 @@ pub enum WorkLeft {
 
 impl Keeper {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Keeper { shared, partial: None }
+        Keeper {
+            shared,
+            partial: None,
+        }
     }
 
     /// Runs the keeper on the calling thread until the log is closed.
@@ -48,14 +51,17 @@ impl Keeper {
         }
     }
 
-    /// Does a part of the pending work. If the disk is full, the log stays usable, and the step can be retried. Any
-    /// other error is fatal for the log, as it is in the writer.
+    /// Does a part of the pending work. If the disk is full, the log stays usable, and the step can
+    /// be retried. Any other error is fatal for the log, as it is in the writer.
     pub fn step(&mut self) -> io::Result<WorkLeft> {
         if self.shared.state.lock().failed.is_some() {
             return Ok(WorkLeft::Nothing);
         }
         let done = self.remove_purged().and_then(|()| self.preallocate());
-        self.shared.keeper.retries.store(done.is_err(), Ordering::Relaxed);
+        self.shared
+            .keeper
+            .retries
+            .store(done.is_err(), Ordering::Relaxed);
         if let Err(error) = &done
             && !is_full(error)
         {
@@ -64,13 +70,13 @@ impl Keeper {
         done
     }
 
-    /// Deletes, oldest first, the segments whose entries are all purged. Only a *durable* purge counts, because a crash
-    /// could undo an unsynced one. Each deletion must be durable before the next one begins, because a log opens only
-    /// if its segment numbers are consecutive.
+    /// Deletes, oldest first, the segments whose entries are all purged. Only a *durable* purge
+    /// counts, because a crash could undo an unsynced one. Each deletion must be durable before the
+    /// next one begins, because a log opens only if its segment numbers are consecutive.
     fn remove_purged(&mut self) -> io::Result<()> {
         loop {
-            // Wait for a running repair. A repair renames a rewritten copy over the segment's file, which would bring a
-            // deleted segment back.
+            // Wait for a running repair. A repair renames a rewritten copy over the segment's file,
+            // which would bring a deleted segment back.
             let _patching = self.shared.patching.lock();
             let oldest = self.shared.index.read().purged_segment().cloned();
             let Some(segment) = oldest else { return Ok(()) };
@@ -82,7 +88,11 @@ impl Keeper {
             }
             preallocator.sync_names()?;
             self.shared.index.write().forget_oldest();
-            tracing::debug!(journal = &*self.shared.options.name, segment = segment.number, "segment removed");
+            tracing::debug!(
+                journal = &*self.shared.options.name,
+                segment = segment.number,
+                "segment removed"
+            );
         }
     }
 
@@ -144,12 +154,17 @@ impl Keeper {
 }
 
 pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Runs the keeper on a thread of its own until the log is closed.
 pub fn spawn_keeper_thread(keeper: Keeper, name: String) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || keeper.run_blocking())
+    std::thread::Builder::new()
+        .name(name)
+        .spawn(move || keeper.run_blocking())
 }
 
 /// Runs the keeper as a task, on simulated time.
@@ -180,31 +195,53 @@ mod tests {
     use crate::disk::fault::FaultDisk;
     use crate::{Ids, Kind, LogEntry, LogId, Opened, Options, Step};
 
-    /// After a failed step, write batches must not wake the keeper before its `RETRY_DELAY` is over, because each
-    /// attempt creates a file and logs a line, and a busy journal writes thousands of batches a second.
+    /// After a failed step, write batches must not wake the keeper before its `RETRY_DELAY` is
+    /// over, because each attempt creates a file and logs a line, and a busy journal writes
+    /// thousands of batches a second.
     #[test]
     fn write_batches_do_not_hasten_the_retry_on_a_full_disk() {
         const SEGMENT_BYTES: u64 = 1 << 20;
         const ENTRY_BYTES: usize = 100_000;
         let disk = FaultDisk::new(1);
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
-        let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let options = Options {
+            segment_bytes: SEGMENT_BYTES,
+            ..Options::default()
+        };
         let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, mut writer, mut keeper, .. }) = opened else {
+        let Ok(Opened::Ready {
+            log,
+            mut writer,
+            mut keeper,
+            ..
+        }) = opened
+        else {
             panic!("an empty disk is not damaged")
         };
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
-        assert!(keeper.step().is_err_and(|error| is_full(&error)), "the preallocated segment must not fit");
-        // Fill half of the segment. From a quarter on, the writer normally wakes the keeper to get a preallocated
-        // segment.
+        assert!(
+            keeper.step().is_err_and(|error| is_full(&error)),
+            "the preallocated segment must not fit"
+        );
+        // Fill half of the segment. From a quarter on, the writer normally wakes the keeper to get
+        // a preallocated segment.
         for position in 1..=5 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(batch) = writer.take() else { panic!("there is something to write") };
+            let Step::Write(batch) = writer.take() else {
+                panic!("there is something to write")
+            };
             let result = writer.perform(&batch);
             writer.done(batch, result);
         }
         assert_eq!(log.failed(), None);
-        assert!(!log.shared.keeper.state.lock().requested, "the writer woke the keeper during its pause");
+        assert!(
+            !log.shared.keeper.state.lock().requested,
+            "the writer woke the keeper during its pause"
+        );
     }
 }

@@ -1,10 +1,12 @@
-//! Lays out the next frames of the log, and tracks the state at the end of the log. Performs no writes.
+//! Lays out the next frames of the log, and tracks the state at the end of the log. Performs no
+//! writes.
 //!
-//! **The order of writes makes this crash-safe.** Frames are laid out in the order of the requests, at increasing
-//! offsets, and one write batch is performed and synced before the next one is laid out. So a crash can only lose a
-//! part of the last batch. Each frame header records, in `synced_upto`, the offset up to which earlier batches are
-//! durable. A segment is sealed and synced before the first write to the next one, so any write in a segment proves
-//! that the whole previous segment was durable.
+//! **The order of writes makes this crash-safe.** Frames are laid out in the order of the requests,
+//! at increasing offsets, and one write batch is performed and synced before the next one is laid
+//! out. So a crash can only lose a part of the last batch. Each frame header records, in
+//! `synced_upto`, the offset up to which earlier batches are durable. A segment is sealed and
+//! synced before the first write to the next one, so any write in a segment proves that the whole
+//! previous segment was durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,21 +16,23 @@ use super::ops::{DiskOps, Effect, Part};
 use crate::disk::File;
 use crate::format::outline::{Outline, Versions};
 use crate::format::{
-    BLOCK, DATA_START, DOUBLE_PAYLOAD_MAX, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES, FRAME_WRITERS_MAX, FrameHeader,
-    FrameKind, HeaderState, Hints, NOT_TRUNCATED, Place, SUB_DROPPED, SealIndex, SegmentHeader, TRAILER_BYTES,
-    align_up, align8, encode_table, encode_trailer, encode_versions, second_copy_offset,
+    BLOCK, DATA_START, DOUBLE_PAYLOAD_MAX, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES,
+    FRAME_WRITERS_MAX, FrameHeader, FrameKind, HeaderState, Hints, NOT_TRUNCATED, Place,
+    SUB_DROPPED, SealIndex, SegmentHeader, TRAILER_BYTES, align_up, align8, encode_table,
+    encode_trailer, encode_versions, second_copy_offset,
 };
 use crate::shared::index::Segment;
 use crate::shared::preallocated::Preallocator;
 use crate::types::{
-    Error, Ids, LogEntry, LogId, Options, Version, Vote, WriterTable, chain_next, chain_of_mark, next_position,
+    Error, Ids, LogEntry, LogId, Options, Version, Vote, WriterTable, chain_next, chain_of_mark,
+    next_position,
 };
 
-/// Largest body in bytes that is copied into the staging buffer, because copying so few bytes is cheaper than adding a
-/// slice to the write call.
+/// Largest body in bytes that is copied into the staging buffer, because copying so few bytes is
+/// cheaper than adding a slice to the write call.
 const COPY_BODY_MAX: usize = 2048;
-/// Number of the newest entries whose chain checksums are kept in memory, so that a truncation or a purge near the end
-/// of the log needs no read from disk.
+/// Number of the newest entries whose chain checksums are kept in memory, so that a truncation or a
+/// purge near the end of the log needs no read from disk.
 const RECENT_CHAINS: usize = 8192;
 
 /// The state of the log at one point: everything except the entries themselves.
@@ -66,10 +70,11 @@ pub(crate) struct Active {
     pub truncated_low: u64,
     pub versions: u32,
     pub index: SealIndex,
-    /// The next Entries frame must get a place in the sparse index, even within `index_step_bytes` of the last place.
+    /// The next Entries frame must get a place in the sparse index, even within `index_step_bytes`
+    /// of the last place.
     pub place_due: bool,
-    /// End offset of the segment's opening State frame. While the segment holds only this frame, it accepts a frame of
-    /// any size, because a new segment would have no more room.
+    /// End offset of the segment's opening State frame. While the segment holds only this frame, it
+    /// accepts a frame of any size, because a new segment would have no more room.
     pub opened_upto: u64,
 }
 
@@ -112,8 +117,9 @@ pub(crate) struct FrameLayout {
     pending_weight: usize,
     pending_writers: WriterTable,
     pub proof: SyncProof,
-    /// True in a repair, whose file joins the log only after it is synced. Each frame then states that all earlier
-    /// frames are synced. Without this proof, recovery would take damage in them for a torn write, and cut the log.
+    /// True in a repair, whose file joins the log only after it is synced. Each frame then states
+    /// that all earlier frames are synced. Without this proof, recovery would take damage in them
+    /// for a torn write, and cut the log.
     pub is_synced_before_use: bool,
 }
 
@@ -163,8 +169,14 @@ impl FrameLayout {
         }
     }
 
-    /// Begins a segment: either the first segment of the log, or the successor of the sealed segment `previous`.
-    pub(crate) fn open_segment(&mut self, ops: &mut DiskOps, number: u64, previous: PreviousSegment) -> io::Result<()> {
+    /// Begins a segment: either the first segment of the log, or the successor of the sealed
+    /// segment `previous`.
+    pub(crate) fn open_segment(
+        &mut self,
+        ops: &mut DiskOps,
+        number: u64,
+        previous: PreviousSegment,
+    ) -> io::Result<()> {
         let next = self.preallocator.take(number)?;
         self.active = Active::new(number, next.file.clone(), next.file_bytes);
         let header = SegmentHeader {
@@ -197,7 +209,13 @@ impl FrameLayout {
 
     pub(crate) fn state(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
-        let bytes: usize = self.registers.versions.as_slice().iter().map(|v| v.bytes.len() + 24).sum();
+        let bytes: usize = self
+            .registers
+            .versions
+            .as_slice()
+            .iter()
+            .map(|v| v.bytes.len() + 24)
+            .sum();
         self.rotate_if_full(ops, double_len(bytes + 8))?;
         self.put_state(ops, sub)
     }
@@ -234,7 +252,12 @@ impl FrameLayout {
         let count = self.pending.len();
         let mut table = Vec::with_capacity((count + 1) * ENTRY_RECORD_BYTES);
         encode_table(&self.pending, &mut table);
-        let payload_len = table.len() + self.pending.iter().map(|entry| entry.body.len()).sum::<usize>();
+        let payload_len = table.len()
+            + self
+                .pending
+                .iter()
+                .map(|entry| entry.body.len())
+                .sum::<usize>();
         let own = align8((FRAME_HEADER_BYTES + payload_len) as u64);
         self.rotate_if_full(ops, own)?;
         let first = self.pending[0].id;
@@ -288,14 +311,29 @@ impl FrameLayout {
 
     fn note_place(&mut self, ops: &mut DiskOps, first: LogId) {
         let active = &mut self.active;
-        let far = active.index.places.last().is_none_or(|place| active.offset - place.offset >= self.index_step_bytes);
+        let far = active
+            .index
+            .places
+            .last()
+            .is_none_or(|place| active.offset - place.offset >= self.index_step_bytes);
         if far || active.place_due {
-            let place = Place { position: first.position, offset: active.offset };
+            let place = Place {
+                position: first.position,
+                offset: active.offset,
+            };
             active.index.places.push(place);
             active.place_due = false;
-            ops.effects.push(Effect::Place { segment: active.number, place });
+            ops.effects.push(Effect::Place {
+                segment: active.number,
+                place,
+            });
         }
-        if active.index.term_starts.last().is_none_or(|start| start.term != first.term) {
+        if active
+            .index
+            .term_starts
+            .last()
+            .is_none_or(|start| start.term != first.term)
+        {
             active.index.term_starts.push(first);
         }
     }
@@ -323,7 +361,12 @@ impl FrameLayout {
     }
 
     /// Removes everything after `last`, whose chain checksum is `chain`.
-    pub(crate) fn truncate_to(&mut self, ops: &mut DiskOps, last: Option<LogId>, chain: u64) -> io::Result<()> {
+    pub(crate) fn truncate_to(
+        &mut self,
+        ops: &mut DiskOps,
+        last: Option<LogId>,
+        chain: u64,
+    ) -> io::Result<()> {
         let first_removed = next_position(last);
         self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
@@ -331,10 +374,9 @@ impl FrameLayout {
         self.registers.outline.cut(first_removed);
         self.registers.versions.cut(first_removed);
         self.registers.chain = chain;
-        let remaining = self
-            .recent
-            .len()
-            .saturating_sub(usize::try_from(next_position(before.last) - first_removed).unwrap_or(usize::MAX));
+        let remaining = self.recent.len().saturating_sub(
+            usize::try_from(next_position(before.last) - first_removed).unwrap_or(usize::MAX),
+        );
         self.recent.truncate(remaining);
         self.note_cut(ops, first_removed);
         Ok(())
@@ -344,8 +386,14 @@ impl FrameLayout {
         let active = &mut self.active;
         active.truncations += 1;
         active.truncated_low = active.truncated_low.min(first_removed);
-        active.index.places.retain(|place| place.position < first_removed);
-        active.index.term_starts.retain(|start| start.position < first_removed);
+        active
+            .index
+            .places
+            .retain(|place| place.position < first_removed);
+        active
+            .index
+            .term_starts
+            .retain(|start| start.position < first_removed);
         active.place_due = true;
         ops.effects.push(Effect::Cut { first_removed });
     }
@@ -366,18 +414,34 @@ impl FrameLayout {
         self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
         if self.registers.outline.contains(upto) {
-            // The chain checksum at `upto` is unreadable if that entry lies in a hole. Purge without the checksum then,
-            // because a purge must not wait for a repair.
+            // The chain checksum at `upto` is unreadable if that entry lies in a hole. Purge
+            // without the checksum then, because a purge must not wait for a repair.
             let chain = self.chain_at(upto.position).ok();
             self.registers.outline.purge(upto);
             self.registers.chain_at_purge = chain;
             self.registers.versions.purge(upto);
-            self.put_frame(ops, FrameKind::Purge, 0, self.base(upto), chain, before, &[]);
+            self.put_frame(
+                ops,
+                FrameKind::Purge,
+                0,
+                self.base(upto),
+                chain,
+                before,
+                &[],
+            );
         } else {
             let chain = chain_of_mark(upto);
             self.registers.outline.reset(Some(upto));
             self.registers.versions.purge(upto);
-            self.put_frame(ops, FrameKind::Purge, SUB_DROPPED, self.base(upto), Some(chain), before, &[]);
+            self.put_frame(
+                ops,
+                FrameKind::Purge,
+                SUB_DROPPED,
+                self.base(upto),
+                Some(chain),
+                before,
+                &[],
+            );
             self.drop_log(ops, upto, chain);
         }
         Ok(())
@@ -393,13 +457,27 @@ impl FrameLayout {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(version.bytes.len()))?;
         let before = self.before();
-        self.put_frame(ops, FrameKind::Version, 0, Some(version.at), None, before, &version.bytes);
+        self.put_frame(
+            ops,
+            FrameKind::Version,
+            0,
+            Some(version.at),
+            None,
+            before,
+            &version.bytes,
+        );
         self.active.versions += 1;
         self.registers.versions.save(version);
         Ok(())
     }
 
-    pub(crate) fn snapshot(&mut self, ops: &mut DiskOps, version: Version, chain: u64, kept: bool) -> io::Result<()> {
+    pub(crate) fn snapshot(
+        &mut self,
+        ops: &mut DiskOps,
+        version: Version,
+        chain: u64,
+        kept: bool,
+    ) -> io::Result<()> {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(version.bytes.len()))?;
         let before = self.before();
@@ -408,11 +486,27 @@ impl FrameLayout {
             let own = self.chain_at(at.position).unwrap_or(chain);
             self.registers.outline.purge(at);
             self.registers.chain_at_purge = Some(own);
-            self.put_frame(ops, FrameKind::Snapshot, 0, Some(at), Some(own), before, &version.bytes);
+            self.put_frame(
+                ops,
+                FrameKind::Snapshot,
+                0,
+                Some(at),
+                Some(own),
+                before,
+                &version.bytes,
+            );
             self.registers.versions.install(version);
         } else {
             self.registers.outline.reset(Some(at));
-            self.put_frame(ops, FrameKind::Snapshot, SUB_DROPPED, Some(at), Some(chain), before, &version.bytes);
+            self.put_frame(
+                ops,
+                FrameKind::Snapshot,
+                SUB_DROPPED,
+                Some(at),
+                Some(chain),
+                before,
+                &version.bytes,
+            );
             self.drop_log(ops, at, chain);
             self.registers.versions = Versions::new(vec![version]);
         }
@@ -423,10 +517,21 @@ impl FrameLayout {
     pub(crate) fn mark(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
         let is_double = FrameKind::Mark.is_double(sub);
-        self.rotate_if_full(ops, if is_double { double_len(0) } else { FRAME_HEADER_BYTES as u64 })?;
+        self.rotate_if_full(
+            ops,
+            if is_double {
+                double_len(0)
+            } else {
+                FRAME_HEADER_BYTES as u64
+            },
+        )?;
         let before = self.before();
         self.put_frame(ops, FrameKind::Mark, sub, None, None, before, &[]);
-        self.proof = if is_double { SyncProof::Double } else { SyncProof::Single };
+        self.proof = if is_double {
+            SyncProof::Double
+        } else {
+            SyncProof::Single
+        };
         Ok(())
     }
 
@@ -442,7 +547,10 @@ impl FrameLayout {
         ops.close_write(&self.active.file);
         ops.sync(&self.active.file);
         let Active { synced, offset, .. } = self.active;
-        assert!(offset >= synced, "a segment's synced offset must not go back: {offset} after {synced}");
+        assert!(
+            offset >= synced,
+            "a segment's synced offset must not go back: {offset} after {synced}"
+        );
         self.active.synced = offset;
         self.active.file_bytes = self.active.file_bytes.max(self.active.offset);
         ops.effects.push(Effect::End {
@@ -453,8 +561,9 @@ impl FrameLayout {
         Ok(())
     }
 
-    /// Pads the write to the end of its block with zeros, which the file holds there anyway. To write only a part of a
-    /// block, the kernel would first have to read that block from disk, unless it is in the page cache.
+    /// Pads the write to the end of its block with zeros, which the file holds there anyway. To
+    /// write only a part of a block, the kernel would first have to read that block from disk,
+    /// unless it is in the page cache.
     fn fill_block(&self, ops: &mut DiskOps) {
         let end = align_up(self.active.offset, BLOCK);
         if ops.open.is_some() && end <= self.active.file_bytes {
@@ -469,10 +578,14 @@ impl FrameLayout {
     }
 
     fn before(&self) -> Before {
-        Before { last: self.registers.outline.last(), chain: self.registers.chain }
+        Before {
+            last: self.registers.outline.last(),
+            chain: self.registers.chain,
+        }
     }
 
-    /// The chain checksum at a position of the log, including frames that are laid out but not written yet.
+    /// The chain checksum at a position of the log, including frames that are laid out but not
+    /// written yet.
     fn chain_at(&self, position: u64) -> Result<u64, Error> {
         let outline = &self.registers.outline;
         let last = next_position(outline.last());
@@ -483,7 +596,9 @@ impl FrameLayout {
         if back < self.recent.len() {
             return Ok(self.recent[self.recent.len() - 1 - back]);
         }
-        if outline.purged().is_some_and(|mark| mark.position == position)
+        if outline
+            .purged()
+            .is_some_and(|mark| mark.position == position)
             && let Some(chain) = self.registers.chain_at_purge
         {
             return Ok(chain);
@@ -492,7 +607,11 @@ impl FrameLayout {
     }
 
     fn synced_upto(&self) -> u64 {
-        if self.is_synced_before_use { self.active.offset } else { self.active.synced }
+        if self.is_synced_before_use {
+            self.active.offset
+        } else {
+            self.active.synced
+        }
     }
 
     fn header(&self, kind: FrameKind, before: Before) -> FrameHeader {
@@ -551,11 +670,13 @@ impl FrameLayout {
         self.proof = SyncProof::Missing;
     }
 
-    /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does not.
+    /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does
+    /// not.
     fn rotate_if_full(&mut self, ops: &mut DiskOps, len: u64) -> io::Result<()> {
         let active = &self.active;
-        // The Seal frame, which ends the segment and holds its index, must still fit after the new frame. The 32 bytes
-        // are for the place and the term that the new frame may add to that index.
+        // The Seal frame, which ends the segment and holds its index, must still fit after the new
+        // frame. The 32 bytes are for the place and the term that the new frame may add to that
+        // index.
         let seal = (FRAME_HEADER_BYTES + active.index.encoded_len() + 32) as u64;
         let needed = active.offset + len + align8(seal) + TRAILER_BYTES;
         if needed <= self.segment_bytes || active.offset <= active.opened_upto {
@@ -567,7 +688,11 @@ impl FrameLayout {
     /// Moves on to another segment, if `number` is still being written.
     pub(crate) fn end_segment(&mut self, ops: &mut DiskOps, number: u64) -> io::Result<()> {
         self.flush(ops)?;
-        if self.active.number == number { self.rotate(ops) } else { Ok(()) }
+        if self.active.number == number {
+            self.rotate(ops)
+        } else {
+            Ok(())
+        }
     }
 
     /// Seals the segment, syncs it, and only then begins the next one.
@@ -575,9 +700,15 @@ impl FrameLayout {
         let file = self.active.file.clone();
         let seal_offset = self.put_seal(ops);
         let active = &self.active;
-        let trailer_offset = active.offset.max(active.file_bytes.saturating_sub(TRAILER_BYTES));
+        let trailer_offset = active
+            .offset
+            .max(active.file_bytes.saturating_sub(TRAILER_BYTES));
         ops.close_write(&file);
-        ops.write_apart(&file, trailer_offset, &encode_trailer(&self.ids, active.number, seal_offset));
+        ops.write_apart(
+            &file,
+            trailer_offset,
+            &encode_trailer(&self.ids, active.number, seal_offset),
+        );
         ops.sync(&file);
         ops.rotations += 1;
         ops.effects.push(Effect::Sealed {
@@ -605,20 +736,32 @@ impl FrameLayout {
         offset
     }
 
-    /// During a repair, copies a good frame from the old file of this segment. Does not update `registers`, so call
-    /// [`FrameLayout::continue_from`] before laying out a new frame.
-    pub(crate) fn copy(&mut self, ops: &mut DiskOps, header: &FrameHeader, payload: &[u8]) -> io::Result<()> {
+    /// During a repair, copies a good frame from the old file of this segment. Does not update
+    /// `registers`, so call [`FrameLayout::continue_from`] before laying out a new frame.
+    pub(crate) fn copy(
+        &mut self,
+        ops: &mut DiskOps,
+        header: &FrameHeader,
+        payload: &[u8],
+    ) -> io::Result<()> {
         self.flush(ops)?;
         match header.kind {
             FrameKind::Entries => self.note_place(ops, header.first()),
             FrameKind::Truncate => self.note_cut(ops, next_position(header.at)),
-            FrameKind::Purge | FrameKind::Snapshot if header.sub == SUB_DROPPED => self.note_cut(ops, 0),
+            FrameKind::Purge | FrameKind::Snapshot if header.sub == SUB_DROPPED => {
+                self.note_cut(ops, 0)
+            }
             _ => {}
         }
         let offset = self.active.offset;
         ops.begin_at(offset);
         let from = ops.staged.len();
-        let header = FrameHeader { offset, synced_upto: self.synced_upto(), twin: 0, ..header.clone() };
+        let header = FrameHeader {
+            offset,
+            synced_upto: self.synced_upto(),
+            twin: 0,
+            ..header.clone()
+        };
         self.active.offset = encode_frame(&self.ids, header, payload, &mut ops.staged);
         ops.note_staged(from);
         Ok(())
@@ -629,8 +772,8 @@ impl FrameLayout {
         HeaderState::of(&self.header(FrameKind::Mark, self.before()))
     }
 
-    /// Sets the state for the next frame, regardless of the frames written before: the next frame follows `last`, whose
-    /// chain checksum is `chain`.
+    /// Sets the state for the next frame, regardless of the frames written before: the next frame
+    /// follows `last`, whose chain checksum is `chain`.
     pub(crate) fn continue_from(
         &mut self,
         ops: &mut DiskOps,
@@ -639,7 +782,15 @@ impl FrameLayout {
         header_state: &HeaderState,
     ) -> io::Result<()> {
         self.flush(ops)?;
-        let HeaderState { incarnation, truncations, truncated_low, versions, vote, purged, hints } = *header_state;
+        let HeaderState {
+            incarnation,
+            truncations,
+            truncated_low,
+            versions,
+            vote,
+            purged,
+            hints,
+        } = *header_state;
         self.incarnation = incarnation;
         self.registers.outline = Outline::unknown_upto(last, purged);
         self.registers.chain = chain;
@@ -661,18 +812,28 @@ pub(crate) struct PreviousSegment {
 }
 
 impl PreviousSegment {
-    pub(crate) const NONE: PreviousSegment =
-        PreviousSegment { end: 0, truncations: 0, truncated_low: NOT_TRUNCATED, versions: 0 };
+    pub(crate) const NONE: PreviousSegment = PreviousSegment {
+        end: 0,
+        truncations: 0,
+        truncated_low: NOT_TRUNCATED,
+        versions: 0,
+    };
 }
 
-/// An upper bound for the bytes of a frame with two copies, including the padding that puts them in different blocks.
+/// An upper bound for the bytes of a frame with two copies, including the padding that puts them in
+/// different blocks.
 fn double_len(payload: usize) -> u64 {
     2 * align8((FRAME_HEADER_BYTES + payload) as u64) + BLOCK
 }
 
-/// Appends a frame, and its second copy if its kind needs one. Fills in the lengths and flags of the header. Returns
-/// the offset after the frame.
-pub(crate) fn encode_frame(ids: &Ids, mut header: FrameHeader, payload: &[u8], out: &mut Vec<u8>) -> u64 {
+/// Appends a frame, and its second copy if its kind needs one. Fills in the lengths and flags of
+/// the header. Returns the offset after the frame.
+pub(crate) fn encode_frame(
+    ids: &Ids,
+    mut header: FrameHeader,
+    payload: &[u8],
+    out: &mut Vec<u8>,
+) -> u64 {
     let own = header.own_len();
     let offset = header.offset;
     header.doubled = header.kind.is_double(header.sub) && payload.len() <= DOUBLE_PAYLOAD_MAX;
@@ -686,8 +847,14 @@ pub(crate) fn encode_frame(ids: &Ids, mut header: FrameHeader, payload: &[u8], o
     header.frame_len = (second + own - offset) as u32;
     put_copy(ids, &header, payload, out);
     out.resize(out.len() + (second - offset - own) as usize, 0);
-    let copy =
-        FrameHeader { copy: true, doubled: false, twin: offset, offset: second, frame_len: own as u32, ..header };
+    let copy = FrameHeader {
+        copy: true,
+        doubled: false,
+        twin: offset,
+        offset: second,
+        frame_len: own as u32,
+        ..header
+    };
     put_copy(ids, &copy, payload, out);
     second + own
 }

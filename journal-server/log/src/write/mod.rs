@@ -1,11 +1,11 @@
-//! The writer: takes queued requests, lays them out as a write batch, performs it, and reports the outcome. It is a
-//! plain state machine, which `drive.rs` runs.
+//! The writer: takes queued requests, lays them out as a write batch, performs it, and reports the
+//! outcome. It is a plain state machine, which `drive.rs` runs.
 //!
-//! Group commit: while one batch is being synced, requests for the next batch accumulate. At most one batch is being
-//! written at any time, so a crash loses at most a part of one batch.
+//! Group commit: while one batch is being synced, requests for the next batch accumulate. At most
+//! one batch is being written at any time, so a crash loses at most a part of one batch.
 //!
-//! A failed write or sync is fatal: the writer reports it to all callers and never retries, because after a failed sync
-//! it is unknown which bytes are on disk.
+//! A failed write or sync is fatal: the writer reports it to all callers and never retries, because
+//! after a failed sync it is unknown which bytes are on disk.
 
 pub(crate) mod drive;
 pub(crate) mod keeper;
@@ -25,25 +25,31 @@ use crate::shared::{Item, Shared, failed_error};
 use crate::write::layout::{FrameLayout, SyncProof};
 use crate::write::ops::{DiskOps, apply_effect};
 
-/// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger buffer is freed.
+/// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger
+/// buffer is freed.
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
-/// After this time without requests, the writer frees its buffers, so that idle journals use little memory. It also
-/// writes a Mark frame, which proves that the last batch was synced. This mark has a second copy in another block. A
-/// shorter time would waste disk space, because each such mark uses up to a block.
+/// After this time without requests, the writer frees its buffers, so that idle journals use little
+/// memory. It also writes a Mark frame, which proves that the last batch was synced. This mark has
+/// a second copy in another block. A shorter time would waste disk space, because each such mark
+/// uses up to a block.
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
-/// The average size of write batches follows about this many of the latest ones, so that one large entry is no flood.
+/// The average size of write batches follows about this many of the latest ones, so that one large
+/// entry is no flood.
 const AVERAGED_BATCHES: u64 = 64;
 
 /// The writer's next step.
-#[expect(clippy::large_enum_variant, reason = "the large variant is the common one")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the common one"
+)]
 pub enum Step {
     /// Perform this batch, then report with [`Writer::done`].
     Write(WriteBatch),
-    /// Nothing is queued. `mark_due` is true if no Mark frame proves yet that the last batch was synced. In that case,
-    /// wait for [`crate::Options::idle_mark`], and if the queue is still empty, write the batch that [`Writer::mark`]
-    /// returns.
+    /// Nothing is queued. `mark_due` is true if no Mark frame proves yet that the last batch was
+    /// synced. In that case, wait for [`crate::Options::idle_mark`], and if the queue is still
+    /// empty, write the batch that [`Writer::mark`] returns.
     Idle { mark_due: bool },
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
@@ -94,7 +100,13 @@ pub struct Writer {
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>, layout: FrameLayout) -> Self {
-        Writer { shared, layout, recycled: None, batch_bytes: 0, ended: false }
+        Writer {
+            shared,
+            layout,
+            recycled: None,
+            batch_bytes: 0,
+            ended: false,
+        }
     }
 
     /// Takes queued requests, up to the batch limits, and lays them out as one batch.
@@ -116,20 +128,26 @@ impl Writer {
                 let (item_entries, item_weight) = measure(item);
                 let options = &self.shared.options;
                 if !items.is_empty()
-                    && (entries + item_entries > options.batch_entries || weight + item_weight > options.batch_bytes)
+                    && (entries + item_entries > options.batch_entries
+                        || weight + item_weight > options.batch_bytes)
                 {
                     break;
                 }
                 entries += item_entries;
                 weight += item_weight;
                 let item = state.queue.pop_front().expect("there is a front item");
-                if matches!(item, Item::Truncate(_) | Item::Purge(_) | Item::Snapshot { .. }) {
+                if matches!(
+                    item,
+                    Item::Truncate(_) | Item::Purge(_) | Item::Snapshot { .. }
+                ) {
                     state.rewinds_queued -= 1;
                 }
                 items.push(item);
             }
             if items.is_empty() && !state.closing {
-                return Step::Idle { mark_due: self.layout.proof == SyncProof::Missing };
+                return Step::Idle {
+                    mark_due: self.layout.proof == SyncProof::Missing,
+                };
             }
         }
         let closes = items.is_empty();
@@ -137,9 +155,10 @@ impl Writer {
         Step::Write(batch)
     }
 
-    /// Lays out a Mark frame, which proves that the last batch was synced. A batch gets up to two marks: first one with
-    /// a single copy (the idle mark), and later one with two copies, which survives the loss of a block. Returns `None`
-    /// if the log already ends with a two-copy mark, or if a request has been queued in the meantime.
+    /// Lays out a Mark frame, which proves that the last batch was synced. A batch gets up to two
+    /// marks: first one with a single copy (the idle mark), and later one with two copies, which
+    /// survives the loss of a block. Returns `None` if the log already ends with a two-copy mark,
+    /// or if a request has been queued in the meantime.
     pub fn mark(&mut self) -> Option<WriteBatch> {
         let sub = match self.layout.proof {
             SyncProof::Missing => SUB_IDLE,
@@ -179,12 +198,16 @@ impl Writer {
         })?;
         if !batch.ops.is_empty() {
             let writing = started.elapsed().saturating_sub(syncing);
-            self.shared.metrics.write_seconds.record(writing.as_secs_f64());
+            self.shared
+                .metrics
+                .write_seconds
+                .record(writing.as_secs_f64());
         }
         Ok(())
     }
 
-    /// Reports the outcome of a batch: either its entries are durable, or the log has failed permanently.
+    /// Reports the outcome of a batch: either its entries are durable, or the log has failed
+    /// permanently.
     pub fn done(&mut self, batch: WriteBatch, result: io::Result<()>) {
         // After any failure, even one outside this batch, nothing may be reported as durable.
         let failed_before = self.shared.state.lock().failed.clone();
@@ -194,7 +217,11 @@ impl Writer {
         };
         if let Err(error) = result {
             let why = error.to_string();
-            tracing::error!(journal = &*self.shared.options.name, error = why, "writing a segment failed");
+            tracing::error!(
+                journal = &*self.shared.options.name,
+                error = why,
+                "writing a segment failed"
+            );
             self.ended = true;
             self.shared.fail(&why);
             for answer in batch.answers {
@@ -203,15 +230,31 @@ impl Writer {
             }
             return;
         }
-        let WriteBatch { mut ops, answers, weight, last, purged, closes, oldest, .. } = batch;
+        let WriteBatch {
+            mut ops,
+            answers,
+            weight,
+            last,
+            purged,
+            closes,
+            oldest,
+            ..
+        } = batch;
         self.count(&ops);
         if ops.entries > 0 {
-            self.batch_bytes = (self.batch_bytes * (AVERAGED_BATCHES - 1) + ops.bytes) / AVERAGED_BATCHES;
+            self.batch_bytes =
+                (self.batch_bytes * (AVERAGED_BATCHES - 1) + ops.bytes) / AVERAGED_BATCHES;
             let is_flooded = self.batch_bytes > self.shared.options.preallocate_batch_bytes;
-            self.shared.keeper.is_flooded.store(is_flooded, Ordering::Relaxed);
+            self.shared
+                .keeper
+                .is_flooded
+                .store(is_flooded, Ordering::Relaxed);
         }
         if let Some(oldest) = oldest {
-            self.shared.metrics.durable_seconds.record(oldest.elapsed().as_secs_f64());
+            self.shared
+                .metrics
+                .durable_seconds
+                .record(oldest.elapsed().as_secs_f64());
         }
         let rotated = ops.rotations > 0;
         if !ops.effects.is_empty() {
@@ -226,18 +269,25 @@ impl Writer {
             state.settle_durable(last);
             let first = next_position(purged);
             let before = next_position(state.purged_durable);
-            assert!(first >= before, "the log's first position must not go back: {first} after {before}");
+            assert!(
+                first >= before,
+                "the log's first position must not go back: {first} after {before}"
+            );
             let moved = state.purged_durable != purged;
             state.purged_durable = purged;
             let registers = &self.layout.registers;
             state.purged_chain = registers.outline.purged().zip(registers.chain_at_purge);
             moved
         };
-        self.shared.queued_bytes.fetch_sub(weight, Ordering::Relaxed);
+        self.shared
+            .queued_bytes
+            .fetch_sub(weight, Ordering::Relaxed);
         if purge_moved || rotated || self.preallocation_is_due() {
             self.shared.keeper.wake();
         }
-        let newest_append = answers.iter().rposition(|answer| matches!(answer, Answer::Append(_)));
+        let newest_append = answers
+            .iter()
+            .rposition(|answer| matches!(answer, Answer::Append(_)));
         for (i, answer) in answers.into_iter().enumerate() {
             match answer {
                 Answer::Append(done) if Some(i) == newest_append => done(Ok(())),
@@ -262,10 +312,18 @@ impl Writer {
             let layout = laid_out.is_ok().then_some(&mut self.layout);
             let ops = &mut batch.ops;
             let step = match item {
-                Item::Entries { entries, done, requested } => {
+                Item::Entries {
+                    entries,
+                    done,
+                    requested,
+                } => {
                     oldest.get_or_insert(requested);
                     batch.answers.push(Answer::Append(done));
-                    layout.map(|layout| entries.into_iter().try_for_each(|entry| layout.push(ops, entry)))
+                    layout.map(|layout| {
+                        entries
+                            .into_iter()
+                            .try_for_each(|entry| layout.push(ops, entry))
+                    })
                 }
                 Item::Vote { vote, done } => {
                     batch.answers.push(Answer::Other(done));
@@ -274,7 +332,12 @@ impl Writer {
                 Item::Truncate(last) => layout.map(|layout| layout.truncate(ops, last)),
                 Item::Purge(upto) => layout.map(|layout| layout.purge(ops, upto)),
                 Item::Version(version) => layout.map(|layout| layout.version(ops, version)),
-                Item::Snapshot { version, chain, kept, done } => {
+                Item::Snapshot {
+                    version,
+                    chain,
+                    kept,
+                    done,
+                } => {
                     batch.answers.push(Answer::Other(done));
                     layout.map(|layout| layout.snapshot(ops, version, chain, kept))
                 }
@@ -297,7 +360,10 @@ impl Writer {
         }
         batch.oldest = oldest;
         if let Some(oldest) = oldest {
-            self.shared.metrics.queue_age_seconds.record(oldest.elapsed().as_secs_f64());
+            self.shared
+                .metrics
+                .queue_age_seconds
+                .record(oldest.elapsed().as_secs_f64());
         }
         self.finish_batch(&mut batch, laid_out);
         batch
@@ -313,7 +379,12 @@ impl Writer {
             purged: None,
             closes: false,
             oldest: None,
-            _watched: self.shared.options.sync_watch.as_ref().map(|watch| watch.batch_begins()),
+            _watched: self
+                .shared
+                .options
+                .sync_watch
+                .as_ref()
+                .map(|watch| watch.batch_begins()),
         }
     }
 
@@ -333,12 +404,18 @@ impl Writer {
         metrics.rotations.increment(u64::from(ops.rotations));
     }
 
-    /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the next segment
-    /// without its usual pauses. True if a quarter of the current segment is written and no preallocated segment is
-    /// ready. But false while the keeper's last step has failed, because the keeper then retries on its own timer.
-    /// Also false during a flood of large batches, in which nothing is preallocated.
+    /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the
+    /// next segment without its usual pauses. True if a quarter of the current segment is written
+    /// and no preallocated segment is ready. But false while the keeper's last step has failed,
+    /// because the keeper then retries on its own timer. Also false during a flood of large
+    /// batches, in which nothing is preallocated.
     fn preallocation_is_due(&self) -> bool {
-        let Shared { options, preallocator, keeper, .. } = &*self.shared;
+        let Shared {
+            options,
+            preallocator,
+            keeper,
+            ..
+        } = &*self.shared;
         options.preallocate
             && self.layout.active.offset * 4 > options.segment_bytes
             && !keeper.retries.load(Ordering::Relaxed)
@@ -346,12 +423,14 @@ impl Writer {
             && !preallocator.is_ready()
     }
 
-    /// How long to wait for new requests before `Writer::idle` runs, which writes a mark and frees memory.
+    /// How long to wait for new requests before `Writer::idle` runs, which writes a mark and frees
+    /// memory.
     pub(crate) fn idle_timeout(&self, mark_due: bool) -> Option<Duration> {
         if mark_due {
             return Some(self.shared.options.idle_mark);
         }
-        (self.layout.proof == SyncProof::Single || !self.shared.state.lock().ring.is_empty()).then_some(LONG_IDLE)
+        (self.layout.proof == SyncProof::Single || !self.shared.state.lock().ring.is_empty())
+            .then_some(LONG_IDLE)
     }
 
     /// Runs when no request came within `Writer::idle_timeout`.
@@ -362,8 +441,8 @@ impl Writer {
         self.mark()
     }
 
-    /// Frees the cache of recent entries (the ring) and the buffers of the last batch. Readers then read the recent
-    /// entries from disk.
+    /// Frees the cache of recent entries (the ring) and the buffers of the last batch. Readers then
+    /// read the recent entries from disk.
     fn free_memory(&mut self) {
         let mut state = self.shared.state.lock();
         if !state.queue.is_empty() {
@@ -380,7 +459,9 @@ impl Writer {
 
 fn measure(item: &Item) -> (usize, usize) {
     match item {
-        Item::Entries { entries, .. } => (entries.len(), entries.iter().map(LogEntry::weight).sum()),
+        Item::Entries { entries, .. } => {
+            (entries.len(), entries.iter().map(LogEntry::weight).sum())
+        }
         Item::Version(version) | Item::Snapshot { version, .. } => (0, version.bytes.len()),
         _ => (0, 0),
     }

@@ -1,4 +1,5 @@
-//! The writes and syncs of one write batch, in order. `layout.rs` lays them out, and the writer performs them.
+//! The writes and syncs of one write batch, in order. `layout.rs` lays them out, and the writer
+//! performs them.
 
 use std::io;
 use std::ops::Range;
@@ -21,29 +22,49 @@ pub(crate) enum Part {
 
 #[derive(Debug)]
 enum Op {
-    Write { file: Arc<dyn File>, offset: u64, parts: Range<usize> },
-    Sync { file: Arc<dyn File> },
+    Write {
+        file: Arc<dyn File>,
+        offset: u64,
+        parts: Range<usize>,
+    },
+    Sync {
+        file: Arc<dyn File>,
+    },
 }
 
 /// A change of the index, applied in order once the batch is synced.
 #[derive(Debug)]
 pub(crate) enum Effect {
     Opened(Segment),
-    Sealed { segment: u64, end: u64, file_bytes: u64 },
-    Place { segment: u64, place: Place },
-    Cut { first_removed: u64 },
-    End { segment: u64, end: u64, file_bytes: u64 },
+    Sealed {
+        segment: u64,
+        end: u64,
+        file_bytes: u64,
+    },
+    Place {
+        segment: u64,
+        place: Place,
+    },
+    Cut {
+        first_removed: u64,
+    },
+    End {
+        segment: u64,
+        end: u64,
+        file_bytes: u64,
+    },
 }
 
-/// A list of write and sync operations, to be performed in order. The batch stops at the first failure, because no
-/// operation may be skipped.
+/// A list of write and sync operations, to be performed in order. The batch stops at the first
+/// failure, because no operation may be skipped.
 #[derive(Debug, Default)]
 pub(crate) struct DiskOps {
     /// Headers, tables and small bodies, in the order in which they are written.
     pub(crate) staged: Vec<u8>,
     pub(crate) parts: Vec<Part>,
     ops: Vec<Op>,
-    /// The write that is still collecting parts: its offset in the file, and the index of its first part in `parts`.
+    /// The write that is still collecting parts: its offset in the file, and the index of its first
+    /// part in `parts`.
     pub(crate) open: Option<(u64, usize)>,
     pub effects: Vec<Effect>,
     pub entries: usize,
@@ -106,7 +127,11 @@ impl DiskOps {
     pub(crate) fn close_write(&mut self, file: &Arc<dyn File>) {
         if let Some((offset, first)) = self.open.take() {
             let parts = first..self.parts.len();
-            self.ops.push(Op::Write { file: file.clone(), offset, parts });
+            self.ops.push(Op::Write {
+                file: file.clone(),
+                offset,
+                parts,
+            });
         }
     }
 
@@ -121,12 +146,19 @@ impl DiskOps {
     }
 
     /// Performs all writes, and calls `sync` for each sync.
-    pub(crate) fn perform(&self, mut sync: impl FnMut(&dyn File) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn perform(
+        &self,
+        mut sync: impl FnMut(&dyn File) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut slices: Vec<io::IoSlice<'_>> = Vec::new();
         for op in &self.ops {
             match op {
                 Op::Sync { file } => sync(file.as_ref())?,
-                Op::Write { file, offset, parts } => {
+                Op::Write {
+                    file,
+                    offset,
+                    parts,
+                } => {
                     let mut offset = *offset;
                     let mut bytes = 0u64;
                     for part in &self.parts[parts.clone()] {
@@ -160,14 +192,22 @@ pub(crate) fn apply_effect(index: &mut Index, effect: Effect) {
         Effect::Opened(segment) => index.add_segment(segment),
         Effect::Place { segment, place } => index.add_place(segment, place),
         Effect::Cut { first_removed } => index.cut(first_removed),
-        Effect::Sealed { segment, end, file_bytes } => {
+        Effect::Sealed {
+            segment,
+            end,
+            file_bytes,
+        } => {
             if let Some(segment) = index.segment_mut(segment) {
                 segment.end = end;
                 segment.file_bytes = segment.file_bytes.max(file_bytes);
                 segment.sealed = true;
             }
         }
-        Effect::End { segment, end, file_bytes } => {
+        Effect::End {
+            segment,
+            end,
+            file_bytes,
+        } => {
             if let Some(segment) = index.segment_mut(segment) {
                 segment.end = end;
                 segment.file_bytes = segment.file_bytes.max(file_bytes);

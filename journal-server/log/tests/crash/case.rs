@@ -1,6 +1,7 @@
-//! One random crash case: a log is opened several times on one disk. Each opening simulates one process. A power cut, a
-//! kill, a disk error or a clean stop ends the process at a random moment, perhaps while it is still opening the log.
-//! After each opening, the oracle (`model.rs`) checks that the log holds every acknowledged request.
+//! One random crash case: a log is opened several times on one disk. Each opening simulates one
+//! process. A power cut, a kill, a disk error or a clean stop ends the process at a random moment,
+//! perhaps while it is still opening the log. After each opening, the oracle (`model.rs`) checks
+//! that the log holds every acknowledged request.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -33,10 +34,15 @@ pub struct Counts {
 /// Runs the case of a seed. The error says what is wrong, and how to replay it.
 pub fn run(seed: u64, wrap_fs: FsWrapper) -> Result<Counts, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut counts = Counts { cases: 1, ..Counts::default() };
+    let mut counts = Counts {
+        cases: 1,
+        ..Counts::default()
+    };
     let mut machine = Machine::new(&mut rng, wrap_fs);
-    let checked = panic::catch_unwind(AssertUnwindSafe(|| run_processes(&mut machine, &mut rng, &mut counts)))
-        .unwrap_or_else(|_| Err("the case panicked; see the message above".into()));
+    let checked = panic::catch_unwind(AssertUnwindSafe(|| {
+        run_processes(&mut machine, &mut rng, &mut counts)
+    }))
+    .unwrap_or_else(|_| Err("the case panicked; see the message above".into()));
     checked.map_err(|why| {
         let history = machine.oracle.history();
         format!("{why}\n{history}\nreplay: CRASH_SEED={seed} cargo test --workspace --test crash")
@@ -44,9 +50,9 @@ pub fn run(seed: u64, wrap_fs: FsWrapper) -> Result<Counts, String> {
     Ok(counts)
 }
 
-/// Runs the random requests of this seed once for each disk step that they cause, and stops the disk at that step.
-/// After each stop, tries a kill and several kinds of power cut, and checks the log after each of them. Returns the
-/// number of such checks.
+/// Runs the random requests of this seed once for each disk step that they cause, and stops the
+/// disk at that step. After each stop, tries a kill and several kinds of power cut, and checks the
+/// log after each of them. Returns the number of such checks.
 pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     let steps = run_process(seed, wrap_fs, |_| {})?.disk.steps();
     let mut endings = 0;
@@ -69,8 +75,8 @@ pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     Ok(endings)
 }
 
-/// Calls `arm` to set up the disk's faults. Then opens the log, and takes up to 60 random steps, which the seed
-/// determines.
+/// Calls `arm` to set up the disk's faults. Then opens the log, and takes up to 60 random steps,
+/// which the seed determines.
 fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Result<Machine, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut machine = Machine::new(&mut rng, wrap_fs);
@@ -90,13 +96,18 @@ fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Resul
     Ok(machine)
 }
 
-/// Runs the process once for each disk call of the kind `op`, makes that call fail, and checks the log. Returns the
-/// number of injected failures.
+/// Runs the process once for each disk call of the kind `op`, makes that call fail, and checks the
+/// log. Returns the number of injected failures.
 pub fn fail_at_every(op: Op, errno: i32, seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     let calls = run_process(seed, wrap_fs, |_| {})?.disk.count(op);
     let mut failures = 0;
     for skip in 0..calls {
-        let fault = Fault { op, skip, times: 1, errno };
+        let fault = Fault {
+            op,
+            skip,
+            times: 1,
+            errno,
+        };
         let mut machine = run_process(seed, wrap_fs, |disk| disk.fail(fault))?;
         let mut rng = SmallRng::seed_from_u64(seed ^ skip << 8);
         let checked = stays_failed(&mut machine, &mut rng).and_then(|()| {
@@ -108,7 +119,12 @@ pub fn fail_at_every(op: Op, errno: i32, seed: u64, wrap_fs: FsWrapper) -> Resul
             }
             check_durability(&mut machine, &mut rng, &mut Counts::default())
         });
-        checked.map_err(|why| format!("{why}\n{}\nseed {seed}, {fault:?}", machine.oracle.history()))?;
+        checked.map_err(|why| {
+            format!(
+                "{why}\n{}\nseed {seed}, {fault:?}",
+                machine.oracle.history()
+            )
+        })?;
         failures += 1;
     }
     Ok(failures)
@@ -125,7 +141,9 @@ fn stays_failed(machine: &mut Machine, rng: &mut SmallRng) -> Result<(), String>
     }
     machine.write_queued()?;
     let after = (machine.disk.steps(), machine.oracle.answered());
-    check(before == after, || format!("a failed log still writes or answers: {before:?}, {after:?}"))
+    check(before == after, || {
+        format!("a failed log still writes or answers: {before:?}, {after:?}")
+    })
 }
 
 /// How a process ends.
@@ -139,7 +157,11 @@ enum ProcessEnd {
     CleanStop,
 }
 
-fn run_processes(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
+fn run_processes(
+    machine: &mut Machine,
+    rng: &mut SmallRng,
+    counts: &mut Counts,
+) -> Result<(), String> {
     for _ in 0..rng.random_range(1..=6) {
         open(machine, rng, counts, 0.3)?;
         let process_end = [
@@ -155,9 +177,13 @@ fn run_processes(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts)
     check_durability(machine, rng, counts)
 }
 
-/// Requires that everything readable in an opened log survives a power cut. The first `open` records what is readable,
-/// and the second compares the log with that record.
-fn check_durability(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
+/// Requires that everything readable in an opened log survives a power cut. The first `open`
+/// records what is readable, and the second compares the log with that record.
+fn check_durability(
+    machine: &mut Machine,
+    rng: &mut SmallRng,
+    counts: &mut Counts,
+) -> Result<(), String> {
     open(machine, rng, counts, 0.0)?;
     machine.disk.crash_with(Loss::ALL, rng);
     open(machine, rng, counts, 0.0)?;
@@ -165,9 +191,14 @@ fn check_durability(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Coun
     machine.read_all()
 }
 
-/// Opens the log. An attempt may be interrupted or get a disk error, and is then retried. The probability of an
-/// interruption starts at `chance_to_fail`, and halves with each retry.
-fn open(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts, chance_to_fail: f64) -> Result<(), String> {
+/// Opens the log. An attempt may be interrupted or get a disk error, and is then retried. The
+/// probability of an interruption starts at `chance_to_fail`, and halves with each retry.
+fn open(
+    machine: &mut Machine,
+    rng: &mut SmallRng,
+    counts: &mut Counts,
+    chance_to_fail: f64,
+) -> Result<(), String> {
     let mut chance = chance_to_fail;
     loop {
         let stop = rng.random_bool(chance);
@@ -187,7 +218,9 @@ fn open(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts, chance_t
                 return Ok(());
             }
             Err(OpenError::Bug(why)) => return Err(why),
-            Err(OpenError::Refused(why)) if !error => return Err(format!("the log does not open: {why}")),
+            Err(OpenError::Refused(why)) if !error => {
+                return Err(format!("the log does not open: {why}"));
+            }
             Err(OpenError::Refused(_)) => counts.errors += 1,
             Err(OpenError::Stopped) => counts.stops_in_opening += 1,
         }
@@ -207,7 +240,9 @@ fn run_until_end(
         ProcessEnd::Error => machine.disk.fail(some_error(rng, 50)),
         ProcessEnd::Full => {
             let used = machine.disk.used_bytes();
-            machine.disk.set_capacity(used + rng.random_range(0..60_000));
+            machine
+                .disk
+                .set_capacity(used + rng.random_range(0..60_000));
         }
         ProcessEnd::KillOrPowerCut | ProcessEnd::CleanStop => {}
     }
@@ -241,7 +276,15 @@ fn end(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) {
 }
 
 fn some_error(rng: &mut SmallRng, skip: u64) -> Fault {
-    let op = draw(rng, &[(Op::Sync, 6), (Op::Write, 3), (Op::SyncDir, 1), (Op::Create, 1)]);
+    let op = draw(
+        rng,
+        &[
+            (Op::Sync, 6),
+            (Op::Write, 3),
+            (Op::SyncDir, 1),
+            (Op::Create, 1),
+        ],
+    );
     Fault::eio(op, rng.random_range(0..skip))
 }
 

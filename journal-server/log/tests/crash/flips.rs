@@ -1,7 +1,7 @@
-//! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. If a damaged frame is proven to have
-//! been synced, the log must report or repair the damage, and must never cut the frame. If there is no such proof, the
-//! frame counts as torn: recovery cuts it, and must count it in its report. Readers never get data that was not
-//! written.
+//! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. If a damaged frame
+//! is proven to have been synced, the log must report or repair the damage, and must never cut the
+//! frame. If there is no such proof, the frame counts as torn: recovery cuts it, and must count it
+//! in its report. Readers never get data that was not written.
 
 use std::path::{Path, PathBuf};
 
@@ -20,9 +20,11 @@ const FIRST_FRAME: usize = 8192;
 /// Counts of the outcomes.
 #[derive(Debug, Default)]
 struct Outcomes {
-    /// The log reads back unchanged, because the flip hit padding, removed entries, or data that is stored twice.
+    /// The log reads back unchanged, because the flip hit padding, removed entries, or data that is
+    /// stored twice.
     harmless: u64,
-    /// Nothing proved that the flipped frame was synced, so recovery cut it and reported it as torn.
+    /// Nothing proved that the flipped frame was synced, so recovery cut it and reported it as
+    /// torn.
     cut: u64,
     /// Recovery found the damage, and it was repaired with the original entries.
     repaired_at_start: u64,
@@ -41,7 +43,11 @@ fn a_flipped_bit_is_never_served() {
         flip_some(seed, &mut outcomes).unwrap_or_else(|why| panic!("{why}\nflip case {seed}"));
     }
     super::print_result(&format!("flipped bits: {outcomes:?}"));
-    assert_eq!((outcomes.not_repaired, outcomes.not_repaired_at_start), (0, 0), "{outcomes:?}");
+    assert_eq!(
+        (outcomes.not_repaired, outcomes.not_repaired_at_start),
+        (0, 0),
+        "{outcomes:?}"
+    );
     for (what, count) in [
         ("harmless", outcomes.harmless),
         ("cut", outcomes.cut),
@@ -52,8 +58,8 @@ fn a_flipped_bit_is_never_served() {
     }
 }
 
-/// A repair leaves damage in place if the log no longer needs the damaged entry. So two flips in one segment test how
-/// recovery reads a repaired segment that is still damaged.
+/// A repair leaves damage in place if the log no longer needs the damaged entry. So two flips in
+/// one segment test how recovery reads a repaired segment that is still damaged.
 #[test]
 fn two_flips_in_one_segment_lose_nothing_silently() {
     let mut outcomes = Outcomes::default();
@@ -77,17 +83,32 @@ fn two_flips_in_one_segment_lose_nothing_silently() {
             let mut others = std::iter::repeat_with(|| some_byte(&machine.disk, &mut rng));
             let (_, second) = others.find(|(other, _)| *other == path).unwrap();
             for offset in [first, second] {
-                machine.disk.flip(&path, offset, 1 << rng.random_range(0..8));
+                machine
+                    .disk
+                    .flip(&path, offset, 1 << rng.random_range(0..8));
             }
             let opens = open_and_repair(&machine, &mut outcomes).unwrap_or_else(|why| {
-                panic!("{why}\n{}\nseed {seed}, {} at {first} and {second}", machine.oracle.history(), path.display())
+                panic!(
+                    "{why}\n{}\nseed {seed}, {} at {first} and {second}",
+                    machine.oracle.history(),
+                    path.display()
+                )
             });
             refused += u64::from(!opens);
         }
     }
-    super::print_result(&format!("two flips: {outcomes:?}, logs that did not open: {refused}"));
-    assert_eq!((outcomes.not_repaired, outcomes.not_repaired_at_start), (0, 0), "{outcomes:?}");
-    assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
+    super::print_result(&format!(
+        "two flips: {outcomes:?}, logs that did not open: {refused}"
+    ));
+    assert_eq!(
+        (outcomes.not_repaired, outcomes.not_repaired_at_start),
+        (0, 0),
+        "{outcomes:?}"
+    );
+    assert!(
+        outcomes.repaired_at_start > 20 && outcomes.repaired > 20,
+        "{outcomes:?}"
+    );
 }
 
 #[test]
@@ -103,29 +124,51 @@ fn an_unreadable_sector_loses_no_synced_entry_silently() {
             machine.disk.make_unreadable(&path, offset..offset + 1);
             match open_and_repair(&machine, &mut outcomes) {
                 Ok(opens) => refused += u64::from(!opens),
-                Err(why) => panic!("{why}\n{}\nseed {seed}, {} at {offset}", machine.oracle.history(), path.display()),
+                Err(why) => panic!(
+                    "{why}\n{}\nseed {seed}, {} at {offset}",
+                    machine.oracle.history(),
+                    path.display()
+                ),
             }
         }
     }
-    super::print_result(&format!("unreadable sectors: {outcomes:?}, logs that did not open: {refused}"));
-    assert_eq!((outcomes.not_repaired, outcomes.not_repaired_at_start), (0, 0), "{outcomes:?}");
-    assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
+    super::print_result(&format!(
+        "unreadable sectors: {outcomes:?}, logs that did not open: {refused}"
+    ));
+    assert_eq!(
+        (outcomes.not_repaired, outcomes.not_repaired_at_start),
+        (0, 0),
+        "{outcomes:?}"
+    );
+    assert!(
+        outcomes.repaired_at_start > 20 && outcomes.repaired > 20,
+        "{outcomes:?}"
+    );
 }
 
-/// Opens, reads and repairs a damaged log in which nothing is torn. Returns false if the log does not open. That happens,
-/// for example, when no readable frame shows whether an unreadable sector was synced.
+/// Opens, reads and repairs a damaged log in which nothing is torn. Returns false if the log does
+/// not open. That happens, for example, when no readable frame shows whether an unreadable sector
+/// was synced.
 fn open_and_repair(machine: &Machine, outcomes: &mut Outcomes) -> Result<bool, String> {
     let original = &machine.oracle.requested;
-    let (log, mut writer) = match journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone())
-    {
+    let (log, mut writer) = match journal_log::open(
+        machine.disk.mount(),
+        Path::new(DIR),
+        IDS,
+        machine.options.clone(),
+    ) {
         Ok(Opened::Ready { log, writer, .. }) => (log, writer),
-        Ok(Opened::Damaged(damaged)) => return repair_at_start(damaged, original, outcomes).map(|()| true),
+        Ok(Opened::Damaged(damaged)) => {
+            return repair_at_start(damaged, original, outcomes).map(|()| true);
+        }
         Err(_) => return Ok(false),
     };
     match read_state(&log) {
         Ok(found) => {
             outcomes.harmless += 1;
-            check(found == *original, || format!("the log changed to {found:?}, but no damage is reported"))?;
+            check(found == *original, || {
+                format!("the log changed to {found:?}, but no damage is reported")
+            })?;
         }
         Err(_) => repair_running(&log, &mut writer, original, outcomes)?,
     }
@@ -138,7 +181,9 @@ pub fn random_log(rng: &mut SmallRng) -> Result<Machine, String> {
     machine.keep_before = true;
     match machine.open() {
         Ok(_) => {}
-        Err(OpenError::Stopped) => return Err("the disk stopped although no fault is injected".into()),
+        Err(OpenError::Stopped) => {
+            return Err("the disk stopped although no fault is injected".into());
+        }
         Err(OpenError::Bug(why) | OpenError::Refused(why)) => return Err(why),
     }
     for _ in 0..rng.random_range(5..120) {
@@ -161,11 +206,18 @@ fn flip_some(seed: u64, outcomes: &mut Outcomes) -> Result<(), String> {
     for _ in 0..20 {
         let flipped = machine.fork();
         let (path, offset) = some_byte(&flipped.disk, &mut rng);
-        flipped.disk.flip(&path, offset, 1 << rng.random_range(0..8));
-        let unproven = before.as_ref().is_some_and(|before| in_last_batch(before, &machine.disk, &path, offset));
+        flipped
+            .disk
+            .flip(&path, offset, 1 << rng.random_range(0..8));
+        let unproven = before
+            .as_ref()
+            .is_some_and(|before| in_last_batch(before, &machine.disk, &path, offset));
         check_outcome(&flipped, proven, unproven, outcomes).map_err(|why| {
             let history = machine.oracle.history();
-            format!("{why}\n{history}\nflipped byte {offset} of {}, unproven: {unproven}", path.display())
+            format!(
+                "{why}\n{history}\nflipped byte {offset} of {}, unproven: {unproven}",
+                path.display()
+            )
         })?;
     }
     Ok(())
@@ -186,30 +238,56 @@ pub fn some_byte(disk: &FaultDisk, rng: &mut SmallRng) -> (PathBuf, u64) {
     (path.clone(), rng.random_range(0..*end))
 }
 
-/// True if the byte belongs to the last write batch, and no later frame or segment proves that this batch was synced.
+/// True if the byte belongs to the last write batch, and no later frame or segment proves that this
+/// batch was synced.
 pub fn in_last_batch(before: &FaultDisk, after: &FaultDisk, path: &Path, offset: u64) -> bool {
-    let newest = after
-        .files(Path::new(DIR))
-        .into_iter()
-        .rfind(|path| after.durable_bytes(path).is_some_and(|bytes| bytes.iter().any(|byte| *byte != 0)));
-    let (Some(old), Some(new)) = (before.durable_bytes(path), after.durable_bytes(path)) else { return false };
-    // The last write replaced zeros, and a frame never begins with a zero byte. So the first byte that differs is where
-    // that write begins.
-    let Some(begins) = old.iter().zip(&new).position(|(old, new)| old != new) else { return false };
+    let newest = after.files(Path::new(DIR)).into_iter().rfind(|path| {
+        after
+            .durable_bytes(path)
+            .is_some_and(|bytes| bytes.iter().any(|byte| *byte != 0))
+    });
+    let (Some(old), Some(new)) = (before.durable_bytes(path), after.durable_bytes(path)) else {
+        return false;
+    };
+    // The last write replaced zeros, and a frame never begins with a zero byte. So the first byte
+    // that differs is where that write begins.
+    let Some(begins) = old.iter().zip(&new).position(|(old, new)| old != new) else {
+        return false;
+    };
     newest.as_deref() == Some(path) && begins >= FIRST_FRAME && offset >= begins as u64
 }
 
-fn check_outcome(machine: &Machine, proven: usize, unproven: bool, outcomes: &mut Outcomes) -> Result<(), String> {
+fn check_outcome(
+    machine: &Machine,
+    proven: usize,
+    unproven: bool,
+    outcomes: &mut Outcomes,
+) -> Result<(), String> {
     let original = &machine.oracle.requested;
-    let opened = journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone());
+    let opened = journal_log::open(
+        machine.disk.mount(),
+        Path::new(DIR),
+        IDS,
+        machine.options.clone(),
+    );
     let (log, mut writer, report) = match opened {
-        Ok(Opened::Ready { log, writer, report, .. }) => (log, writer, report),
+        Ok(Opened::Ready {
+            log,
+            writer,
+            report,
+            ..
+        }) => (log, writer, report),
         Ok(Opened::Damaged(damaged)) => {
-            check(!unproven, || format!("a torn write was classified as damage: {:?}", damaged.holes()))?;
+            check(!unproven, || {
+                format!(
+                    "a torn write was classified as damage: {:?}",
+                    damaged.holes()
+                )
+            })?;
             return repair_at_start(damaged, original, outcomes);
         }
-        // One flipped bit must never stop the log from opening, because it damages only one frame, and the headers of
-        // the neighbouring frames show what that frame held.
+        // One flipped bit must never stop the log from opening, because it damages only one frame,
+        // and the headers of the neighbouring frames show what that frame held.
         Err(error) => return Err(format!("refused: {error}")),
     };
     match read_state(&log) {
@@ -219,30 +297,47 @@ fn check_outcome(machine: &Machine, proven: usize, unproven: bool, outcomes: &mu
                 outcomes.harmless += 1;
             } else {
                 outcomes.cut += 1;
-                check(report.torn_frames > 0, || format!("only {reached} requests survived, but no cut was reported"))?;
+                check(report.torn_frames > 0, || {
+                    format!("only {reached} requests survived, but no cut was reported")
+                })?;
             }
             Ok(())
         }
         Err(_) => {
-            check(!unproven, || "a reader found damage that recovery should have cut as torn".into())?;
+            check(!unproven, || {
+                "a reader found damage that recovery should have cut as torn".into()
+            })?;
             repair_running(&log, &mut writer, original, outcomes)
         }
     }
 }
 
 /// Repairs a log that was found damaged at startup. Offers the original entries, as peers would.
-fn repair_at_start(mut damaged: Damaged, original: &LogState, outcomes: &mut Outcomes) -> Result<(), String> {
+fn repair_at_start(
+    mut damaged: Damaged,
+    original: &LogState,
+    outcomes: &mut Outcomes,
+) -> Result<(), String> {
     for hole in damaged.holes() {
-        check(hole.first <= hole.last, || format!("an empty hole: {hole:?}"))?;
+        check(hole.first <= hole.last, || {
+            format!("an empty hole: {hole:?}")
+        })?;
     }
     if damaged.is_state_lost() {
         outcomes.not_repaired_at_start += 1;
         return Ok(());
     }
     let wrong_entries: Vec<LogEntry> = original.entries.iter().map(altered).collect();
-    check(!matches!(damaged.fill(&wrong_entries), Ok(true)), || "the repair accepted wrong entries".into())?;
+    check(!matches!(damaged.fill(&wrong_entries), Ok(true)), || {
+        "the repair accepted wrong entries".into()
+    })?;
     match damaged.fill(&original.entries) {
-        Ok(filled) => check(filled, || format!("all entries were offered, but {:?} is left", damaged.holes()))?,
+        Ok(filled) => check(filled, || {
+            format!(
+                "all entries were offered, but {:?} is left",
+                damaged.holes()
+            )
+        })?,
         Err(Error::Refused { .. }) => {
             outcomes.not_repaired_at_start += 1;
             return Ok(());
@@ -251,21 +346,35 @@ fn repair_at_start(mut damaged: Damaged, original: &LogState, outcomes: &mut Out
     }
     let log = match damaged.reopen() {
         Ok(Opened::Ready { log, .. }) => log,
-        Ok(Opened::Damaged(damaged)) => return Err(format!("still damaged after the repair: {:?}", damaged.holes())),
+        Ok(Opened::Damaged(damaged)) => {
+            return Err(format!(
+                "still damaged after the repair: {:?}",
+                damaged.holes()
+            ));
+        }
         Err(error) => return Err(format!("the repaired log does not open: {error}")),
     };
     let found = read_state(&log)?;
-    // The newest versions may be missing, because a node computes them again when it applies the entries. The log must
-    // then drop its applied hint, so that the node does apply those entries again.
+    // The newest versions may be missing, because a node computes them again when it applies the
+    // entries. The log must then drop its applied hint, so that the node does apply those entries
+    // again.
     let kept = found.versions.len();
-    check(found.versions.as_slice() == original.versions.get(..kept).unwrap_or_default(), || {
-        "the versions differ".into()
-    })?;
+    check(
+        found.versions.as_slice() == original.versions.get(..kept).unwrap_or_default(),
+        || "the versions differ".into(),
+    )?;
     if kept < original.versions.len() {
-        check(log.recovered_applied().is_none(), || "versions were lost, and the applied hint was kept".into())?;
+        check(log.recovered_applied().is_none(), || {
+            "versions were lost, and the applied hint was kept".into()
+        })?;
     }
-    let expected = LogState { versions: found.versions.clone(), ..original.clone() };
-    check(found == expected, || format!("repaired to {found:?} instead of {original:?}"))?;
+    let expected = LogState {
+        versions: found.versions.clone(),
+        ..original.clone()
+    };
+    check(found == expected, || {
+        format!("repaired to {found:?} instead of {original:?}")
+    })?;
     outcomes.repaired_at_start += 1;
     Ok(())
 }
@@ -278,14 +387,25 @@ fn altered(entry: &LogEntry) -> LogEntry {
 }
 
 /// Repairs the holes of a log in use, with the original entries, as peers would.
-fn repair_running(log: &Log, writer: &mut Writer, original: &LogState, outcomes: &mut Outcomes) -> Result<(), String> {
+fn repair_running(
+    log: &Log,
+    writer: &mut Writer,
+    original: &LogState,
+    outcomes: &mut Outcomes,
+) -> Result<(), String> {
     let holes = log.holes();
-    check(!holes.is_empty(), || "a read failed, but the log reports no hole".into())?;
+    check(!holes.is_empty(), || {
+        "a read failed, but the log reports no hole".into()
+    })?;
     match patch(log, writer, &original.entries) {
         Ok(()) => {
             let found = read_state(log)?;
-            check(found == *original, || format!("repaired to {found:?} instead of {original:?}"))?;
-            check(log.holes().is_empty(), || "a hole is left after its repair".into())?;
+            check(found == *original, || {
+                format!("repaired to {found:?} instead of {original:?}")
+            })?;
+            check(log.holes().is_empty(), || {
+                "a hole is left after its repair".into()
+            })?;
             outcomes.repaired += 1;
         }
         Err(Error::Refused { .. }) => outcomes.not_repaired += 1,

@@ -1,6 +1,6 @@
-//! Compatibility of the on-disk format: two segments in the first format version are checked in, and must stay readable
-//! for ever. No other test would notice a field that moved in both the writer and the reader, because the other tests
-//! read only what the current code has written.
+//! Compatibility of the on-disk format: two segments in the first format version are checked in,
+//! and must stay readable for ever. No other test would notice a field that moved in both the
+//! writer and the reader, because the other tests read only what the current code has written.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -19,7 +19,13 @@ use super::model::{Request, body, stamp};
 use super::stories::segments;
 use super::{number, without_bug};
 
-const KINDS: [Kind; 5] = [Kind::Blank, Kind::Entry, Kind::Urgent, Kind::Control, Kind::Membership];
+const KINDS: [Kind; 5] = [
+    Kind::Blank,
+    Kind::Entry,
+    Kind::Urgent,
+    Kind::Control,
+    Kind::Membership,
+];
 
 fn fixture_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/crash/format-1")
@@ -35,20 +41,33 @@ fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
 }
 
 fn version(at: LogId) -> Version {
-    Version { at, bytes: body(100, at.position) }
+    Version {
+        at,
+        bytes: body(100, at.position),
+    }
 }
 
-/// Uses the current code to write the same log that the checked-in files hold. One segment is sealed and one is open.
-/// Together they have every kind of frame.
+/// Uses the current code to write the same log that the checked-in files hold. One segment is
+/// sealed and one is open. Together they have every kind of frame.
 fn written() -> Machine {
     let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), without_bug);
     let segment_bytes = 32 << 10;
     let frame_bytes = 4096;
     let index_step_bytes = 1024;
-    machine.options = Options { segment_bytes, ring_bytes: 0, frame_bytes, index_step_bytes, ..Options::default() };
+    machine.options = Options {
+        segment_bytes,
+        ring_bytes: 0,
+        frame_bytes,
+        index_step_bytes,
+        ..Options::default()
+    };
     machine.open().expect("an empty disk opens");
 
-    machine.submit(Request::Vote(Vote { term: 1, node: 3, committed: true }));
+    machine.submit(Request::Vote(Vote {
+        term: 1,
+        node: 3,
+        committed: true,
+    }));
     append(&mut machine, 1, 5, 40);
     machine.write_queued().unwrap();
     machine.submit(Request::Truncate(Some(LogId::new(1, 2))));
@@ -68,7 +87,11 @@ fn written() -> Machine {
     machine.oracle.hint_applied(applied);
     machine.running().log.commit_hint(committed);
     machine.running().log.applied_hint(applied);
-    machine.submit(Request::Vote(Vote { term: 4, node: 2, committed: false }));
+    machine.submit(Request::Vote(Vote {
+        term: 4,
+        node: 2,
+        committed: false,
+    }));
     append(&mut machine, 4, 2, 40);
     machine.mark().unwrap();
     machine
@@ -84,18 +107,31 @@ fn segments_of_format_1_stay_readable() {
     for file in fs::read_dir(fixture_dir()).unwrap() {
         let file = file.unwrap();
         let copy = disk.create(&Path::new(DIR).join(file.file_name())).unwrap();
-        copy.write_all_at(&[IoSlice::new(&fs::read(file.path()).unwrap())], 0).unwrap();
+        copy.write_all_at(&[IoSlice::new(&fs::read(file.path()).unwrap())], 0)
+            .unwrap();
     }
-    // `open` checks the log and its hints, and then replaces `oracle.requested` with what it has read.
+    // `open` checks the log and its hints, and then replaces `oracle.requested` with what it has
+    // read.
     let report = machine.open().unwrap_or_else(|why| panic!("{why:?}"));
-    assert!(machine.oracle.requested == original, "{:?} instead of {original:?}", machine.oracle.requested);
-    assert!(report.frames < 9, "the sealed segment was not read by its footer");
+    assert!(
+        machine.oracle.requested == original,
+        "{:?} instead of {original:?}",
+        machine.oracle.requested
+    );
+    assert!(
+        report.frames < 9,
+        "the sealed segment was not read by its footer"
+    );
     let log = &machine.running().log;
-    assert!(log.recovered_commit().is_some() && log.recovered_applied().is_some(), "the hints are gone");
+    assert!(
+        log.recovered_commit().is_some() && log.recovered_applied().is_some(),
+        "the hints are gone"
+    );
 }
 
-/// If this test fails, the format or the layout of segments has changed. If the checked-in files belong to a release,
-/// the change needs a new feature level, and level 1 must still write these bytes. `KEPT_WRITE=1` writes the files.
+/// If this test fails, the format or the layout of segments has changed. If the checked-in files
+/// belong to a release, the change needs a new feature level, and level 1 must still write these
+/// bytes. `KEPT_WRITE=1` writes the files.
 #[test]
 fn written_segments_equal_the_format_1_files() {
     for (path, bytes) in segments(&written()) {
@@ -105,7 +141,14 @@ fn written_segments_equal_the_format_1_files() {
             fs::write(&file, &bytes).unwrap();
         }
         let known = fs::read(&file).unwrap();
-        let differs = known.iter().zip(&bytes).position(|(known, byte)| known != byte);
-        assert!(known == bytes, "{} differs from byte {differs:?} on", file.display());
+        let differs = known
+            .iter()
+            .zip(&bytes)
+            .position(|(known, byte)| known != byte);
+        assert!(
+            known == bytes,
+            "{} differs from byte {differs:?} on",
+            file.display()
+        );
     }
 }

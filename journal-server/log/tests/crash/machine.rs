@@ -1,5 +1,5 @@
-//! A log on a disk with fault injection, driven step by step by one thread: random requests, steps of the writer and
-//! the keeper, and all the ways in which a process can end.
+//! A log on a disk with fault injection, driven step by step by one thread: random requests, steps
+//! of the writer and the keeper, and all the ways in which a process can end.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use journal_log::disk::Fs;
 use journal_log::disk::fault::FaultDisk;
 use journal_log::{
-    self, Done, Error, Ids, Keeper, Kind, Log, LogEntry, LogId, Opened, Options, Report, Step, Version, Vote,
-    WriteBatch, Writer,
+    self, Done, Error, Ids, Keeper, Kind, Log, LogEntry, LogId, Opened, Options, Report, Step,
+    Version, Vote, WriteBatch, Writer,
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -19,7 +19,11 @@ use rand::{Rng, RngCore, SeedableRng};
 use super::model::{Oracle, Request, body, check, read_state, stamp};
 
 pub const DIR: &str = "/disk/journal";
-pub const IDS: Ids = Ids { cluster: 7, node: 3, group: 11 };
+pub const IDS: Ids = Ids {
+    cluster: 7,
+    node: 3,
+    group: 11,
+};
 
 /// Wraps the file system that the process sees: unchanged, or with a planted bug.
 pub type FsWrapper = fn(Arc<dyn Fs>) -> Arc<dyn Fs>;
@@ -33,8 +37,9 @@ pub struct Machine {
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
     running: Option<Running>,
-    /// Number of requests that were answered before the last write. The frames of that write prove that these requests
-    /// were synced, so recovery must not cut them as torn, whichever single frame is damaged.
+    /// Number of requests that were answered before the last write. The frames of that write prove
+    /// that these requests were synced, so recovery must not cut them as torn, whichever single
+    /// frame is damaged.
     pub proven: usize,
     /// A copy of the disk from before the last write, if `keep_before` is set.
     pub before_last: Option<FaultDisk>,
@@ -58,8 +63,9 @@ struct Answers {
     unanswered: BTreeSet<usize>,
     /// A request was answered with an error.
     failed: bool,
-    /// A request that was reported as durable after another request had failed, which is a bug. Not recorded while the
-    /// log runs on threads, because there one thread may still be delivering a success when another reports a failure.
+    /// A request that was reported as durable after another request had failed, which is a bug. Not
+    /// recorded while the log runs on threads, because there one thread may still be delivering a
+    /// success when another reports a failure.
     late: Option<usize>,
     on_threads: bool,
 }
@@ -75,8 +81,9 @@ pub enum OpenError {
     Bug(String),
 }
 
-/// Repairs a log in use with entries from its peers. Runs the writer first, because only a sealed segment can be
-/// repaired. If a hole lies in the current segment, the writer has to seal that segment.
+/// Repairs a log in use with entries from its peers. Runs the writer first, because only a sealed
+/// segment can be repaired. If a hole lies in the current segment, the writer has to seal that
+/// segment.
 pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(), Error> {
     while let Step::Write(batch) = writer.take() {
         let result = writer.perform(&batch);
@@ -85,14 +92,21 @@ pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(),
     log.patch_blocking(entries)
 }
 
-/// Generates an entry from its id and the machine's salt. The result is deterministic, so an id that is appended again
-/// after a truncation gets the same entry.
+/// Generates an entry from its id and the machine's salt. The result is deterministic, so an id
+/// that is appended again after a truncation gets the same entry.
 pub fn entry(salt: u64, id: LogId) -> LogEntry {
     let mut rng = SmallRng::seed_from_u64(salt ^ id.term << 32 ^ id.position);
-    let kinds = [Kind::Blank, Kind::Entry, Kind::Urgent, Kind::Control, Kind::Membership];
+    let kinds = [
+        Kind::Blank,
+        Kind::Entry,
+        Kind::Urgent,
+        Kind::Control,
+        Kind::Membership,
+    ];
     let kind = kinds[rng.random_range(0..kinds.len())];
     let long = [40, 300, 300, 300, 6000][rng.random_range(0..5)];
-    LogEntry::new(id, kind, body(rng.random_range(0..long), rng.next_u64())).stamped(stamp(rng.next_u64() >> 30))
+    LogEntry::new(id, kind, body(rng.random_range(0..long), rng.next_u64()))
+        .stamped(stamp(rng.next_u64() >> 30))
 }
 
 pub fn options(rng: &mut SmallRng) -> Options {
@@ -129,9 +143,14 @@ impl Machine {
     pub fn open(&mut self) -> Result<Report, OpenError> {
         let fs = (self.wrap_fs)(self.disk.mount());
         match journal_log::open(fs, Path::new(DIR), IDS, self.options.clone()) {
-            Ok(Opened::Ready { log, writer, keeper, report }) => {
-                // The check reads the log. Ignore its result if an injected stop has hit the disk by now, because all
-                // reads fail after such a stop.
+            Ok(Opened::Ready {
+                log,
+                writer,
+                keeper,
+                report,
+            }) => {
+                // The check reads the log. Ignore its result if an injected stop has hit the disk
+                // by now, because all reads fail after such a stop.
                 let checked = self.oracle.check_recovered(&log);
                 if self.disk.is_stopped() {
                     return Err(OpenError::Stopped);
@@ -152,9 +171,10 @@ impl Machine {
                 });
                 Ok(report)
             }
-            Ok(Opened::Damaged(damaged)) => {
-                Err(OpenError::Bug(format!("damage is reported where there is none: {:?}", damaged.holes())))
-            }
+            Ok(Opened::Damaged(damaged)) => Err(OpenError::Bug(format!(
+                "damage is reported where there is none: {:?}",
+                damaged.holes()
+            ))),
             Err(_) if self.disk.is_stopped() => Err(OpenError::Stopped),
             Err(error) => Err(OpenError::Refused(error.to_string())),
         }
@@ -203,26 +223,42 @@ impl Machine {
         let requested = &self.oracle.requested;
         let last = requested.last();
         let purged = requested.purged;
-        let Running { committed, applied, term, .. } = *self.running();
+        let Running {
+            committed,
+            applied,
+            term,
+            ..
+        } = *self.running();
         let request = match rng.random_range(0..100) {
             0..50 => self.some_entries(rng),
             50..60 => {
                 let running = self.running();
                 running.term += rng.random_range(0..2);
                 let vote = running.log.vote();
-                let next = Vote { term: running.term, node: rng.random_range(1..4), committed: rng.random_bool(0.5) };
+                let next = Vote {
+                    term: running.term,
+                    node: rng.random_range(1..4),
+                    committed: rng.random_bool(0.5),
+                };
                 match vote {
                     Some(old) if old.term >= next.term && old.committed => return,
-                    Some(old) if old.term >= next.term => Request::Vote(Vote { committed: true, ..old }),
+                    Some(old) if old.term >= next.term => Request::Vote(Vote {
+                        committed: true,
+                        ..old
+                    }),
                     _ => Request::Vote(next),
                 }
             }
             60..66 => {
                 // Never truncate committed entries.
                 let low = committed.map_or(0, |id| id.position + 1);
-                let Some(last) = last.filter(|last| last.position >= low) else { return };
+                let Some(last) = last.filter(|last| last.position >= low) else {
+                    return;
+                };
                 let keep = rng.random_range(low..=last.position);
-                let kept = keep.checked_sub(1).and_then(|position| self.id_at(position));
+                let kept = keep
+                    .checked_sub(1)
+                    .and_then(|position| self.id_at(position));
                 if purged.is_some() && kept.is_none() {
                     return;
                 }
@@ -232,14 +268,24 @@ impl Machine {
                 if let Some(upto) = self.between(rng, purged, applied) {
                     Request::Purge(upto)
                 } else if rng.random_bool(0.05) {
-                    Request::Purge(LogId::new(term, self.oracle.requested.next() + rng.random_range(0..5)))
+                    Request::Purge(LogId::new(
+                        term,
+                        self.oracle.requested.next() + rng.random_range(0..5),
+                    ))
                 } else {
                     return;
                 }
             }
             72..78 => {
-                let below = self.oracle.requested.versions.last().map(|version| version.at);
-                let Some(at) = self.between(rng, below.max(purged), committed) else { return };
+                let below = self
+                    .oracle
+                    .requested
+                    .versions
+                    .last()
+                    .map(|version| version.at);
+                let Some(at) = self.between(rng, below.max(purged), committed) else {
+                    return;
+                };
                 Request::SaveVersion(self.some_version(rng, at))
             }
             78..82 => {
@@ -283,7 +329,9 @@ impl Machine {
         let done = running.done(number, &request);
         match request {
             Request::Append(entries) => {
-                running.term = running.term.max(entries.last().map_or(0, |entry| entry.id.term));
+                running.term = running
+                    .term
+                    .max(entries.last().map_or(0, |entry| entry.id.term));
                 running.log.append(entries, done);
             }
             Request::Vote(vote) => running.log.save_vote(vote, done),
@@ -301,7 +349,8 @@ impl Machine {
         }
     }
 
-    /// Lets the writer take, perform and report one batch, with random other events between those three calls.
+    /// Lets the writer take, perform and report one batch, with random other events between those
+    /// three calls.
     pub fn step_writer(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let batch = match self.running().writer().take() {
             Step::Write(batch) => Some(batch),
@@ -336,7 +385,11 @@ impl Machine {
         while let Step::Write(batch) = self.running().writer().take() {
             self.perform(batch)?;
         }
-        if self.is_failed() { self.check_all_answered() } else { Ok(()) }
+        if self.is_failed() {
+            self.check_all_answered()
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes the idle mark if it is due. The mark proves that all earlier frames are synced.
@@ -351,10 +404,14 @@ impl Machine {
         Ok(())
     }
 
-    /// Writes the idle mark, and then the mark with two copies that the writer adds after a long idle time.
+    /// Writes the idle mark, and then the mark with two copies that the writer adds after a long
+    /// idle time.
     pub fn mark_twice(&mut self) -> Result<(), String> {
         self.mark()?;
-        self.running().writer().mark().map_or(Ok(()), |batch| self.perform(batch))
+        self.running()
+            .writer()
+            .mark()
+            .map_or(Ok(()), |batch| self.perform(batch))
     }
 
     fn perform(&mut self, batch: WriteBatch) -> Result<(), String> {
@@ -387,7 +444,11 @@ impl Machine {
 
     pub fn step_keeper(&mut self) {
         // Ignore the error: on a full disk the keeper retries, and any other error stops the log.
-        let (_, keeper) = self.running().engine.as_mut().expect("`spawn` was not called");
+        let (_, keeper) = self
+            .running()
+            .engine
+            .as_mut()
+            .expect("`spawn` was not called");
         let _ = keeper.step();
     }
 
@@ -409,7 +470,11 @@ impl Machine {
         let least = self.oracle.requested.last().map_or(1, |id| id.term);
         let running = self.running();
         // A leader may also replicate entries of much older terms.
-        let mut term = if rng.random_bool(0.2) { least } else { running.term.max(least) };
+        let mut term = if rng.random_bool(0.2) {
+            least
+        } else {
+            running.term.max(least)
+        };
         let mut entries = Vec::new();
         for position in next..next + count {
             term += u64::from(rng.random_bool(0.05));
@@ -419,7 +484,10 @@ impl Machine {
     }
 
     fn some_version(&self, rng: &mut SmallRng, at: LogId) -> Version {
-        Version { at, bytes: body(rng.random_range(0..600), rng.next_u64()) }
+        Version {
+            at,
+            bytes: body(rng.random_range(0..600), rng.next_u64()),
+        }
     }
 
     fn id_at(&self, position: u64) -> Option<LogId> {
@@ -429,8 +497,15 @@ impl Machine {
     }
 
     /// A random id of the log above `low` and at most `high`.
-    fn between(&self, rng: &mut SmallRng, low: Option<LogId>, high: Option<LogId>) -> Option<LogId> {
-        let low = low.map_or(0, |id| id.position + 1).max(self.oracle.requested.first());
+    fn between(
+        &self,
+        rng: &mut SmallRng,
+        low: Option<LogId>,
+        high: Option<LogId>,
+    ) -> Option<LogId> {
+        let low = low
+            .map_or(0, |id| id.position + 1)
+            .max(self.oracle.requested.first());
         let high = high?.position.min(self.oracle.requested.last()?.position);
         (low <= high).then(|| self.id_at(rng.random_range(low..=high)))?
     }
@@ -449,36 +524,56 @@ impl Machine {
             .read_blocking(from, to, max_bytes)
             .map_err(|error| format!("reading {from}..{to} of {requested:?}: {error}"))?;
         let wanted: Vec<&LogEntry> = (from..to).map_while(|at| requested.entry_at(at)).collect();
-        check(read.len() <= wanted.len() && read.iter().zip(&wanted).all(|(a, b)| a == *b), || {
-            format!("read {from}..{to} as {read:?} instead of {wanted:?}")
+        check(
+            read.len() <= wanted.len() && read.iter().zip(&wanted).all(|(a, b)| a == *b),
+            || format!("read {from}..{to} as {read:?} instead of {wanted:?}"),
+        )?;
+        check(!read.is_empty() || wanted.is_empty(), || {
+            format!("read nothing at {from}..{to}")
         })?;
-        check(!read.is_empty() || wanted.is_empty(), || format!("read nothing at {from}..{to}"))?;
         let weight: usize = read.iter().map(LogEntry::weight).sum();
-        check(read.len() < 2 || weight <= max_bytes, || "read too much".into())
+        check(read.len() < 2 || weight <= max_bytes, || {
+            "read too much".into()
+        })
     }
 
     /// Requires that the log in use holds exactly what was requested.
     pub fn read_all(&mut self) -> Result<(), String> {
         let found = read_state(&self.running().log)?;
         let requested = &self.oracle.requested;
-        check(found == *requested, || format!("the log is {found:?} instead of {requested:?}"))
+        check(found == *requested, || {
+            format!("the log is {found:?} instead of {requested:?}")
+        })
     }
 
     pub fn note_answers(&mut self) -> Result<(), String> {
         let running = self.running.as_ref().expect("the log is open");
         let answers = running.answers.lock();
         self.oracle.answer(answers.durable);
-        check(answers.late.is_none(), || format!("request {:?} was reported as durable after a failure", answers.late))
+        check(answers.late.is_none(), || {
+            format!(
+                "request {:?} was reported as durable after a failure",
+                answers.late
+            )
+        })
     }
 
     /// Requires that after a failure every request was answered.
     pub fn check_all_answered(&mut self) -> Result<(), String> {
         let running = self.running.as_ref().expect("the log is open");
-        check(running.log.failed().is_some(), || "a failed write did not fail the log".into())?;
+        check(running.log.failed().is_some(), || {
+            "a failed write did not fail the log".into()
+        })?;
         let answers = running.answers.lock();
-        let waiting: Vec<usize> =
-            answers.unanswered.iter().copied().filter(|number| *number > answers.durable).collect();
-        check(waiting.is_empty(), || format!("requests {waiting:?} were never answered after a failure"))
+        let waiting: Vec<usize> = answers
+            .unanswered
+            .iter()
+            .copied()
+            .filter(|number| *number > answers.durable)
+            .collect();
+        check(waiting.is_empty(), || {
+            format!("requests {waiting:?} were never answered after a failure")
+        })
     }
 }
 
@@ -488,7 +583,8 @@ impl Running {
         writer
     }
 
-    /// Runs the writer and the keeper on their own threads, as a node does. The threads exit once the log is closed.
+    /// Runs the writer and the keeper on their own threads, as a node does. The threads exit once
+    /// the log is closed.
     pub fn spawn(&mut self) -> [JoinHandle<()>; 2] {
         self.answers.lock().on_threads = true;
         let (writer, keeper) = self.engine.take().expect("`spawn` was not called");
@@ -499,7 +595,10 @@ impl Running {
 
     fn done(&self, number: usize, request: &Request) -> Done {
         let answers = self.answers.clone();
-        if !matches!(request, Request::Truncate(_) | Request::Purge(_) | Request::SaveVersion(_)) {
+        if !matches!(
+            request,
+            Request::Truncate(_) | Request::Purge(_) | Request::SaveVersion(_)
+        ) {
             answers.lock().unanswered.insert(number);
         }
         Box::new(move |result| {
@@ -513,8 +612,9 @@ impl Running {
         })
     }
 
-    /// Records a purge or a snapshot at `id`. Raft purges or replaces only entries that are committed and applied, so
-    /// from now on the random requests treat all entries up to `id` as both.
+    /// Records a purge or a snapshot at `id`. Raft purges or replaces only entries that are
+    /// committed and applied, so from now on the random requests treat all entries up to `id` as
+    /// both.
     fn note_applied(&mut self, id: LogId) {
         self.term = self.term.max(id.term);
         if self.committed.is_none_or(|old| old.position < id.position) {

@@ -1,6 +1,6 @@
-//! Crash tests of the storage engine: random requests on a disk with fault injection, interrupted at any moment, and
-//! checked by an oracle that knows which requests were acknowledged. `docs/TESTING.md` explains how to run and replay
-//! them.
+//! Crash tests of the storage engine: random requests on a disk with fault injection, interrupted
+//! at any moment, and checked by an oracle that knows which requests were acknowledged.
+//! `docs/TESTING.md` explains how to run and replay them.
 
 #![warn(clippy::disallowed_methods)]
 
@@ -30,13 +30,17 @@ fn without_bug(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
 
 /// Prints even if the test passes, because the number of tried cases is part of the result.
 fn print_result(what: &str) {
-    // `println` would be captured by the test harness. Ignore errors, because a closed pipe must not fail the test.
+    // `println` would be captured by the test harness. Ignore errors, because a closed pipe must
+    // not fail the test.
     let _ = writeln!(io::stdout(), "{what}");
 }
 
 fn number(name: &str) -> Option<u64> {
     let text = env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")),
+    )
 }
 
 #[test]
@@ -53,7 +57,8 @@ fn after_any_crash_the_log_equals_a_prefix_of_the_calls() {
         counts += case::run(seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
     }
     print_result(&counts.to_string());
-    // Require that each kind of event happened often enough, because the cases test only the events that they hit.
+    // Require that each kind of event happened often enough, because the cases test only the events
+    // that they hit.
     let few = cases / 100;
     for (what, count) in [
         ("power cuts", counts.crashes),
@@ -92,7 +97,8 @@ fn any_failed_call_is_final_and_loses_no_acknowledged_entry() {
         (Op::Unlink, libc::EROFS),
     ] {
         for seed in 0..8 {
-            failures += case::fail_at_every(op, errno, seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
+            failures += case::fail_at_every(op, errno, seed, without_bug)
+                .unwrap_or_else(|why| panic!("{why}"));
         }
     }
     print_result(&format!("failed calls: {failures}"));

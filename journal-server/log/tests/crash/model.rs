@@ -1,9 +1,11 @@
-//! The oracle of the crash tests: a second, much simpler implementation of what a log must hold. It computes the state
-//! after a list of requests to the log, and checks the state found after a crash.
+//! The oracle of the crash tests: a second, much simpler implementation of what a log must hold. It
+//! computes the state after a list of requests to the log, and checks the state found after a
+//! crash.
 //!
-//! The requests to a log are totally ordered. So the state after a crash must be the state after some prefix of the
-//! requests, where the last append of the prefix may be incomplete. The prefix must include every request that was
-//! answered. Any other state is wrong, whether it holds less, more, or a mixture.
+//! The requests to a log are totally ordered. So the state after a crash must be the state after
+//! some prefix of the requests, where the last append of the prefix may be incomplete. The prefix
+//! must include every request that was answered. Any other state is wrong, whether it holds less,
+//! more, or a mixture.
 
 use std::fmt;
 
@@ -44,22 +46,33 @@ impl LogState {
     }
 
     pub fn first(&self) -> u64 {
-        self.entries.first().map_or(self.next(), |entry| entry.id.position)
+        self.entries
+            .first()
+            .map_or(self.next(), |entry| entry.id.position)
     }
 
     pub fn contains(&self, id: LogId) -> bool {
-        self.purged == Some(id) || self.entry_at(id.position).is_some_and(|entry| entry.id == id)
+        self.purged == Some(id)
+            || self
+                .entry_at(id.position)
+                .is_some_and(|entry| entry.id == id)
     }
 
     pub fn entry_at(&self, position: u64) -> Option<&LogEntry> {
         let first = self.entries.first()?.id.position;
-        self.entries.get(usize::try_from(position.checked_sub(first)?).ok()?)
+        self.entries
+            .get(usize::try_from(position.checked_sub(first)?).ok()?)
     }
 
     /// The chain checksum at a position of the log.
     pub fn chain_at(&self, position: u64) -> u64 {
-        let upto = self.entries.iter().take_while(|entry| entry.id.position <= position);
-        upto.fold(self.chain_below, |chain, it| chain_next(chain, it.id, it.kind, it.crc, &it.stamp))
+        let upto = self
+            .entries
+            .iter()
+            .take_while(|entry| entry.id.position <= position);
+        upto.fold(self.chain_below, |chain, it| {
+            chain_next(chain, it.id, it.kind, it.crc, &it.stamp)
+        })
     }
 
     pub fn apply(&mut self, request: &Request) {
@@ -76,7 +89,10 @@ impl LogState {
             }
             Request::Purge(upto) => {
                 self.entries.clear();
-                self.forget_upto(*upto, chain_next(0, *upto, Kind::Blank, 0, &Stamp::default()));
+                self.forget_upto(
+                    *upto,
+                    chain_next(0, *upto, Kind::Blank, 0, &Stamp::default()),
+                );
             }
             Request::SaveVersion(version) => {
                 self.versions.retain(|old| old.at < version.at);
@@ -84,7 +100,8 @@ impl LogState {
             }
             Request::Install(version, _) if self.contains(version.at) => {
                 self.chain_below = self.chain_at(version.at.position);
-                self.entries.retain(|entry| entry.id.position > version.at.position);
+                self.entries
+                    .retain(|entry| entry.id.position > version.at.position);
                 self.purged = Some(version.at);
                 self.versions.retain(|old| old.at > version.at);
                 self.versions.insert(0, version.clone());
@@ -101,7 +118,8 @@ impl LogState {
 
     fn forget_upto(&mut self, upto: LogId, chain: u64) {
         self.chain_below = chain;
-        self.entries.retain(|entry| entry.id.position > upto.position);
+        self.entries
+            .retain(|entry| entry.id.position > upto.position);
         self.purged = Some(upto);
         let snapshot = self.versions.iter().rposition(|version| version.at <= upto);
         self.versions.drain(..snapshot.unwrap_or(0));
@@ -114,10 +132,17 @@ impl fmt::Debug for LogState {
         for run in self.entries.chunk_by(|a, b| a.id.term == b.id.term) {
             let first = run[0].id;
             let last = run[run.len() - 1].id;
-            runs.push(format!("{}..={}@{}", first.position, last.position, first.term));
+            runs.push(format!(
+                "{}..={}@{}",
+                first.position, last.position, first.term
+            ));
         }
         let versions: Vec<String> = self.versions.iter().map(|it| it.at.to_string()).collect();
-        write!(f, "purged {:?} entries {runs:?} vote {:?} versions {versions:?}", self.purged, self.vote)
+        write!(
+            f,
+            "purged {:?} entries {runs:?} vote {:?} versions {versions:?}",
+            self.purged, self.vote
+        )
     }
 }
 
@@ -138,7 +163,8 @@ impl fmt::Debug for Request {
     }
 }
 
-/// Records all requests since the log was last checked, and knows which of them must survive a crash.
+/// Records all requests since the log was last checked, and knows which of them must survive a
+/// crash.
 #[derive(Debug, Clone, Default)]
 pub struct Oracle {
     base: LogState,
@@ -148,8 +174,9 @@ pub struct Oracle {
     /// The expected state while nothing fails.
     pub requested: LogState,
     commit_hints: Vec<LogId>,
-    /// Each applied hint, with the value of `versions_upto` when it was given. Recovery may return the hint only if
-    /// that many requests survived, because the hint implies that the versions saved before it are on disk.
+    /// Each applied hint, with the value of `versions_upto` when it was given. Recovery may return
+    /// the hint only if that many requests survived, because the hint implies that the versions
+    /// saved before it are on disk.
     applied_hints: Vec<(LogId, usize)>,
     /// The number of the latest request that saved a version or installed a snapshot.
     versions_upto: usize,
@@ -166,7 +193,8 @@ impl Oracle {
         self.requests.len()
     }
 
-    /// Records that a request was answered, which means that it and all earlier requests are durable.
+    /// Records that a request was answered, which means that it and all earlier requests are
+    /// durable.
     pub fn answer(&mut self, number: usize) {
         self.answered = self.answered.max(number);
     }
@@ -192,8 +220,8 @@ impl Oracle {
         self.applied_hints.push((id, self.versions_upto));
     }
 
-    /// Checks the state of a log after a crash. Later checks start from the found state, and require that none of it is
-    /// lost, because readers may have seen it.
+    /// Checks the state of a log after a crash. Later checks start from the found state, and
+    /// require that none of it is lost, because readers may have seen it.
     pub fn check_recovered(&mut self, log: &Log) -> Result<(), String> {
         let found = read_state(log)?;
         let reached = self.matching_prefix(&found, self.answered)?;
@@ -210,12 +238,12 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the length of the prefix of the requests that results in `found`. Fails if there is no such prefix, or
-    /// if it is shorter than `floor`.
+    /// Returns the length of the prefix of the requests that results in `found`. Fails if there is
+    /// no such prefix, or if it is shorter than `floor`.
     pub fn matching_prefix(&self, found: &LogState, floor: usize) -> Result<usize, String> {
         let mut state = self.base.clone();
-        // Several prefixes may match, because some requests change nothing. Keep the longest, because a shorter one
-        // could fall below `floor` although nothing was lost.
+        // Several prefixes may match, because some requests change nothing. Keep the longest,
+        // because a shorter one could fall below `floor` although nothing was lost.
         let mut reached = (state == *found).then_some(0);
         for (number, request) in (1..).zip(&self.requests) {
             match request {
@@ -238,14 +266,19 @@ impl Oracle {
             return Ok(reached);
         }
         Err(match reached {
-            Some(number) => format!("only {number} of {floor} answered requests survived: found {found:?}"),
+            Some(number) => {
+                format!("only {number} of {floor} answered requests survived: found {found:?}")
+            }
             None => format!("no prefix of the requests results in the found state: {found:?}"),
         })
     }
 
     /// The requests since the log was last checked, as text.
     pub fn history(&self) -> String {
-        let requests: Vec<String> = (1..).zip(&self.requests).map(|(n, request)| format!("{n}: {request:?}")).collect();
+        let requests: Vec<String> = (1..)
+            .zip(&self.requests)
+            .map(|(n, request)| format!("{n}: {request:?}"))
+            .collect();
         format!(
             "began as {:?}\nasked for {:?}\nanswered up to {}\n{}",
             self.base,
@@ -257,17 +290,25 @@ impl Oracle {
 
     fn check_hints(&self, log: &Log, found: &LogState, reached: usize) -> Result<(), String> {
         if let Some(id) = log.recovered_commit() {
-            check(found.contains(id), || format!("the commit hint {id} is not in {found:?}"))?;
-            check(self.commit_hints.contains(&id), || format!("commit hint {id} was never given to the log"))?;
+            check(found.contains(id), || {
+                format!("the commit hint {id} is not in {found:?}")
+            })?;
+            check(self.commit_hints.contains(&id), || {
+                format!("commit hint {id} was never given to the log")
+            })?;
         }
         if let Some(id) = log.recovered_applied() {
-            check(found.contains(id), || format!("the applied hint {id} is not in {found:?}"))?;
+            check(found.contains(id), || {
+                format!("the applied hint {id} is not in {found:?}")
+            })?;
             let given = self.applied_hints.iter().find(|(hint, _)| *hint == id);
             let Some((_, needs)) = given else {
                 return Err(format!("applied hint {id} was never given to the log"));
             };
             check(*needs <= reached, || {
-                format!("applied hint {id} needs the versions of {needs} requests, but only {reached} survived")
+                format!(
+                    "applied hint {id} needs the versions of {needs} requests, but only {reached} survived"
+                )
             })?;
         }
         Ok(())
@@ -292,38 +333,60 @@ pub fn read_state(log: &Log) -> Result<LogState, String> {
     let mut entries: Vec<LogEntry> = Vec::new();
     while first + (entries.len() as u64) < end {
         let at = first + entries.len() as u64;
-        let some = log.read_blocking(at, end, 3000).map_err(|error| format!("reading {at}: {error}"))?;
-        check(!some.is_empty(), || format!("nothing at {at}, and the log ends at {end}"))?;
+        let some = log
+            .read_blocking(at, end, 3000)
+            .map_err(|error| format!("reading {at}: {error}"))?;
+        check(!some.is_empty(), || {
+            format!("nothing at {at}, and the log ends at {end}")
+        })?;
         entries.extend(some);
     }
     for (position, entry) in (first..).zip(&entries) {
-        check(entry.id.position == position, || format!("{} was read at {position}", entry.id))?;
-        check(crc32fast::hash(&entry.body) == entry.crc, || format!("{} has a bad checksum", entry.id))?;
+        check(entry.id.position == position, || {
+            format!("{} was read at {position}", entry.id)
+        })?;
+        check(crc32fast::hash(&entry.body) == entry.crc, || {
+            format!("{} has a bad checksum", entry.id)
+        })?;
         check(log.log_id_at(position) == Some(entry.id), || {
-            format!("{} was read, but log_id_at returns {:?}", entry.id, log.log_id_at(position))
+            format!(
+                "{} was read, but log_id_at returns {:?}",
+                entry.id,
+                log.log_id_at(position)
+            )
         })?;
     }
     let state = LogState {
         purged,
         chain_below: match purged {
-            Some(mark) => log.chain_at_blocking(mark.position).map_err(|error| error.to_string())?,
+            Some(mark) => log
+                .chain_at_blocking(mark.position)
+                .map_err(|error| error.to_string())?,
             None => 0,
         },
         entries,
         vote: log.vote(),
         versions: log.versions(),
     };
-    check(state.last() == last, || format!("the last entry is {:?}, not {last:?}", state.last()))?;
+    check(state.last() == last, || {
+        format!("the last entry is {:?}, not {last:?}", state.last())
+    })?;
     if let Some(last) = state.entries.last() {
-        let chain = log.chain_at_blocking(last.id.position).map_err(|error| error.to_string())?;
+        let chain = log
+            .chain_at_blocking(last.id.position)
+            .map_err(|error| error.to_string())?;
         check(chain == state.chain_at(last.id.position), || {
-            format!("the chain at {} does not match the entries: {state:?}", last.id)
+            format!(
+                "the chain at {} does not match the entries: {state:?}",
+                last.id
+            )
         })?;
     }
     Ok(state)
 }
 
-/// A stamp whose writer name depends on `number`: it is empty, one of three short names, or a very long name.
+/// A stamp whose writer name depends on `number`: it is empty, one of three short names, or a very
+/// long name.
 pub fn stamp(number: u64) -> Stamp {
     let writer = match number % 5 {
         0 => String::new(),

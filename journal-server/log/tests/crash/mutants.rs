@@ -1,6 +1,6 @@
-//! Mutation tests of the crash tests: each test simulates a bug in the log by wrapping the disk, for example so that
-//! the log's syncs do nothing. The crash tests must find every such bug, because otherwise their success proves
-//! nothing.
+//! Mutation tests of the crash tests: each test simulates a bug in the log by wrapping the disk,
+//! for example so that the log's syncs do nothing. The crash tests must find every such bug,
+//! because otherwise their success proves nothing.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -47,7 +47,11 @@ impl Fs for LyingFs {
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let rotating = self.1 == Bug::RotateWithoutNames && self.0.list(dir)?.len() > 1;
-        if rotating { Ok(()) } else { self.0.sync_dir(dir) }
+        if rotating {
+            Ok(())
+        } else {
+            self.0.sync_dir(dir)
+        }
     }
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         self.0.list(dir)
@@ -78,21 +82,34 @@ impl File for LyingFile {
         self.0.len()
     }
     fn drop_cache(&self) -> io::Result<()> {
-        if self.1 == Bug::TrustTheCache { Ok(()) } else { self.0.drop_cache() }
+        if self.1 == Bug::TrustTheCache {
+            Ok(())
+        } else {
+            self.0.drop_cache()
+        }
     }
 }
 
 fn lying<const BUG: usize>(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
-    const BUGS: [Bug; 5] =
-        [Bug::NeverSync, Bug::RotateWithoutNames, Bug::RetrySync, Bug::TrustTheCache, Bug::SyncFirst];
+    const BUGS: [Bug; 5] = [
+        Bug::NeverSync,
+        Bug::RotateWithoutNames,
+        Bug::RetrySync,
+        Bug::TrustTheCache,
+        Bug::SyncFirst,
+    ];
     Arc::new(LyingFs(fs, BUGS[BUG]))
 }
 
 /// Requires that one of the first `cases` cases finds the bug.
 fn must_be_found(what: &str, cases: u64, wrap_fs: super::machine::FsWrapper) {
-    let found = (0..cases).find(|seed| case::run(*seed, wrap_fs).is_err() && case::run(*seed, |fs| fs).is_ok());
+    let found = (0..cases)
+        .find(|seed| case::run(*seed, wrap_fs).is_err() && case::run(*seed, |fs| fs).is_ok());
     super::print_result(&format!("planted bug: {what}: found by case {found:?}"));
-    assert!(found.is_some(), "{cases} cases pass with a planted bug: {what}");
+    assert!(
+        found.is_some(),
+        "{cases} cases pass with a planted bug: {what}"
+    );
 }
 
 #[test]
@@ -104,7 +121,11 @@ fn acknowledging_what_was_never_synced_is_found() {
 #[test]
 #[ignore = "tests the crash cases themselves: make test-all runs it"]
 fn rotating_without_syncing_the_directory_is_found() {
-    must_be_found("the directory is not synced when a segment begins", 200, lying::<1>);
+    must_be_found(
+        "the directory is not synced when a segment begins",
+        200,
+        lying::<1>,
+    );
 }
 
 #[test]

@@ -1,12 +1,14 @@
-//! Regression tests for bugs that the random crash cases have found. Each has a fixed scenario, because the random
-//! cases change with their generator.
+//! Regression tests for bugs that the random crash cases have found. Each has a fixed scenario,
+//! because the random cases change with their generator.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use journal_log::disk::fault::{Fault, Loss, Op};
-use journal_log::{self, Error, Kind, LogEntry, LogId, Opened, Options, Stamp, Step, Version, Vote};
+use journal_log::{
+    self, Error, Kind, LogEntry, LogId, Opened, Options, Stamp, Step, Version, Vote,
+};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -26,43 +28,73 @@ fn machine() -> (Machine, SmallRng) {
 fn machine_of(segment_bytes: u64) -> (Machine, SmallRng) {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut machine = Machine::new(&mut rng, without_bug);
-    machine.options = Options { segment_bytes, ring_bytes: 0, frame_bytes: 4096, ..Options::default() };
+    machine.options = Options {
+        segment_bytes,
+        ring_bytes: 0,
+        frame_bytes: 4096,
+        ..Options::default()
+    };
     machine.open().expect("an empty disk opens");
     (machine, rng)
 }
 
 fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
     let next = machine.oracle.requested.next();
-    let entry = |position| LogEntry::new(LogId::new(term, position), Kind::Entry, body(len, term << 32 | position));
+    let entry = |position| {
+        LogEntry::new(
+            LogId::new(term, position),
+            Kind::Entry,
+            body(len, term << 32 | position),
+        )
+    };
     machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
 fn version(term: u64, position: u64) -> Version {
-    Version { at: LogId::new(term, position), bytes: body(100, position) }
+    Version {
+        at: LogId::new(term, position),
+        bytes: body(100, position),
+    }
 }
 
 /// Opens and checks the log twice, with the loss of everything unsynced in between.
 fn must_recover(machine: &mut Machine, rng: &mut SmallRng) {
     for _ in 0..2 {
-        machine.open().unwrap_or_else(|why| panic!("{why:?}\n{}", machine.oracle.history()));
+        machine
+            .open()
+            .unwrap_or_else(|why| panic!("{why:?}\n{}", machine.oracle.history()));
         machine.disk.crash_with(Loss::ALL, rng);
     }
 }
 
 pub fn segments(machine: &Machine) -> Vec<(PathBuf, Vec<u8>)> {
     let files = machine.disk.files(Path::new(DIR));
-    files.into_iter().filter_map(|path| machine.disk.durable_bytes(&path).map(|bytes| (path, bytes))).collect()
+    files
+        .into_iter()
+        .filter_map(|path| machine.disk.durable_bytes(&path).map(|bytes| (path, bytes)))
+        .collect()
 }
 
 /// Offset of the frame that holds the entry at `position`.
 fn frame_of(machine: &Machine, bytes: &[u8], position: u64) -> u64 {
-    let entry = machine.oracle.requested.entry_at(position).expect("the entry was appended");
-    let body = bytes.windows(entry.body.len()).position(|some| some == entry.body).expect("the body is on disk");
-    (0..body).rev().find(|at| bytes[*at..].starts_with(b"JfRm")).expect("every entry is in a frame") as u64
+    let entry = machine
+        .oracle
+        .requested
+        .entry_at(position)
+        .expect("the entry was appended");
+    let body = bytes
+        .windows(entry.body.len())
+        .position(|some| some == entry.body)
+        .expect("the body is on disk");
+    (0..body)
+        .rev()
+        .find(|at| bytes[*at..].starts_with(b"JfRm"))
+        .expect("every entry is in a frame") as u64
 }
 
-/// A write batch creates the files of all segments that it will fill before it writes to any. So a crash in the batch
-/// may leave several empty files, which are not damage. After a kill, the segment before them may also be unsynced.
+/// A write batch creates the files of all segments that it will fill before it writes to any. So a
+/// crash in the batch may leave several empty files, which are not damage. After a kill, the
+/// segment before them may also be unsynced.
 #[test]
 fn a_lost_batch_that_began_several_segments_is_not_damage() {
     let mut several_unbegun = 0;
@@ -83,17 +115,23 @@ fn a_lost_batch_that_began_several_segments_is_not_damage() {
             } else {
                 machine.disk.crash_with(Loss::ALL, &mut rng)
             }
-            let unbegun = segments(&machine).iter().filter(|(_, bytes)| bytes.iter().all(|byte| *byte == 0)).count();
+            let unbegun = segments(&machine)
+                .iter()
+                .filter(|(_, bytes)| bytes.iter().all(|byte| *byte == 0))
+                .count();
             several_unbegun += u64::from(unbegun > 1);
             must_recover(&mut machine, &mut rng);
         }
     }
-    assert!(several_unbegun > 3, "the scenario occurred only {several_unbegun} times");
+    assert!(
+        several_unbegun > 3,
+        "the scenario occurred only {several_unbegun} times"
+    );
 }
 
-/// Each segment begins with a State frame, which holds the versions and the chain at the purge mark. The footer of the
-/// previous segment does not repeat them. So if a crash has torn the State frame, recovery must get them by reading the
-/// previous segment frame by frame.
+/// Each segment begins with a State frame, which holds the versions and the chain at the purge
+/// mark. The footer of the previous segment does not repeat them. So if a crash has torn the State
+/// frame, recovery must get them by reading the previous segment frame by frame.
 #[test]
 fn a_torn_first_state_frame_loses_no_state() {
     let mut torn_off = 0;
@@ -112,15 +150,17 @@ fn a_torn_first_state_frame_loses_no_state() {
         machine.disk.crash(&mut rng);
         let after = segments(&machine);
         let (_, last) = after.last().expect("there are segments");
-        let state = last.get(FIRST_FRAME..FIRST_FRAME + 4).is_some_and(|magic| magic == b"JfRm");
+        let state = last
+            .get(FIRST_FRAME..FIRST_FRAME + 4)
+            .is_some_and(|magic| magic == b"JfRm");
         torn_off += u64::from(after.len() > before && last.starts_with(b"JRNLSEG\n") && !state);
         must_recover(&mut machine, &mut rng);
     }
     assert!(torn_off > 3, "the scenario occurred only {torn_off} times");
 }
 
-/// Truncated entries stay in the segment, before the entries that replace them. After a restart a reader must find the
-/// new entries.
+/// Truncated entries stay in the segment, before the entries that replace them. After a restart a
+/// reader must find the new entries.
 #[test]
 fn a_replaced_entry_reads_as_the_new_one() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -131,18 +171,29 @@ fn a_replaced_entry_reads_as_the_new_one() {
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.requested.entry_at(3).expect("the entry exists").id, LogId::new(2, 3));
+    assert_eq!(
+        machine
+            .oracle
+            .requested
+            .entry_at(3)
+            .expect("the entry exists")
+            .id,
+        LogId::new(2, 3)
+    );
 }
 
-/// The keeper must keep a segment whose entries a queued truncation removes, because a crash undoes a truncation that
-/// is not written yet, and the log then needs those entries again.
+/// The keeper must keep a segment whose entries a queued truncation removes, because a crash undoes
+/// a truncation that is not written yet, and the log then needs those entries again.
 #[test]
 fn an_unwritten_truncation_deletes_no_segment() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 3, 50);
     machine.submit(Request::Purge(LogId::new(1, 0)));
     machine.write_queued().unwrap();
-    assert!(segments(&machine).len() > 1, "the entries are in a segment of their own");
+    assert!(
+        segments(&machine).len() > 1,
+        "the entries are in a segment of their own"
+    );
     machine.submit(Request::Truncate(Some(LogId::new(1, 0))));
     machine.step_keeper();
     machine = machine.fork();
@@ -151,8 +202,8 @@ fn an_unwritten_truncation_deletes_no_segment() {
     assert_eq!(machine.oracle.requested.entries.len(), 2);
 }
 
-/// A doubled frame is written twice, and one good copy is enough. That also holds for readers that only skip the frame
-/// on their way to later entries.
+/// A doubled frame is written twice, and one good copy is enough. That also holds for readers that
+/// only skip the frame on their way to later entries.
 #[test]
 fn readers_skip_a_doubled_frame_without_its_first_copy() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -172,8 +223,8 @@ fn readers_skip_a_doubled_frame_without_its_first_copy() {
     assert_eq!(machine.oracle.requested.versions.len(), 1);
 }
 
-/// An idle mark is a frame that only proves that earlier frames were synced. It carries no data, so recovery and
-/// readers must skip a damaged idle mark.
+/// An idle mark is a frame that only proves that earlier frames were synced. It carries no data, so
+/// recovery and readers must skip a damaged idle mark.
 #[test]
 fn a_damaged_idle_mark_is_skipped() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -189,7 +240,8 @@ fn a_damaged_idle_mark_is_skipped() {
     assert_eq!(machine.oracle.requested.entries.len(), 4);
 }
 
-/// Truncations and purges in the oldest segment may refer to positions in deleted segments. Recovery must accept that.
+/// Truncations and purges in the oldest segment may refer to positions in deleted segments.
+/// Recovery must accept that.
 #[test]
 fn the_oldest_segment_may_refer_to_deleted_segments() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -205,25 +257,37 @@ fn the_oldest_segment_may_refer_to_deleted_segments() {
     machine.step_keeper();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    assert!(segments(&machine)[0].0.ends_with("0000000000000002.seg"), "the first segment was removed");
+    assert!(
+        segments(&machine)[0].0.ends_with("0000000000000002.seg"),
+        "the first segment was removed"
+    );
     must_recover(&mut machine, &mut rng);
     assert_eq!(machine.oracle.requested.entries.len(), 2);
 }
 
-/// A full disk may even refuse to delete a file. Segments must be deleted in order, because otherwise the log has a
-/// gap.
+/// A full disk may even refuse to delete a file. Segments must be deleted in order, because
+/// otherwise the log has a gap.
 #[test]
 fn a_segment_that_cannot_be_removed_keeps_later_ones() {
     for failures in 1..8 {
         let (mut machine, mut rng) = machine();
         for _ in 0..4 {
             append(&mut machine, 1, 2, 6000);
-            let last = machine.oracle.requested.last().expect("entries were just appended");
+            let last = machine
+                .oracle
+                .requested
+                .last()
+                .expect("entries were just appended");
             machine.submit(Request::Purge(last));
             machine.write_queued().unwrap();
         }
         let before = segments(&machine).len();
-        machine.disk.fail(Fault { op: Op::Unlink, skip: 0, times: failures, errno: libc::ENOSPC });
+        machine.disk.fail(Fault {
+            op: Op::Unlink,
+            skip: 0,
+            times: failures,
+            errno: libc::ENOSPC,
+        });
         for _ in 0..=failures {
             let mut cut_off = machine.fork();
             cut_off.disk.crash_with(Loss::NONE, &mut rng);
@@ -231,14 +295,18 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
             machine.step_keeper();
         }
         assert!(!machine.is_failed(), "a failed deletion must not be fatal");
-        assert!(segments(&machine).len() < before, "nothing was removed in the end");
+        assert!(
+            segments(&machine).len() < before,
+            "nothing was removed in the end"
+        );
         machine = machine.fork();
         machine.disk.crash_with(Loss::ALL, &mut rng);
         must_recover(&mut machine, &mut rng);
     }
 }
 
-/// A purge removes the first part of a hole. The rest must be repairable alone, because the peers have purged, too.
+/// A purge removes the first part of a hole. The rest must be repairable alone, because the peers
+/// have purged, too.
 #[test]
 fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -248,8 +316,15 @@ fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     }
     let (path, bytes) = segments(&machine).swap_remove(0);
     for position in [2, 4] {
-        let entry = machine.oracle.requested.entry_at(position).expect("the entry was appended");
-        let at = bytes.windows(300).position(|some| some == entry.body).expect("the body is on disk");
+        let entry = machine
+            .oracle
+            .requested
+            .entry_at(position)
+            .expect("the entry was appended");
+        let at = bytes
+            .windows(300)
+            .position(|some| some == entry.body)
+            .expect("the body is on disk");
         assert!(machine.disk.flip(&path, at as u64, 1));
     }
     let log = machine.running().log.clone();
@@ -257,13 +332,15 @@ fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     machine.submit(Request::Purge(LogId::new(1, 3)));
     machine.write_queued().unwrap();
     log.recheck_blocking().unwrap();
-    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries)
+        .unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
 }
 
-/// A repair verifies entries by continuing the chain checksum from the purge mark. Here the frame at the mark is
-/// damaged, and no node has the purged entries any more. So the log must use the checksum that peers report.
+/// A repair verifies entries by continuing the chain checksum from the purge mark. Here the frame
+/// at the mark is damaged, and no node has the purged entries any more. So the log must use the
+/// checksum that peers report.
 #[test]
 fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -276,16 +353,26 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     let cut = LogId::new(1, 4);
     let chain = log.chain_at_blocking(cut.position).unwrap();
     let (path, bytes) = segments(&machine).swap_remove(0);
-    assert!(machine.disk.flip(&path, frame_of(&machine, &bytes, 4) + 50, 1));
+    assert!(
+        machine
+            .disk
+            .flip(&path, frame_of(&machine, &bytes, 4) + 50, 1)
+    );
     assert!(log.read_blocking(4, 5, 1 << 20).is_err());
-    assert!(log.chain_at_blocking(cut.position).is_err(), "the chain must be unknown");
+    assert!(
+        log.chain_at_blocking(cut.position).is_err(),
+        "the chain must be unknown"
+    );
     log.note_chain(cut, chain);
 
     machine.submit(Request::Purge(cut));
     machine.write_queued().unwrap();
     log.recheck_blocking().unwrap();
     let above = machine.oracle.requested.entries.clone();
-    assert_eq!((above[0].id.position, above.last().unwrap().id.position), (5, last));
+    assert_eq!(
+        (above[0].id.position, above.last().unwrap().id.position),
+        (5, last)
+    );
     log.patch_blocking(&above).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
@@ -294,8 +381,8 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// The purge mark falls inside the second of two damaged frames. The index must still direct readers to the entries of
-/// that frame above the mark.
+/// The purge mark falls inside the second of two damaged frames. The index must still direct
+/// readers to the entries of that frame above the mark.
 #[test]
 fn a_purge_into_two_lost_frames_stays_repairable() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -320,7 +407,8 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
     machine.submit(Request::Purge(cut));
     machine.write_queued().unwrap();
     log.recheck_blocking().unwrap();
-    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries)
+        .unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
@@ -328,14 +416,19 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// Every frame header repeats the latest vote, so recovery can read a lost vote even from a torn frame after it.
+/// Every frame header repeats the latest vote, so recovery can read a lost vote even from a torn
+/// frame after it.
 #[test]
 fn a_lost_vote_is_recovered_from_the_next_frame() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 2, 300);
     machine.write_queued().unwrap();
     let (_, before) = segments(&machine).swap_remove(0);
-    let vote = Vote { term: 7, node: 3, committed: false };
+    let vote = Vote {
+        term: 7,
+        node: 3,
+        committed: false,
+    };
     machine.submit(Request::Vote(vote));
     machine.write_queued().unwrap();
     let (_, voted) = segments(&machine).swap_remove(0);
@@ -343,7 +436,8 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     machine.write_queued().unwrap();
     machine = machine.fork();
     let (path, bytes) = segments(&machine).swap_remove(0);
-    // Damage both copies of the vote, and the body of the next frame. That frame's header proves the vote's sync.
+    // Damage both copies of the vote, and the body of the next frame. That frame's header proves
+    // the vote's sync.
     let copies = (before.len()..voted.len()).filter(|at| bytes[*at..].starts_with(b"JfRm"));
     let copies: Vec<_> = copies.collect();
     assert_eq!(copies.len(), 2);
@@ -352,15 +446,25 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     }
     assert!(machine.disk.flip(&path, bytes.len() as u64 - 20, 1));
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    let open =
-        |machine: &Machine| journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone());
+    let open = |machine: &Machine| {
+        journal_log::open(
+            machine.disk.mount(),
+            Path::new(DIR),
+            IDS,
+            machine.options.clone(),
+        )
+    };
     let must_know = |machine: &Machine| {
         let Opened::Ready { log, .. } = open(machine).unwrap() else {
             panic!("the log is damaged, although only a torn entry is missing")
         };
-        assert_eq!((log.vote(), log.last()), (Some(vote), Some(LogId::new(1, 1))));
+        assert_eq!(
+            (log.vote(), log.last()),
+            (Some(vote), Some(LogId::new(1, 1)))
+        );
     };
-    // Recovery cuts the torn frame, and writes the vote again. The vote must survive a crash at any step of that.
+    // Recovery cuts the torn frame, and writes the vote again. The vote must survive a crash at any
+    // step of that.
     for stop in 0.. {
         for _ in 0..20 {
             let dying = machine.fork();
@@ -376,9 +480,10 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     }
 }
 
-/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it intact. Recovery
-/// normally erases a torn end. Here it must not, because only the torn frame's header shows what an earlier damaged
-/// frame held. So the log continues in the next segment, and every later start sees that Seal again.
+/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it
+/// intact. Recovery normally erases a torn end. Here it must not, because only the torn frame's
+/// header shows what an earlier damaged frame held. So the log continues in the next segment, and
+/// every later start sees that Seal again.
 #[test]
 fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     let (mut machine, mut rng) = machine();
@@ -388,15 +493,22 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     machine.mark().unwrap();
     append(&mut machine, 1, 1, 300);
     append(&mut machine, 1, 1, 6000);
-    // The next segment's file exists, and the frames and the trailer are written, but their sync never completes.
+    // The next segment's file exists, and the frames and the trailer are written, but their sync
+    // never completes.
     machine.disk.stop_after(4);
     machine.write_queued().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::NONE, &mut rng);
     let files = segments(&machine);
     let bytes = &files[0].1;
-    assert!(bytes[bytes.len() - 64..].starts_with(b"JRNLEND\n"), "the segment was not sealed");
-    assert!(files.len() == 2 && files[1].1.is_empty(), "the next segment must be empty");
+    assert!(
+        bytes[bytes.len() - 64..].starts_with(b"JRNLEND\n"),
+        "the segment was not sealed"
+    );
+    assert!(
+        files.len() == 2 && files[1].1.is_empty(),
+        "the next segment must be empty"
+    );
     let torn = frame_of(&machine, bytes, 1);
     for at in [before.len() as u64 + 50, torn + 300] {
         assert!(machine.disk.flip(&path, at, 1));
@@ -405,9 +517,10 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     assert_eq!(machine.oracle.requested.entries.len(), 1);
 }
 
-/// Raft applies entries that are not durable yet. The log must still not write a hint before the entry that it names.
-/// Otherwise a crash could lose the entry, and recovery would drop the hint, which has replaced all earlier hints.
-/// Without a hint, openraft would have to read the whole log again.
+/// Raft applies entries that are not durable yet. The log must still not write a hint before the
+/// entry that it names. Otherwise a crash could lose the entry, and recovery would drop the hint,
+/// which has replaced all earlier hints. Without a hint, openraft would have to read the whole log
+/// again.
 #[test]
 fn a_crash_loses_only_the_hints_of_lost_entries() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -430,35 +543,53 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     append(&mut machine, 1, 4, 50);
     hint(&mut machine);
     let writer = machine.running().writer();
-    let Step::Write(batch) = writer.take() else { panic!("there is something to write") };
+    let Step::Write(batch) = writer.take() else {
+        panic!("there is something to write")
+    };
     writer.perform(&batch).unwrap();
     machine.kill();
     machine.open().unwrap();
     let log = &machine.running().log;
-    assert_eq!(log.last(), Some(LogId::new(1, 7)), "one batch of two was written");
-    assert_eq!((log.recovered_commit(), log.recovered_applied()), (first, first));
+    assert_eq!(
+        log.last(),
+        Some(LogId::new(1, 7)),
+        "one batch of two was written"
+    );
+    assert_eq!(
+        (log.recovered_commit(), log.recovered_applied()),
+        (first, first)
+    );
 }
 
-/// The last free space is reserved for votes, so the keeper must leave it free when a whole preallocated segment does
-/// not fit.
+/// The last free space is reserved for votes, so the keeper must leave it free when a whole
+/// preallocated segment does not fit.
 #[test]
 fn a_vote_is_written_on_a_nearly_full_disk() {
     for tries in 0..12 {
         let (mut machine, _) = machine_of(64 << 10);
         append(&mut machine, 1, 1, 100);
         machine.write_queued().unwrap();
-        machine.disk.set_capacity(machine.disk.used_bytes() + (40 << 10));
+        machine
+            .disk
+            .set_capacity(machine.disk.used_bytes() + (40 << 10));
         for _ in 0..tries {
             machine.step_keeper();
         }
-        machine.submit(Request::Vote(Vote { term: 2, node: 1, committed: false }));
+        machine.submit(Request::Vote(Vote {
+            term: 2,
+            node: 1,
+            committed: false,
+        }));
         machine.write_queued().unwrap();
-        assert!(!machine.is_failed(), "no disk space for a vote after {tries} tries");
+        assert!(
+            !machine.is_failed(),
+            "no disk space for a vote after {tries} tries"
+        );
     }
 }
 
-/// A repair rewrites the whole segment. It must check the free space first. Otherwise, on a nearly full disk, it would
-/// use up the space that votes need, and do so again every second.
+/// A repair rewrites the whole segment. It must check the free space first. Otherwise, on a nearly
+/// full disk, it would use up the space that votes need, and do so again every second.
 #[test]
 fn a_repair_leaves_the_last_free_space_to_votes() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -467,37 +598,56 @@ fn a_repair_leaves_the_last_free_space_to_votes() {
         machine.write_queued().unwrap();
     }
     let (path, bytes) = segments(&machine).swap_remove(0);
-    assert!(machine.disk.flip(&path, frame_of(&machine, &bytes, 2) + 50, 1));
+    assert!(
+        machine
+            .disk
+            .flip(&path, frame_of(&machine, &bytes, 2) + 50, 1)
+    );
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
     machine.write_queued().unwrap();
 
     machine.disk.set_capacity(machine.disk.used_bytes() + 4096);
     let writes = machine.disk.count(Op::Write);
-    let error = log.patch_blocking(&machine.oracle.requested.entries).unwrap_err();
+    let error = log
+        .patch_blocking(&machine.oracle.requested.entries)
+        .unwrap_err();
     assert_eq!(io::Error::from(error).kind(), io::ErrorKind::StorageFull);
-    assert_eq!(machine.disk.count(Op::Write), writes, "the repair has written to a full disk");
+    assert_eq!(
+        machine.disk.count(Op::Write),
+        writes,
+        "the repair has written to a full disk"
+    );
     machine.disk.set_capacity(u64::MAX);
     log.patch_blocking(&[]).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
 }
 
-/// An abandoned preallocated file may remain, because a full disk can even refuse to delete it. The keeper's next
-/// attempt to prepare a preallocated segment must reuse that file.
+/// An abandoned preallocated file may remain, because a full disk can even refuse to delete it. The
+/// keeper's next attempt to prepare a preallocated segment must reuse that file.
 #[test]
 fn an_unfinished_preallocated_segment_is_reused() {
     let (mut machine, _) = machine();
     for _ in 0..8 {
         for op in [Op::Write, Op::Unlink] {
-            machine.disk.fail(Fault { op, skip: 0, times: 1, errno: libc::ENOSPC });
+            machine.disk.fail(Fault {
+                op,
+                skip: 0,
+                times: 1,
+                errno: libc::ENOSPC,
+            });
         }
         machine.step_keeper();
         assert!(!machine.is_failed());
     }
     machine.disk.heal();
     (0..4).for_each(|_| machine.step_keeper());
-    assert!(segments(&machine).iter().any(|(path, _)| path.ends_with("0000000000000002.seg")));
+    assert!(
+        segments(&machine)
+            .iter()
+            .any(|(path, _)| path.ends_with("0000000000000002.seg"))
+    );
 }
 
 /// Zeros would double the bytes that the disk writes during a flood.
@@ -516,17 +666,27 @@ fn nothing_is_preallocated_during_a_flood() {
         (0..20).for_each(|_| machine.step_keeper());
         machine.disk.count(Op::Write) > writes
     };
-    assert!(write(&mut machine, 1, 30_000), "one large batch is no flood");
-    assert!(!write(&mut machine, 30, 30_000), "the keeper has written zeros during the flood");
+    assert!(
+        write(&mut machine, 1, 30_000),
+        "one large batch is no flood"
+    );
+    assert!(
+        !write(&mut machine, 30, 30_000),
+        "the keeper has written zeros during the flood"
+    );
     let mut flooded = machine.fork();
     flooded.disk.crash_with(Loss::ALL, &mut rng);
     must_recover(&mut flooded, &mut rng);
-    assert!(write(&mut machine, 200, 100), "the keeper has not resumed after the flood");
+    assert!(
+        write(&mut machine, 200, 100),
+        "the keeper has not resumed after the flood"
+    );
     machine.crash(&mut rng);
     must_recover(&mut machine, &mut rng);
 }
 
-/// A failed sync of the directory is fatal, because a later successful sync does not make the lost changes durable.
+/// A failed sync of the directory is fatal, because a later successful sync does not make the lost
+/// changes durable.
 #[test]
 fn a_failed_directory_sync_in_the_keeper_is_fatal() {
     let (mut machine, _) = machine();
@@ -538,8 +698,8 @@ fn a_failed_directory_sync_in_the_keeper_is_fatal() {
     assert!(machine.is_failed());
 }
 
-/// Syncing a directory needs a file descriptor. If none is left, the keeper must retry later, because deleting segments
-/// is what frees descriptors.
+/// Syncing a directory needs a file descriptor. If none is left, the keeper must retry later,
+/// because deleting segments is what frees descriptors.
 #[test]
 fn the_keeper_retries_after_running_out_of_descriptors() {
     let (mut machine, _) = machine();
@@ -547,40 +707,64 @@ fn the_keeper_retries_after_running_out_of_descriptors() {
     machine.submit(Request::Purge(LogId::new(1, 3)));
     machine.write_queued().unwrap();
     let before = segments(&machine).len();
-    machine.disk.fail(Fault { op: Op::SyncDir, skip: 0, times: 1, errno: libc::EMFILE });
+    machine.disk.fail(Fault {
+        op: Op::SyncDir,
+        skip: 0,
+        times: 1,
+        errno: libc::EMFILE,
+    });
     machine.step_keeper();
-    assert!(!machine.is_failed(), "running out of descriptors must not be fatal");
+    assert!(
+        !machine.is_failed(),
+        "running out of descriptors must not be fatal"
+    );
     machine.step_keeper();
-    assert!(segments(&machine).len() < before - 1, "the keeper removed at most one segment");
+    assert!(
+        segments(&machine).len() < before - 1,
+        "the keeper removed at most one segment"
+    );
 }
 
-/// The keeper creates the preallocated segment, but fails to sync the directory. The writer must still be able to use
-/// it.
+/// The keeper creates the preallocated segment, but fails to sync the directory. The writer must
+/// still be able to use it.
 #[test]
 fn a_preallocated_segment_with_an_unsynced_name_is_used() {
     let (mut machine, mut rng) = machine();
     let next = Path::new(DIR).join("0000000000000002.seg");
-    machine.disk.fail(Fault { op: Op::SyncDir, skip: 0, times: 1, errno: libc::EMFILE });
+    machine.disk.fail(Fault {
+        op: Op::SyncDir,
+        skip: 0,
+        times: 1,
+        errno: libc::EMFILE,
+    });
     while !machine.disk.files(Path::new(DIR)).contains(&next) {
         machine.step_keeper();
     }
     append(&mut machine, 1, 4, 6000);
     machine.write_queued().unwrap();
-    assert!(!machine.is_failed(), "the writer must reuse the existing file");
+    assert!(
+        !machine.is_failed(),
+        "the writer must reuse the existing file"
+    );
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
     assert_eq!(machine.oracle.requested.entries.len(), 4);
 }
 
-/// The writer may fail while it lays out a write batch in segments. It must then stop, and answer all requests of the
-/// batch with the error.
+/// The writer may fail while it lays out a write batch in segments. It must then stop, and answer
+/// all requests of the batch with the error.
 #[test]
 fn a_batch_without_space_for_a_segment_fails_whole() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 1, 50);
     machine.write_queued().unwrap();
-    machine.disk.fail(Fault { op: Op::Create, skip: 0, times: 1, errno: libc::ENOSPC });
+    machine.disk.fail(Fault {
+        op: Op::Create,
+        skip: 0,
+        times: 1,
+        errno: libc::ENOSPC,
+    });
     append(&mut machine, 1, 6, 6000);
     machine.submit(Request::Install(version(1, 5), 0));
     append(&mut machine, 1, 2, 50);
@@ -591,30 +775,46 @@ fn a_batch_without_space_for_a_segment_fails_whole() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// openraft treats the callback of an append as covering all earlier appends, so each sync calls only the callback of
-/// its newest append. More callbacks would only cost time.
+/// openraft treats the callback of an append as covering all earlier appends, so each sync calls
+/// only the callback of its newest append. More callbacks would only cost time.
 #[test]
 fn one_sync_answers_its_newest_append() {
     let mut rng = SmallRng::seed_from_u64(1);
     let machine = Machine::new(&mut rng, without_bug);
-    let opened = journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, Options::default()).unwrap();
-    let Opened::Ready { log, mut writer, .. } = opened else { panic!("an empty disk is not damaged") };
+    let opened = journal_log::open(
+        machine.disk.mount(),
+        Path::new(DIR),
+        IDS,
+        Options::default(),
+    )
+    .unwrap();
+    let Opened::Ready {
+        log, mut writer, ..
+    } = opened
+    else {
+        panic!("an empty disk is not damaged")
+    };
     let answered = Arc::new(Mutex::new(Vec::new()));
     for sync in 0..3 {
         for position in sync * 5 + 1..=sync * 5 + 5 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![1]);
             let answered = answered.clone();
-            log.append(vec![entry], Box::new(move |result| answered.lock().push((position, result.is_ok()))));
+            log.append(
+                vec![entry],
+                Box::new(move |result| answered.lock().push((position, result.is_ok()))),
+            );
         }
-        let Step::Write(batch) = writer.take() else { panic!("there is something to write") };
+        let Step::Write(batch) = writer.take() else {
+            panic!("there is something to write")
+        };
         let result = writer.perform(&batch);
         writer.done(batch, result);
     }
     assert_eq!(*answered.lock(), [(5, true), (10, true), (15, true)]);
 }
 
-/// A frame's table of entries has only one byte to identify the client that wrote an entry (its writer). So a frame
-/// must end after 255 distinct writers.
+/// A frame's table of entries has only one byte to identify the client that wrote an entry (its
+/// writer). So a frame must end after 255 distinct writers.
 #[test]
 fn a_frame_ends_at_the_limit_of_distinct_writers() {
     let (mut machine, mut rng) = machine_of(256 << 10);
@@ -628,11 +828,18 @@ fn a_frame_ends_at_the_limit_of_distinct_writers() {
     machine.submit(Request::Append((0..900).map(entry).collect()));
     machine.write_queued().unwrap();
     must_recover(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.requested.entries[899].stamp.writer().as_ref(), "client-299");
+    assert_eq!(
+        machine.oracle.requested.entries[899]
+            .stamp
+            .writer()
+            .as_ref(),
+        "client-299"
+    );
 }
 
-/// A repair must not spread entries over more frames than before, because each frame repeats the names of its entries'
-/// clients. The segment would grow beyond the length that the next segment's header records for it.
+/// A repair must not spread entries over more frames than before, because each frame repeats the
+/// names of its entries' clients. The segment would grow beyond the length that the next segment's
+/// header records for it.
 #[test]
 fn long_frames_are_repaired_within_their_space() {
     let (mut machine, mut rng) = machine_of(4 << 20);
@@ -644,7 +851,9 @@ fn long_frames_are_repaired_within_their_space() {
     for writer in ["a", "b"] {
         let next = machine.oracle.requested.next();
         let stamp = Stamp::new(next, writer.repeat(Stamp::WRITER_BYTES_MAX).into());
-        let entry = |at| LogEntry::new(LogId::new(1, at), Kind::Entry, body(60 << 10, at)).stamped(stamp.clone());
+        let entry = |at| {
+            LogEntry::new(LogId::new(1, at), Kind::Entry, body(60 << 10, at)).stamped(stamp.clone())
+        };
         machine.submit(Request::Append((next..next + 10).map(entry).collect()));
         machine.write_queued().unwrap();
     }
@@ -653,12 +862,17 @@ fn long_frames_are_repaired_within_their_space() {
 
     let (path, bytes) = segments(&machine).swap_remove(0);
     for position in [2, 12] {
-        assert!(machine.disk.flip(&path, frame_of(&machine, &bytes, position) + 50, 1));
+        assert!(
+            machine
+                .disk
+                .flip(&path, frame_of(&machine, &bytes, position) + 50, 1)
+        );
     }
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
     machine.write_queued().unwrap();
-    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries)
+        .unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
@@ -666,8 +880,9 @@ fn long_frames_are_repaired_within_their_space() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// A lost block may hold the last entries and the idle mark that proves that they were synced. The next start would cut
-/// those entries as torn. The running log still knows of the sync, so it must report a hole and repair it.
+/// A lost block may hold the last entries and the idle mark that proves that they were synced. The
+/// next start would cut those entries as torn. The running log still knows of the sync, so it must
+/// report a hole and repair it.
 #[test]
 fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -678,7 +893,9 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     machine.mark().unwrap();
     let (path, bytes) = segments(&machine).swap_remove(0);
     let lost = frame_of(&machine, &bytes, 2);
-    let mark = (lost as usize + 8..bytes.len()).find(|at| bytes[*at..].starts_with(b"JfRm")).unwrap();
+    let mark = (lost as usize + 8..bytes.len())
+        .find(|at| bytes[*at..].starts_with(b"JfRm"))
+        .unwrap();
     for at in [lost, mark as u64] {
         assert!(machine.disk.flip(&path, at + 50, 1));
     }
@@ -688,7 +905,8 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     machine.write_queued().unwrap();
     let read = log.read_blocking(2, 3, 1 << 20);
     assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
-    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries)
+        .unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
@@ -697,9 +915,9 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     assert_eq!(machine.oracle.requested.entries.len(), 3);
 }
 
-/// A large range of a file is unreadable, but the rest is readable. So the device is available, and the range is damage
-/// that peers can repair. If the log treated it as a temporary read error, the replica would fail now and at every
-/// later start.
+/// A large range of a file is unreadable, but the rest is readable. So the device is available, and
+/// the range is damage that peers can repair. If the log treated it as a temporary read error, the
+/// replica would fail now and at every later start.
 #[test]
 fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     let (mut machine, mut rng) = machine_of(4 << 20);
@@ -714,7 +932,8 @@ fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     let read = log.read_blocking(8, 9, 1 << 20);
     assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
     machine.write_queued().unwrap();
-    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries)
+        .unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();

@@ -1,7 +1,7 @@
-//! Three nodes hold copies of one log: the log itself, a slightly shorter copy, and a slightly longer one. Each node
-//! may have a flipped bit. The nodes repair each other as they would over the network. In the end each node must hold
-//! its original log, or report what it lacks. No node may return other data, or cut anything that was proven to be
-//! synced.
+//! Three nodes hold copies of one log: the log itself, a slightly shorter copy, and a slightly
+//! longer one. Each node may have a flipped bit. The nodes repair each other as they would over the
+//! network. In the end each node must hold its original log, or report what it lacks. No node may
+//! return other data, or cut anything that was proven to be synced.
 
 use std::path::Path;
 
@@ -34,7 +34,11 @@ struct Replica {
 }
 
 enum Node {
-    Runs { log: Log, writer: Box<Writer>, torn: bool },
+    Runs {
+        log: Log,
+        writer: Box<Writer>,
+        torn: bool,
+    },
     Waits(Box<Damaged>),
 }
 
@@ -46,8 +50,14 @@ fn flips_on_three_nodes_are_repaired_or_refused() {
         let replicas = replicas(&mut rng).unwrap_or_else(|why| panic!("{why}\ncase {seed}"));
         for round in 0..10 {
             flip_each(&replicas, &mut rng, &mut outcomes).unwrap_or_else(|why| {
-                let stories: Vec<String> = replicas.iter().map(|it| it.machine.oracle.history()).collect();
-                panic!("{why}\n{}\ncase {seed}, round {round}", stories.join("\n---\n"))
+                let stories: Vec<String> = replicas
+                    .iter()
+                    .map(|it| it.machine.oracle.history())
+                    .collect();
+                panic!(
+                    "{why}\n{}\ncase {seed}, round {round}",
+                    stories.join("\n---\n")
+                )
             });
         }
     }
@@ -70,11 +80,14 @@ fn replicas(rng: &mut SmallRng) -> Result<Vec<Replica>, String> {
     let shorter = follower(rng, &requests[..requests.len() - shorter_by], 0)?;
     let longer_by = rng.random_range(0..4);
     let longer = follower(rng, &requests, longer_by)?;
-    Ok([first, shorter, longer].into_iter().map(Replica::of).collect())
+    Ok([first, shorter, longer]
+        .into_iter()
+        .map(Replica::of)
+        .collect())
 }
 
-/// Builds a node that executes `requests` with its own layout on disk. It then appends `own` more entries, which no
-/// other node has.
+/// Builds a node that executes `requests` with its own layout on disk. It then appends `own` more
+/// entries, which no other node has.
 fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machine, String> {
     let mut machine = Machine::new(rng, without_bug);
     machine.options = options(rng);
@@ -90,13 +103,19 @@ fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machin
     let term = machine.oracle.requested.last().map_or(1, |id| id.term) + 1;
     for _ in 0..own {
         let id = LogId::new(term, machine.oracle.requested.next());
-        machine.submit(Request::Append(vec![LogEntry::new(id, Kind::Entry, body(200, id.position))]));
+        machine.submit(Request::Append(vec![LogEntry::new(
+            id,
+            Kind::Entry,
+            body(200, id.position),
+        )]));
         machine.write_queued()?;
     }
     if rng.random_bool(0.5) {
         machine.mark()?;
     }
-    machine.disk.crash_with(journal_log::disk::fault::Loss::ALL, rng);
+    machine
+        .disk
+        .crash_with(journal_log::disk::fault::Loss::ALL, rng);
     Ok(machine)
 }
 
@@ -104,24 +123,40 @@ impl Replica {
     fn of(mut machine: Machine) -> Replica {
         let proven = machine.proven;
         let before_last = machine.before_last.take();
-        Replica { original: machine.oracle.requested.clone(), machine, proven, before_last }
+        Replica {
+            original: machine.oracle.requested.clone(),
+            machine,
+            proven,
+            before_last,
+        }
     }
 }
 
-fn flip_each(replicas: &[Replica], rng: &mut SmallRng, outcomes: &mut Outcomes) -> Result<(), String> {
+fn flip_each(
+    replicas: &[Replica],
+    rng: &mut SmallRng,
+    outcomes: &mut Outcomes,
+) -> Result<(), String> {
     let mut nodes = Vec::new();
     let mut unproven = Vec::new();
     for replica in replicas {
         let machine = replica.machine.fork();
         if rng.random_bool(0.8) {
             let (path, offset) = some_byte(&machine.disk, rng);
-            machine.disk.flip(&path, offset, 1 << rng.random_range(0..8));
+            machine
+                .disk
+                .flip(&path, offset, 1 << rng.random_range(0..8));
             let last = |before| in_last_batch(before, &replica.machine.disk, &path, offset);
             unproven.push(replica.before_last.as_ref().is_some_and(last));
         } else {
             unproven.push(false);
         }
-        let opened = journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone());
+        let opened = journal_log::open(
+            machine.disk.mount(),
+            Path::new(DIR),
+            IDS,
+            machine.options.clone(),
+        );
         nodes.push(node(opened.map_err(|error| format!("refused: {error}"))?));
     }
     let mut repaired = [false; 3];
@@ -130,27 +165,53 @@ fn flip_each(replicas: &[Replica], rng: &mut SmallRng, outcomes: &mut Outcomes) 
             *repaired |= offer_repair(&mut nodes, number)?;
         }
     }
-    let all = |node: &Node| readable(node, 0..replicas.iter().map(|it| it.original.next()).max().unwrap_or(0));
+    let all = |node: &Node| {
+        readable(
+            node,
+            0..replicas
+                .iter()
+                .map(|it| it.original.next())
+                .max()
+                .unwrap_or(0),
+        )
+    };
     let can_read: Vec<Vec<LogEntry>> = nodes.iter().map(all).collect();
     for (number, node) in nodes.into_iter().enumerate() {
-        let others = [&can_read[(number + 1) % 3][..], &can_read[(number + 2) % 3][..]];
-        check_outcome(node, &replicas[number], &others, unproven[number], repaired[number], outcomes)
-            .map_err(|why| format!("node {number}: {why}"))?;
+        let others = [
+            &can_read[(number + 1) % 3][..],
+            &can_read[(number + 2) % 3][..],
+        ];
+        check_outcome(
+            node,
+            &replicas[number],
+            &others,
+            unproven[number],
+            repaired[number],
+            outcomes,
+        )
+        .map_err(|why| format!("node {number}: {why}"))?;
     }
     Ok(())
 }
 
 fn node(opened: Opened) -> Node {
     match opened {
-        Opened::Ready { log, writer, report, .. } => {
-            Node::Runs { log, writer: Box::new(writer), torn: report.torn_frames > 0 }
-        }
+        Opened::Ready {
+            log,
+            writer,
+            report,
+            ..
+        } => Node::Runs {
+            log,
+            writer: Box::new(writer),
+            torn: report.torn_frames > 0,
+        },
         Opened::Damaged(damaged) => Node::Waits(Box::new(damaged)),
     }
 }
 
-/// Offers one node the entries that the others can read. Returns true if the node was waiting with a damaged log, and
-/// the offer completed the repair.
+/// Offers one node the entries that the others can read. Returns true if the node was waiting with
+/// a damaged log, and the offer completed the repair.
 fn offer_repair(nodes: &mut [Node], number: usize) -> Result<bool, String> {
     let holes = match &nodes[number] {
         Node::Waits(damaged) => damaged.holes().to_vec(),
@@ -161,7 +222,9 @@ fn offer_repair(nodes: &mut [Node], number: usize) -> Result<bool, String> {
         }
     };
     let wanted = holes.iter().flat_map(|hole| hole.first..=hole.last);
-    let offers: Vec<Vec<LogEntry>> = [1, 2].map(|next| readable(&nodes[(number + next) % 3], wanted.clone())).into();
+    let offers: Vec<Vec<LogEntry>> = [1, 2]
+        .map(|next| readable(&nodes[(number + next) % 3], wanted.clone()))
+        .into();
     for offer in offers {
         match &mut nodes[number] {
             Node::Runs { log, writer, .. } => match patch(log, writer, &offer) {
@@ -172,11 +235,15 @@ fn offer_repair(nodes: &mut [Node], number: usize) -> Result<bool, String> {
                 Ok(false) | Err(Error::Refused { .. }) => {}
                 Err(error) => return Err(format!("repairing: {error}")),
                 Ok(true) => {
-                    let Node::Waits(damaged) = std::mem::replace(&mut nodes[number], empty()) else {
+                    let Node::Waits(damaged) = std::mem::replace(&mut nodes[number], empty())
+                    else {
                         unreachable!("the match above found this variant")
                     };
-                    nodes[number] =
-                        node(damaged.reopen().map_err(|error| format!("the repaired log does not open: {error}"))?);
+                    nodes[number] = node(
+                        damaged
+                            .reopen()
+                            .map_err(|error| format!("the repaired log does not open: {error}"))?,
+                    );
                     return Ok(true);
                 }
             },
@@ -187,7 +254,12 @@ fn offer_repair(nodes: &mut [Node], number: usize) -> Result<bool, String> {
 
 fn empty() -> Node {
     let disk = journal_log::disk::fault::FaultDisk::new(0);
-    let opened = journal_log::open(disk.mount(), Path::new(DIR), IDS, journal_log::Options::default());
+    let opened = journal_log::open(
+        disk.mount(),
+        Path::new(DIR),
+        IDS,
+        journal_log::Options::default(),
+    );
     node(opened.expect("an empty disk opens"))
 }
 
@@ -209,11 +281,16 @@ fn check_outcome(
 ) -> Result<(), String> {
     let original = &replica.original;
     let missing = match &node {
-        Node::Waits(damaged) if damaged.is_state_lost() => return Err("one flipped bit destroyed the state".into()),
+        Node::Waits(damaged) if damaged.is_state_lost() => {
+            return Err("one flipped bit destroyed the state".into());
+        }
         Node::Waits(damaged) => damaged.holes().to_vec(),
         Node::Runs { log, torn, .. } => match read_state(log) {
             Ok(found) => {
-                let expected = LogState { versions: found.versions.clone(), ..original.clone() };
+                let expected = LogState {
+                    versions: found.versions.clone(),
+                    ..original.clone()
+                };
                 let versions = original.versions.get(..found.versions.len());
                 if found == expected && versions == Some(found.versions.as_slice()) {
                     match (repaired, log.repaired() > 0) {
@@ -223,21 +300,37 @@ fn check_outcome(
                     }
                     return Ok(());
                 }
-                check(*torn, || format!("{found:?} is left, and no cut was reported"))?;
-                replica.machine.oracle.matching_prefix(&found, replica.proven)?;
+                check(*torn, || {
+                    format!("{found:?} is left, and no cut was reported")
+                })?;
+                replica
+                    .machine
+                    .oracle
+                    .matching_prefix(&found, replica.proven)?;
                 outcomes.torn += 1;
                 return Ok(());
             }
             Err(_) => log.holes(),
         },
     };
-    check(!unproven, || format!("a torn write was classified as damage: {missing:?}"))?;
-    check(!missing.is_empty(), || "a read failed, but the log reports no hole".into())?;
+    check(!unproven, || {
+        format!("a torn write was classified as damage: {missing:?}")
+    })?;
+    check(!missing.is_empty(), || {
+        "a read failed, but the log reports no hole".into()
+    })?;
     for hole in &missing {
-        let offered =
-            |at: u64| others.iter().any(|other| other.iter().any(|entry| original.entry_at(at) == Some(entry)));
+        let offered = |at: u64| {
+            others.iter().any(|other| {
+                other
+                    .iter()
+                    .any(|entry| original.entry_at(at) == Some(entry))
+            })
+        };
         let all = (hole.first..=hole.last).all(offered);
-        check(!all, || format!("{hole} is not repaired, although the other nodes can read it"))?;
+        check(!all, || {
+            format!("{hole} is not repaired, although the other nodes can read it")
+        })?;
     }
     outcomes.waits += 1;
     Ok(())

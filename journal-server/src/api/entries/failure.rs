@@ -1,4 +1,5 @@
-//! The HTTP status and the JSON body of each failure. Only 504 means that the outcome of an append is unknown.
+//! The HTTP status and the JSON body of each failure. Only 504 means that the outcome of an append
+//! is unknown.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, Uri, header};
@@ -22,7 +23,13 @@ pub(super) struct Failure {
 }
 
 impl From<Refusal> for Failure {
-    fn from(Refusal { reason, message, leader }: Refusal) -> Failure {
+    fn from(
+        Refusal {
+            reason,
+            message,
+            leader,
+        }: Refusal,
+    ) -> Failure {
         let status = match reason {
             Reason::NotLeader | Reason::Moved if leader.is_some() => StatusCode::TEMPORARY_REDIRECT,
             Reason::Invalid | Reason::BadChecksum => StatusCode::BAD_REQUEST,
@@ -36,24 +43,42 @@ impl From<Refusal> for Failure {
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         let reason = wire::Reason::from(reason).as_str_name().to_lowercase();
-        Failure { status, outcome: "rejected", reason, message, leader, start: None }
+        Failure {
+            status,
+            outcome: "rejected",
+            reason,
+            message,
+            leader,
+            start: None,
+        }
     }
 }
 
 impl Failure {
     pub fn invalid(status: StatusCode, message: impl Into<String>) -> Failure {
-        Failure { status, ..Refusal::new(Reason::Invalid, message).into() }
+        Failure {
+            status,
+            ..Refusal::new(Reason::Invalid, message).into()
+        }
     }
 
     pub fn unknown(message: String) -> Failure {
         let outcome = "unknown";
         let reason = "undecided".into();
-        Failure { outcome, reason, ..Failure::invalid(StatusCode::GATEWAY_TIMEOUT, message) }
+        Failure {
+            outcome,
+            reason,
+            ..Failure::invalid(StatusCode::GATEWAY_TIMEOUT, message)
+        }
     }
 
     pub fn trimmed(start: u64) -> Failure {
         let message = format!("these entries were trimmed: the journal begins at {start} now");
-        Failure { reason: "trimmed".into(), start: Some(start), ..Failure::invalid(StatusCode::GONE, message) }
+        Failure {
+            reason: "trimmed".into(),
+            start: Some(start),
+            ..Failure::invalid(StatusCode::GONE, message)
+        }
     }
 
     pub fn line(&self) -> Bytes {
@@ -67,10 +92,15 @@ impl Failure {
             (StatusCode::TEMPORARY_REDIRECT, Some(leader)) => {
                 let scheme = if has_tls { "https" } else { "http" };
                 let path = uri.path_and_query().map_or("", |path| path.as_str());
-                HeaderValue::try_from(format!("{scheme}://{leader}{path}")).ok().map(|url| (header::LOCATION, url))
+                HeaderValue::try_from(format!("{scheme}://{leader}{path}"))
+                    .ok()
+                    .map(|url| (header::LOCATION, url))
             }
-            (StatusCode::METHOD_NOT_ALLOWED, _) => Some((header::ALLOW, HeaderValue::from_static("GET, POST"))),
-            // Kubernetes' clients then repeat the request, without using up one of their own attempts.
+            (StatusCode::METHOD_NOT_ALLOWED, _) => {
+                Some((header::ALLOW, HeaderValue::from_static("GET, POST")))
+            }
+            // Kubernetes' clients then repeat the request, without using up one of their own
+            // attempts.
             (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => {
                 Some((header::RETRY_AFTER, HeaderValue::from_static("1")))
             }
@@ -90,6 +120,9 @@ mod tests {
     fn a_full_disk_is_a_rejection_with_507() {
         let failure = Failure::from(Refusal::new(Reason::OutOfSpace, "full"));
         assert_eq!(failure.status, 507);
-        assert_eq!(failure.line(), "{\"outcome\":\"rejected\",\"reason\":\"out_of_space\",\"message\":\"full\"}\n");
+        assert_eq!(
+            failure.line(),
+            "{\"outcome\":\"rejected\",\"reason\":\"out_of_space\",\"message\":\"full\"}\n"
+        );
     }
 }

@@ -1,10 +1,12 @@
-//! Journals over plain HTTP, at `/journals/NAME`: a POST appends its body as one entry, and a GET reads or follows.
+//! Journals over plain HTTP, at `/journals/NAME`: a POST appends its body as one entry, and a GET
+//! reads or follows.
 //!
-//! This module only translates. The append stream, the tail cursor, the access rules and the byte budgets are those of
-//! the gRPC service. Only the leader serves, and other nodes redirect, because a forwarded entry would lose its writer.
+//! This module only translates. The append stream, the tail cursor, the access rules and the byte
+//! budgets are those of the gRPC service. Only the leader serves, and other nodes redirect, because
+//! a forwarded entry would lose its writer.
 //!
-//! Two kinds of request never reach a journal (ADR 45): those that a web page may have sent, and those for a journal of
-//! etcd adapters.
+//! Two kinds of request never reach a journal (ADR 45): those that a web page may have sent, and
+//! those for a journal of etcd adapters.
 
 mod failure;
 mod read;
@@ -33,12 +35,14 @@ use crate::state::TrimPolicy;
 
 /// What precedes a journal's name in a URL.
 pub const PATH: &str = "/journals/";
-/// Time in which the body of a POST must arrive, because it holds a part of its client's budget meanwhile.
+/// Time in which the body of a POST must arrive, because it holds a part of its client's budget
+/// meanwhile.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for finding a journal, and again for an append's outcome or a read's tail.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers a request whose path begins with [`PATH`]. Its extensions hold its caller and its client.
+/// Answers a request whose path begins with [`PATH`]. Its extensions hold its caller and its
+/// client.
 pub async fn answer<B>(gate: ServiceGate, has_tls: bool, request: Request<B>) -> Response<Body>
 where
     B: hyper::body::Body<Data = Bytes, Error = Box<dyn Error + Send + Sync>> + Unpin,
@@ -52,12 +56,21 @@ where
         let name = request.uri.path().strip_prefix(PATH).unwrap_or_default();
         match query {
             Query::Append { at } => {
-                // Read the body first, because many clients see no answer that comes while they still send. The
-                // extensions keep its charge on the client's budget until this function returns.
-                let payload = receive(body, request.version, context.groups.shared().limits.entry_bytes).await?;
+                // Read the body first, because many clients see no answer that comes while they
+                // still send. The extensions keep its charge on the client's budget until this
+                // function returns.
+                let payload = receive(
+                    body,
+                    request.version,
+                    context.groups.shared().limits.entry_bytes,
+                )
+                .await?;
                 let (group, _) = find(&context, extensions, Action::Append, name).await?;
                 let position = append(&group, caller(extensions).writer(), at, payload).await?;
-                Ok(json(StatusCode::OK, format!("{{\"position\":{position}}}\n").into()))
+                Ok(json(
+                    StatusCode::OK,
+                    format!("{{\"position\":{position}}}\n").into(),
+                ))
             }
             Query::Read { from, follows } => {
                 let (group, permission) = find(&context, extensions, Action::Read, name).await?;
@@ -66,28 +79,46 @@ where
             }
         }
     };
-    served.await.unwrap_or_else(|failure: Failure| failure.into_response(&request.uri, has_tls))
+    served
+        .await
+        .unwrap_or_else(|failure: Failure| failure.into_response(&request.uri, has_tls))
 }
 
-/// Refuses every request that a web page may have caused. A page can call loopback, and the browser adds its user's
-/// certificate. Browsers mark such requests with `Origin` or `Sec-Fetch-Site`, except for a GET to the page's own
-/// origin. A page can make a node its origin by pointing its host name there (DNS rebinding). With TLS, the browser
-/// then refuses the node's certificate. Without TLS, only `Host` shows it. Without TLS, a browser also sends no mark
-/// with the GET for a picture, but the page cannot read that answer.
+/// Refuses every request that a web page may have caused. A page can call loopback, and the browser
+/// adds its user's certificate. Browsers mark such requests with `Origin` or `Sec-Fetch-Site`,
+/// except for a GET to the page's own origin. A page can make a node its origin by pointing its
+/// host name there (DNS rebinding). With TLS, the browser then refuses the node's certificate.
+/// Without TLS, only `Host` shows it. Without TLS, a browser also sends no mark with the GET for a
+/// picture, but the page cannot read that answer.
 fn refuse_web_pages(request: &Parts, has_tls: bool) -> Result<(), Refusal> {
     let forbidden = |why| Err(Refusal::new(Reason::Forbidden, why));
-    let is_from_page = request.headers.get("sec-fetch-site").is_some_and(|site| site != "none");
+    let is_from_page = request
+        .headers
+        .get("sec-fetch-site")
+        .is_some_and(|site| site != "none");
     if is_from_page || request.headers.contains_key(header::ORIGIN) {
-        return forbidden("web pages may not use a journal: send neither the header Origin nor Sec-Fetch-Site");
+        return forbidden(
+            "web pages may not use a journal: send neither the header Origin nor Sec-Fetch-Site",
+        );
     }
     let is_literal = |authority: Authority| {
         let host = authority.host();
-        host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        host.eq_ignore_ascii_case("localhost")
+            || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
     };
     // HTTP/2 has the host in the URI.
     let header = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
-    if !has_tls && !request.uri.authority().cloned().or_else(header).is_some_and(is_literal) {
-        return forbidden("without TLS, call this node by its IP address or as localhost, and not by a host name");
+    if !has_tls
+        && !request
+            .uri
+            .authority()
+            .cloned()
+            .or_else(header)
+            .is_some_and(is_literal)
+    {
+        return forbidden(
+            "without TLS, call this node by its IP address or as localhost, and not by a host name",
+        );
     }
     Ok(())
 }
@@ -99,14 +130,22 @@ enum Query {
 }
 
 impl Query {
-    /// Refuses unknown parameters, because a mistyped condition must not become an append without a condition.
+    /// Refuses unknown parameters, because a mistyped condition must not become an append without a
+    /// condition.
     fn parse(method: &Method, text: &str) -> Result<Query, Failure> {
         let appends = method == Method::POST;
         if !appends && method != Method::GET {
-            return Err(Failure::invalid(StatusCode::METHOD_NOT_ALLOWED, "use POST to append, and GET to read"));
+            return Err(Failure::invalid(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "use POST to append, and GET to read",
+            ));
         }
         let invalid = |pair: &str| {
-            let known = if appends { "a POST takes `at=POSITION`" } else { "a GET takes `from=POSITION` and `follow`" };
+            let known = if appends {
+                "a POST takes `at=POSITION`"
+            } else {
+                "a GET takes `from=POSITION` and `follow`"
+            };
             Failure::invalid(
                 StatusCode::BAD_REQUEST,
                 format!("`{pair:.40}` is unknown, malformed or repeated: {known}"),
@@ -125,7 +164,14 @@ impl Query {
                 _ => return Err(invalid(pair)),
             }
         }
-        Ok(if appends { Query::Append { at: position } } else { Query::Read { from: position.unwrap_or(0), follows } })
+        Ok(if appends {
+            Query::Append { at: position }
+        } else {
+            Query::Read {
+                from: position.unwrap_or(0),
+                follows,
+            }
+        })
     }
 }
 
@@ -134,16 +180,28 @@ async fn receive<B>(mut body: B, version: Version, bytes_max: usize) -> Result<B
 where
     B: hyper::body::Body<Data = Bytes, Error = Box<dyn Error + Send + Sync>> + Unpin,
 {
-    let incomplete = |status, why: &str| Failure::invalid(status, format!("the body is incomplete: {why}"));
+    let incomplete =
+        |status, why: &str| Failure::invalid(status, format!("the body is incomplete: {why}"));
     let received = async {
         let mut payload = Vec::new();
         loop {
             // The hint is the announced length of the rest, if there is one.
-            if body.size_hint().lower().saturating_add(payload.len() as u64) > bytes_max as u64 {
-                return Err(Refusal::new(Reason::TooLarge, format!("an entry has at most {bytes_max} bytes")).into());
+            if body
+                .size_hint()
+                .lower()
+                .saturating_add(payload.len() as u64)
+                > bytes_max as u64
+            {
+                return Err(Refusal::new(
+                    Reason::TooLarge,
+                    format!("an entry has at most {bytes_max} bytes"),
+                )
+                .into());
             }
             match body.frame().await {
-                Some(Ok(frame)) => payload.extend_from_slice(&frame.into_data().unwrap_or_default()),
+                Some(Ok(frame)) => {
+                    payload.extend_from_slice(&frame.into_data().unwrap_or_default())
+                }
                 Some(Err(error)) => {
                     return Err(match error.downcast::<tonic::Status>() {
                         Ok(over_budget) => Refusal::new(Reason::Rate, over_budget.message()).into(),
@@ -159,8 +217,15 @@ where
             }
         }
     };
-    let late = || incomplete(StatusCode::REQUEST_TIMEOUT, &format!("send it within {BODY_TIMEOUT:?}"));
-    timeout(BODY_TIMEOUT, received).await.unwrap_or_else(|_| Err(late()))
+    let late = || {
+        incomplete(
+            StatusCode::REQUEST_TIMEOUT,
+            &format!("send it within {BODY_TIMEOUT:?}"),
+        )
+    };
+    timeout(BODY_TIMEOUT, received)
+        .await
+        .unwrap_or_else(|_| Err(late()))
 }
 
 /// The journal of this name, if the caller may do `action` with it over HTTP.
@@ -171,50 +236,81 @@ async fn find(
     name: &str,
 ) -> Result<(Arc<Group>, Permission), Refusal> {
     let groups = &context.groups;
-    context.allow(extensions, action, &context.asked_name_for_rules(extensions, name))?;
+    context.allow(
+        extensions,
+        action,
+        &context.asked_name_for_rules(extensions, name),
+    )?;
     // This finds neither the catalogue, nor a checkpoint, nor a filling.
     let look_up = || {
         groups.with_catalogue(|catalogue| {
             let (id, record) = catalogue.by_name(name)?;
-            let mut family = catalogue.journals.get(&record.parent).into_iter().chain([record]);
+            let mut family = catalogue
+                .journals
+                .get(&record.parent)
+                .into_iter()
+                .chain([record]);
             Some((id, family.all(|it| it.policy == TrimPolicy::Free)))
         })
     };
     if look_up().is_none() {
         // The journal may be so new that this node's catalogue lacks it.
         let caught_up = async {
-            groups.applied(groups.system().check_tail_anywhere().await?.tail).await;
+            groups
+                .applied(groups.system().check_tail_anywhere().await?.tail)
+                .await;
             Ok::<_, Refusal>(())
         };
-        timeout(ANSWER_TIMEOUT, caught_up).await.map_err(|_| too_slow())??;
+        timeout(ANSWER_TIMEOUT, caught_up)
+            .await
+            .map_err(|_| too_slow())??;
     }
-    let absent = || refusal::no_such_journal(format!("named `{name:.80}`: `journal create` makes one"));
+    let absent =
+        || refusal::no_such_journal(format!("named `{name:.80}`: `journal create` makes one"));
     let (id, is_served) = look_up().ok_or_else(absent)?;
     if !is_served {
         metrics::journal_denied_total.series([]).increment(1);
-        let why = format!("HTTP serves no journal with the policy `checkpointed`, such as `{name}`");
+        let why =
+            format!("HTTP serves no journal with the policy `checkpointed`, such as `{name}`");
         return Err(Refusal::new(Reason::Forbidden, why));
     }
     context.group_for_stream(extensions, action, id)
 }
 
 fn too_slow() -> Refusal {
-    Refusal::new(Reason::NotReady, format!("this node has no answer after {ANSWER_TIMEOUT:?}: try another one"))
+    Refusal::new(
+        Reason::NotReady,
+        format!("this node has no answer after {ANSWER_TIMEOUT:?}: try another one"),
+    )
 }
 
 /// Appends one entry, and returns its position.
-async fn append(group: &Arc<Group>, writer: Arc<str>, at: Option<u64>, payload: Bytes) -> Result<u64, Failure> {
+async fn append(
+    group: &Arc<Group>,
+    writer: Arc<str>,
+    at: Option<u64>,
+    payload: Bytes,
+) -> Result<u64, Failure> {
     let rejected = |why: Refusal| {
         append::refused(group.metrics_label(), &why);
         Failure::from(why)
     };
     let unknown = |why: String| {
-        metrics::journal_append_unknown_total.series([group.metrics_label()]).increment(1);
+        metrics::journal_append_unknown_total
+            .series([group.metrics_label()])
+            .increment(1);
         Failure::unknown(why)
     };
     let mut stream = group.append(writer).map_err(rejected)?.conditional(at);
     let decided = async {
-        stream.offer(vec![OfferedEntry { crc: crc32fast::hash(&payload), payload, urgent: false, stamp: None }]).await;
+        stream
+            .offer(vec![OfferedEntry {
+                crc: crc32fast::hash(&payload),
+                payload,
+                urgent: false,
+                stamp: None,
+            }])
+            .await;
         loop {
             stream.feed_granted().await;
             match (stream.take().pop(), stream.ended()) {
@@ -229,7 +325,9 @@ async fn append(group: &Arc<Group>, writer: Arc<str>, at: Option<u64>, payload: 
         }
     };
     let late = || unknown(format!("the entry is not decided after {ANSWER_TIMEOUT:?}"));
-    timeout(ANSWER_TIMEOUT, decided).await.unwrap_or_else(|_| Err(late()))
+    timeout(ANSWER_TIMEOUT, decided)
+        .await
+        .unwrap_or_else(|_| Err(late()))
 }
 
 fn json(status: StatusCode, line: Bytes) -> Response<Body> {
@@ -243,7 +341,10 @@ fn respond(status: StatusCode, kind: &'static str, body: Body) -> Response<Body>
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // A browser must not take a payload for a page or a script.
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     response
 }
 
@@ -257,12 +358,36 @@ mod tests {
 
     #[test]
     fn a_mistyped_parameter_is_refused() {
-        assert_eq!(Query::parse(&Method::POST, "at=7&timeout=30s").ok(), Some(Query::Append { at: Some(7) }));
-        assert_eq!(Query::parse(&Method::GET, "follow&from=7").ok(), Some(Query::Read { from: 7, follows: true }));
-        for text in ["at", "at=", "at=-1", "at=1&at=2", "At=1", "a%74=1", "from=1", "follow", "at=1;x"] {
+        assert_eq!(
+            Query::parse(&Method::POST, "at=7&timeout=30s").ok(),
+            Some(Query::Append { at: Some(7) })
+        );
+        assert_eq!(
+            Query::parse(&Method::GET, "follow&from=7").ok(),
+            Some(Query::Read {
+                from: 7,
+                follows: true
+            })
+        );
+        for text in [
+            "at",
+            "at=",
+            "at=-1",
+            "at=1&at=2",
+            "At=1",
+            "a%74=1",
+            "from=1",
+            "follow",
+            "at=1;x",
+        ] {
             assert!(Query::parse(&Method::POST, text).is_err(), "{text}");
         }
-        for text in ["at=1", "from=now", "follow=false", "from=18446744073709551616"] {
+        for text in [
+            "at=1",
+            "from=now",
+            "follow=false",
+            "from=18446744073709551616",
+        ] {
             assert!(Query::parse(&Method::GET, text).is_err(), "{text}");
         }
     }
@@ -270,42 +395,78 @@ mod tests {
     #[test]
     fn no_request_of_a_web_page_passes() {
         let passes = |uri: &str, headers: &[(&str, &str)], has_tls| {
-            let request =
-                headers.iter().fold(Request::get(uri), |request, (name, value)| request.header(*name, *value));
+            let request = headers
+                .iter()
+                .fold(Request::get(uri), |request, (name, value)| {
+                    request.header(*name, *value)
+                });
             refuse_web_pages(&request.body(()).unwrap().into_parts().0, has_tls).is_ok()
         };
         for host in ["127.0.0.1:7400", "10.0.0.1", "[::1]:7400", "LocalHost:7400"] {
-            assert!(passes("/", &[("host", host)], false) && passes(&format!("http://{host}/"), &[], false), "{host}");
-        }
-        for host in ["evil.example:7400", "127.0.0.1.evil.example", "localhost.evil.example", "localhost@evil.example"]
-        {
             assert!(
-                !passes("/", &[("host", host)], false) && !passes(&format!("http://{host}/"), &[], false),
+                passes("/", &[("host", host)], false)
+                    && passes(&format!("http://{host}/"), &[], false),
+                "{host}"
+            );
+        }
+        for host in [
+            "evil.example:7400",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example",
+            "localhost@evil.example",
+        ] {
+            assert!(
+                !passes("/", &[("host", host)], false)
+                    && !passes(&format!("http://{host}/"), &[], false),
                 "{host}"
             );
             assert!(passes("/", &[("host", host)], true), "{host}");
         }
         assert!(!passes("/", &[], false));
-        for header in [("origin", "null"), ("origin", "https://10.0.0.1"), ("sec-fetch-site", "cross-site")] {
+        for header in [
+            ("origin", "null"),
+            ("origin", "https://10.0.0.1"),
+            ("sec-fetch-site", "cross-site"),
+        ] {
             assert!(!passes("https://10.0.0.1/", &[header], true), "{header:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_or_endless_body_ends() {
-        async fn status(chunks: impl Stream<Item = Bytes>, version: Version) -> Result<Bytes, StatusCode> {
+        async fn status(
+            chunks: impl Stream<Item = Bytes>,
+            version: Version,
+        ) -> Result<Bytes, StatusCode> {
             let body = StreamBody::new(Box::pin(chunks.map(|chunk| Ok(Frame::data(chunk)))));
-            receive(body, version, 1000).await.map_err(|failure| failure.status)
+            receive(body, version, 1000)
+                .await
+                .map_err(|failure| failure.status)
         }
         let endless = || stream::repeat(Bytes::from_static(b"x"));
-        assert_eq!(status(endless().take(1000), Version::HTTP_11).await.unwrap().len(), 1000);
-        assert_eq!(status(endless(), Version::HTTP_11).await, Err(StatusCode::PAYLOAD_TOO_LARGE));
+        assert_eq!(
+            status(endless().take(1000), Version::HTTP_11)
+                .await
+                .unwrap()
+                .len(),
+            1000
+        );
+        assert_eq!(
+            status(endless(), Version::HTTP_11).await,
+            Err(StatusCode::PAYLOAD_TOO_LARGE)
+        );
         let slow = endless().then(async |chunk| {
             tokio::time::sleep(Duration::from_secs(1)).await;
             chunk
         });
-        assert_eq!(status(slow, Version::HTTP_11).await, Err(StatusCode::REQUEST_TIMEOUT));
+        assert_eq!(
+            status(slow, Version::HTTP_11).await,
+            Err(StatusCode::REQUEST_TIMEOUT)
+        );
         // Like a stream that was reset, this body stops without having reached its end.
-        assert_eq!(status(endless().take(5), Version::HTTP_2).await, Err(StatusCode::BAD_REQUEST));
+        assert_eq!(
+            status(endless().take(5), Version::HTTP_2).await,
+            Err(StatusCode::BAD_REQUEST)
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The body of a GET: one line of JSON for each entry, and `{"to":N}` after each run.
 //!
-//! A slow reader gets backpressure. The next run is read only when the transport asks for it, and its lines stay
-//! charged to the client's budget until they are sent.
+//! A slow reader gets backpressure. The next run is read only when the transport asks for it, and
+//! its lines stay charged to the client's budget until they are sent.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -28,12 +28,14 @@ use crate::process::offload::Offload;
 use crate::refusal::{self, Reason, Refusal};
 use crate::view::format::write_json_line;
 
-/// Interval at which a reader without new entries gets its position again. HTTP/1.1 has no keep-alive of its own, so
-/// neither end would otherwise notice that the other is gone.
+/// Interval at which a reader without new entries gets its position again. HTTP/1.1 has no
+/// keep-alive of its own, so neither end would otherwise notice that the other is gone.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for the transport to send the line that explains a failure. Breaking the response off drops unsent bytes.
+/// Time for the transport to send the line that explains a failure. Breaking the response off drops
+/// unsent bytes.
 const LAST_LINE_PAUSE: Duration = Duration::from_millis(50);
-/// A run that may take more bytes than this is encoded on another thread, because it would delay Raft's heartbeats.
+/// A run that may take more bytes than this is encoded on another thread, because it would delay
+/// Raft's heartbeats.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
 struct Reading {
@@ -48,7 +50,8 @@ struct Reading {
     offload: Offload,
 }
 
-/// Begins at `from`, or with 0 at the start. Unless the reader `follows`, the body ends at the linearizable tail.
+/// Begins at `from`, or with 0 at the start. Unless the reader `follows`, the body ends at the
+/// linearizable tail.
 pub(super) async fn open(
     gate: &ServiceGate,
     extensions: &Extensions,
@@ -57,14 +60,19 @@ pub(super) async fn open(
     from: u64,
     follows: bool,
 ) -> Result<Body, Failure> {
-    let confirmed = timeout(ANSWER_TIMEOUT, group.check_tail()).await.map_err(|_| too_slow())??;
+    let confirmed = timeout(ANSWER_TIMEOUT, group.check_tail())
+        .await
+        .map_err(|_| too_slow())??;
     let from = if from == 0 { confirmed.start } else { from };
     if from < confirmed.start {
         return Err(Failure::trimmed(confirmed.start));
     }
     if from > confirmed.tail {
         // Such a reader would skip the next entries without knowing it.
-        let why = format!("position {from} is beyond the journal's tail, {}: was it restored?", confirmed.tail);
+        let why = format!(
+            "position {from} is beyond the journal's tail, {}: was it restored?",
+            confirmed.tail
+        );
         return Err(Refusal::new(Reason::Invalid, why).into());
     }
     let context = gate.open()?;
@@ -74,17 +82,22 @@ pub(super) async fn open(
         next: from,
         end: if follows { u64::MAX } else { confirmed.tail },
         permission,
-        reader: context.readers.begin(group.id(), client.as_deref().map_or("", Client::name), from),
+        reader: context
+            .readers
+            .begin(group.id(), client.as_deref().map_or("", Client::name), from),
         client,
         offload: context.groups.shared().offload(),
         group,
     };
     let at_once = (from >= confirmed.tail).then(|| Ok(position_line(from).into()));
     let chunks = stream::iter(at_once).chain(chunks(reading));
-    Ok(Body::new(StreamBody::new(chunks.map(|chunk| chunk.map(Frame::data)))))
+    Ok(Body::new(StreamBody::new(
+        chunks.map(|chunk| chunk.map(Frame::data)),
+    )))
 }
 
-/// After a failure, the last line says why. The response is then broken off, so that no client takes it for complete.
+/// After a failure, the last line says why. The response is then broken off, so that no client
+/// takes it for complete.
 fn chunks(reading: Reading) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::try_unfold(Some(reading), |reading| async {
         let Some(mut reading) = reading else {
@@ -125,16 +138,23 @@ impl Reading {
         let is_small = run.entries.iter().map(line_bytes_max).sum::<usize>() <= INLINE_BYTES_MAX;
         let encode = move || {
             let lines = lines_of(&run)?;
-            let Some(mut charge) = charge else { return Ok(lines) };
+            let Some(mut charge) = charge else {
+                return Ok(lines);
+            };
             charge.shrink_to(lines.len());
             Ok(with_charge(lines, charge))
         };
-        let lines = if is_small { encode() } else { self.offload.run(encode).await };
+        let lines = if is_small {
+            encode()
+        } else {
+            self.offload.run(encode).await
+        };
         lines.map_err(|error| failure_of(TailEnd::Failed(error.to_string())))
     }
 }
 
-/// The longest line that this entry can become, in bytes. JSON writes a control character as six bytes.
+/// The longest line that this entry can become, in bytes. JSON writes a control character as six
+/// bytes.
 fn line_bytes_max(entry: &LogEntry) -> usize {
     6 * (entry.body.len() + entry.stamp.writer().len()) + 128
 }
@@ -142,7 +162,13 @@ fn line_bytes_max(entry: &LogEntry) -> usize {
 fn lines_of(run: &Run) -> io::Result<Bytes> {
     let mut lines = Vec::new();
     for entry in &run.entries {
-        write_json_line(&mut lines, entry.id.position, entry.stamp.time_ms(), entry.stamp.writer(), &entry.body)?;
+        write_json_line(
+            &mut lines,
+            entry.id.position,
+            entry.stamp.time_ms(),
+            entry.stamp.writer(),
+            &entry.body,
+        )?;
     }
     lines.write_all(position_line(run.to).as_bytes())?;
     Ok(lines.into_boxed_slice().into())
@@ -155,10 +181,14 @@ fn position_line(to: u64) -> String {
 fn failure_of(end: TailEnd) -> Failure {
     Failure::from(match end {
         TailEnd::Gap { start } => return Failure::trimmed(start),
-        TailEnd::Behind { holds_from } => {
-            Refusal::new(Reason::NotReady, format!("this node has no entries below {holds_from}"))
-        }
-        TailEnd::Failed(why) => Refusal::new(Reason::NotReady, format!("this node cannot read its log: {why}")),
+        TailEnd::Behind { holds_from } => Refusal::new(
+            Reason::NotReady,
+            format!("this node has no entries below {holds_from}"),
+        ),
+        TailEnd::Failed(why) => Refusal::new(
+            Reason::NotReady,
+            format!("this node cannot read its log: {why}"),
+        ),
         TailEnd::Stopped => refusal::shutting_down(),
         TailEnd::Closed => refusal::closed(),
         TailEnd::Refused(why) => why,
@@ -198,9 +228,14 @@ mod tests {
     async fn unsent_lines_are_charged_with_their_encoded_size() {
         const SHARE: usize = 256 << 20;
         let client = one_client();
-        let mut chunks = pin!(chunks(follow(vec![0; 50_000], &Rules::open(None), &client).await));
+        let mut chunks = pin!(chunks(
+            follow(vec![0; 50_000], &Rules::open(None), &client).await
+        ));
         let others = client.try_charge(SHARE - 100_000).unwrap();
-        assert!(futures::poll!(chunks.next()).is_pending(), "the budget covers the payload, but not its line");
+        assert!(
+            futures::poll!(chunks.next()).is_pending(),
+            "the budget covers the payload, but not its line"
+        );
         drop(others);
         let unsent = chunks.next().await.unwrap().unwrap();
         assert!(unsent.len() > 300_000);
@@ -213,17 +248,35 @@ mod tests {
     #[tokio::test]
     async fn an_idle_reader_gets_its_position_until_its_rule_is_gone() {
         let path = Path::new("rules");
-        let rules = Rules::parse(path, "[[rule]]\nwho = ['*']\nmay = ['read']\njournals = ['a']", None).unwrap();
+        let rules = Rules::parse(
+            path,
+            "[[rule]]\nwho = ['*']\nmay = ['read']\njournals = ['a']",
+            None,
+        )
+        .unwrap();
         let reading = follow(vec![b'x'], &rules, &one_client()).await;
         let group = reading.group.clone();
         let to = position_line(reading.next + 1);
         let mut chunks = pin!(chunks(reading));
-        assert!(chunks.next().await.unwrap().unwrap().ends_with(to.as_bytes()));
+        assert!(
+            chunks
+                .next()
+                .await
+                .unwrap()
+                .unwrap()
+                .ends_with(to.as_bytes())
+        );
         assert_eq!(chunks.next().await.unwrap().unwrap(), to);
         rules.replace(path, "").unwrap();
         test_group::append(&group, "secret".into()).await;
         let last = chunks.next().await.unwrap().unwrap();
-        assert!(last.starts_with(br#"{"outcome":"rejected","reason":"forbidden""#), "{last:?}");
-        assert!(chunks.next().await.unwrap().is_err(), "the response must be broken off");
+        assert!(
+            last.starts_with(br#"{"outcome":"rejected","reason":"forbidden""#),
+            "{last:?}"
+        );
+        assert!(
+            chunks.next().await.unwrap().is_err(),
+            "the response must be broken off"
+        );
     }
 }

@@ -11,7 +11,8 @@ use crate::journal::repair::registry::Answer;
 use crate::raft::log_entry_in;
 use journal_log::{Hole, LogEntry, LogId, Vote};
 
-/// Longest time to wait for a member's answer. After that, the member is asked again in the next round.
+/// Longest time to wait for a member's answer. After that, the member is asked again in the next
+/// round.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member that may have the missing entries.
@@ -29,8 +30,9 @@ pub struct PeerAnswer {
     pub state: Result<Answer, String>,
 }
 
-/// The members to ask. They come from three lists in the node file: the last known members of this group, those of
-/// `system` (the catalogue's group), and the members that the cluster had when this node formed or joined it.
+/// The members to ask. They come from three lists in the node file: the last known members of this
+/// group, those of `system` (the catalogue's group), and the members that the cluster had when this
+/// node formed or joined it.
 pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     let file = shared.identity.file();
     let of_group = file.groups.get(&JournalId(group)).into_iter().flatten();
@@ -41,20 +43,30 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
         let node = member.node_id.0;
         let name = member.name.clone();
         let address = member.address.clone();
-        sources.entry(node).or_insert(Source { node, name, address });
+        sources.entry(node).or_insert(Source {
+            node,
+            name,
+            address,
+        });
     }
     sources.remove(&shared.node());
     sources.into_values().collect()
 }
 
-/// Moves the members that did not answer to the end of `sources`. Asking such a member may take seconds, and for the
-/// next hole it need not be asked at all if the other members can fill that hole.
+/// Moves the members that did not answer to the end of `sources`. Asking such a member may take
+/// seconds, and for the next hole it need not be asked at all if the other members can fill that
+/// hole.
 pub fn move_silent_last(sources: &mut [Source], answers: &[PeerAnswer]) {
-    sources.sort_by_key(|source| answers.iter().any(|answer| answer.source == *source && answer.state.is_err()));
+    sources.sort_by_key(|source| {
+        answers
+            .iter()
+            .any(|answer| answer.source == *source && answer.state.is_err())
+    });
 }
 
-/// Asks one member for all entries that it holds at the positions of a hole, page by page, and passes the entries to
-/// `offer`. Returns the first page's answer, because it describes the state of the member's log.
+/// Asks one member for all entries that it holds at the positions of a hole, page by page, and
+/// passes the entries to `offer`. Returns the first page's answer, because it describes the state
+/// of the member's log.
 pub async fn ask<F>(
     shared: &Shared,
     group: u64,
@@ -73,16 +85,27 @@ where
             Err(why) => {
                 // If a later page fails, the answer of the first page is still valid.
                 let state = first.ok_or(why);
-                return PeerAnswer { source: source.clone(), state };
+                return PeerAnswer {
+                    source: source.clone(),
+                    state,
+                };
             }
         };
-        let seen = page.entries.iter().map(|entry| entry.id.position).chain(page.damaged.iter().copied()).max();
+        let seen = page
+            .entries
+            .iter()
+            .map(|entry| entry.id.position)
+            .chain(page.damaged.iter().copied())
+            .max();
         let entries = page.entries.clone();
         first.get_or_insert(page);
         if !entries.is_empty()
             && let Err(why) = offer(entries).await
         {
-            return PeerAnswer { source: source.clone(), state: Err(why) };
+            return PeerAnswer {
+                source: source.clone(),
+                state: Err(why),
+            };
         }
         match seen {
             Some(seen) if seen >= at => at = seen + 1,
@@ -90,12 +113,25 @@ where
         }
     }
     let state = first.ok_or_else(|| "there is nothing to ask for".to_owned());
-    PeerAnswer { source: source.clone(), state }
+    PeerAnswer {
+        source: source.clone(),
+        state,
+    }
 }
 
-async fn page(shared: &Shared, group: u64, source: &Source, from: u64, to: u64) -> Result<Answer, String> {
+async fn page(
+    shared: &Shared,
+    group: u64,
+    source: &Source,
+    from: u64,
+    to: u64,
+) -> Result<Answer, String> {
     let peer = shared.peers.get(source.node, &source.address);
-    let request = peer.stamped(FetchRequest { group_id: group, from, to });
+    let request = peer.stamped(FetchRequest {
+        group_id: group,
+        from,
+        to,
+    });
     let mut client = peer.bulk();
     let reply = match tokio::time::timeout(FETCH_TIMEOUT, client.fetch(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
@@ -106,15 +142,26 @@ async fn page(shared: &Shared, group: u64, source: &Source, from: u64, to: u64) 
         return Err("does not hold this group (yet)".to_owned());
     }
     let writers = reply.writers.into_iter().collect();
-    let entries = reply.entries.into_iter().map(|entry| log_entry_in(entry, &writers));
-    let entries = entries.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+    let entries = reply
+        .entries
+        .into_iter()
+        .map(|entry| log_entry_in(entry, &writers));
+    let entries = entries
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| error.to_string())?;
     Ok(Answer {
         entries,
-        vote: reply.vote.map(|v| Vote { term: v.term, node: v.node_id, committed: v.committed }),
+        vote: reply.vote.map(|v| Vote {
+            term: v.term,
+            node: v.node_id,
+            committed: v.committed,
+        }),
         last: reply.last.map(|id| LogId::new(id.term, id.position)),
         first: reply.first,
         damaged: reply.damaged,
-        cut: reply.cut.map(|id| (LogId::new(id.term, id.position), reply.cut_chain)),
+        cut: reply
+            .cut
+            .map(|id| (LogId::new(id.term, id.position), reply.cut_chain)),
     })
 }
 
@@ -124,8 +171,8 @@ pub fn describe_all(answers: &[PeerAnswer], hole: &Hole) -> String {
         return format!("{hole} (no other members are known)");
     }
     if is_trimmed_everywhere(answers, hole) {
-        // Waiting cannot help any more. Truncating the log at the hole is not allowed either, because this node
-        // acknowledged the entries after the hole.
+        // Waiting cannot help any more. Truncating the log at the hole is not allowed either,
+        // because this node acknowledged the entries after the hole.
         return format!(
             "{hole} (every other member has trimmed it, so it can never be filled: this node must be \
              replaced, with `journal members replace`)"
@@ -138,26 +185,37 @@ pub fn describe_all(answers: &[PeerAnswer], hole: &Hole) -> String {
              with `journal members replace`)"
         );
     }
-    let reasons: Vec<String> = answers.iter().map(|answer| describe(answer, hole)).collect();
+    let reasons: Vec<String> = answers
+        .iter()
+        .map(|answer| describe(answer, hole))
+        .collect();
     format!("{hole} ({})", reasons.join(", "))
 }
 
-/// Whether all other members have answered, and their logs begin after the hole. This is final, because the first
-/// position of a log never moves back.
+/// Whether all other members have answered, and their logs begin after the hole. This is final,
+/// because the first position of a log never moves back.
 fn is_trimmed_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
-    answers.iter().all(|answer| answer.state.as_ref().is_ok_and(|state| state.first > hole.last))
+    answers.iter().all(|answer| {
+        answer
+            .state
+            .as_ref()
+            .is_ok_and(|state| state.first > hole.last)
+    })
 }
 
-/// Whether all other members have answered, and their logs are undamaged at all positions of the hole. The hole is
-/// still open after their answers, so their entries there must differ from the lost ones. Waiting does not help then:
-/// only this node held the lost entries, so no other node can ever receive them.
+/// Whether all other members have answered, and their logs are undamaged at all positions of the
+/// hole. The hole is still open after their answers, so their entries there must differ from the
+/// lost ones. Waiting does not help then: only this node held the lost entries, so no other node
+/// can ever receive them.
 fn conflicts_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
     let holds_all = |state: &Answer| {
         state.first <= hole.first
             && state.last.is_some_and(|last| last.position >= hole.last)
             && state.damaged.is_empty()
     };
-    answers.iter().all(|answer| answer.state.as_ref().is_ok_and(holds_all))
+    answers
+        .iter()
+        .all(|answer| answer.state.as_ref().is_ok_and(holds_all))
 }
 
 /// Explains to readers of `/readyz` what a member's answer means for a hole that is still open.
@@ -166,7 +224,9 @@ fn describe(answer: &PeerAnswer, hole: &Hole) -> String {
     match &answer.state {
         Err(why) => format!("{name} {why}"),
         Ok(state) if state.first > hole.first => format!("{name} has trimmed it"),
-        Ok(state) if state.last.is_none_or(|last| last.position < hole.first) => format!("{name} does not have it"),
+        Ok(state) if state.last.is_none_or(|last| last.position < hole.first) => {
+            format!("{name} does not have it")
+        }
         Ok(state) if !state.damaged.is_empty() => format!("{name} is damaged there itself"),
         Ok(_) => format!("{name} has other entries there"),
     }
@@ -192,22 +252,39 @@ mod tests {
     }
 
     fn answer(name: &str, state: Result<u64, &str>) -> PeerAnswer {
-        let source = Source { node: 1, name: name.to_owned(), address: String::new() };
-        let holding = |first| Answer { first, last: Some(LogId::new(1, 50)), ..Answer::default() };
-        PeerAnswer { source, state: state.map(holding).map_err(str::to_owned) }
+        let source = Source {
+            node: 1,
+            name: name.to_owned(),
+            address: String::new(),
+        };
+        let holding = |first| Answer {
+            first,
+            last: Some(LogId::new(1, 50)),
+            ..Answer::default()
+        };
+        PeerAnswer {
+            source,
+            state: state.map(holding).map_err(str::to_owned),
+        }
     }
 
-    /// A running journal has only ten seconds to fill all of its holes, so it cannot wait for a silent member at each
-    /// hole.
+    /// A running journal has only ten seconds to fill all of its holes, so it cannot wait for a
+    /// silent member at each hole.
     #[test]
     fn members_that_do_not_answer_are_asked_last() {
         let answers = [answer("n1", Err("does not answer")), answer("n2", Ok(1))];
-        let mut sources = [&answers[0], &answers[1], &answer("n3", Ok(1))].map(|answer| answer.source.clone());
-        let names = |sources: &[Source]| sources.iter().map(|source| source.name.clone()).collect::<Vec<_>>();
+        let mut sources =
+            [&answers[0], &answers[1], &answer("n3", Ok(1))].map(|answer| answer.source.clone());
+        let names = |sources: &[Source]| {
+            sources
+                .iter()
+                .map(|source| source.name.clone())
+                .collect::<Vec<_>>()
+        };
         move_silent_last(&mut sources, &answers);
         assert_eq!(names(&sources), ["n2", "n3", "n1"]);
-        // The next hole is filled before the silent member n1 is asked, so `answers` says nothing about n1. It must
-        // still stay last.
+        // The next hole is filled before the silent member n1 is asked, so `answers` says nothing
+        // about n1. It must still stay last.
         move_silent_last(&mut sources, &answers[1..]);
         assert_eq!(names(&sources), ["n2", "n3", "n1"]);
     }
@@ -222,15 +299,24 @@ mod tests {
     fn waiting_for_a_conflicting_hole_is_reported() {
         let text = describe_all(&[answer("n2", Ok(1)), answer("n3", Ok(4))], &hole());
         assert!(text.contains("must be replaced"), "{text}");
-        let text = describe_all(&[answer("n2", Ok(1)), answer("n3", Err("does not answer"))], &hole());
-        assert!(!text.contains("replaced") && text.contains("n2 has other entries there"), "{text}");
+        let text = describe_all(
+            &[answer("n2", Ok(1)), answer("n3", Err("does not answer"))],
+            &hole(),
+        );
+        assert!(
+            !text.contains("replaced") && text.contains("n2 has other entries there"),
+            "{text}"
+        );
     }
 
     #[test]
     fn a_node_waits_while_a_peer_may_have_the_entry() {
         for other in [Ok(12), Ok(1), Err("does not answer")] {
             let text = describe_all(&[answer("n2", Ok(13)), answer("n3", other)], &hole());
-            assert!(!text.contains("replaced") && text.contains("n2 has trimmed it"), "{text}");
+            assert!(
+                !text.contains("replaced") && text.contains("n2 has trimmed it"),
+                "{text}"
+            );
         }
         assert!(describe_all(&[], &hole()).contains("no other members are known"));
     }

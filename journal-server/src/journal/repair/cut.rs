@@ -1,58 +1,66 @@
-//! Decides whether a node may cut a damaged entry that no peer can return. To cut an entry is to truncate the log
-//! before it. This module does no I/O.
+//! Decides whether a node may cut a damaged entry that no peer can return. To cut an entry is to
+//! truncate the log before it. This module does no I/O.
 //!
-//! Let E be the first entry of the hole. This node may have acknowledged E. If a leader counted that acknowledgement, E
-//! may be committed, and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can
-//! ever count, this node's copy. A follower that delivers E after a notice counts as its leader would, and in the same
-//! term, so "leader" below includes it.
+//! Let E be the first entry of the hole. This node may have acknowledged E. If a leader counted
+//! that acknowledgement, E may be committed, and cutting E could lose it. So E is cut only if it is
+//! certain that no leader has counted, or can ever count, this node's copy. A follower that
+//! delivers E after a notice counts as its leader would, and in the same term, so "leader" below
+//! includes it.
 //!
 //! # The rule
 //!
-//! `b` is the newest term in which this node may have acknowledged E. It is the higher of two terms:
+//! `b` is the newest term in which this node may have acknowledged E. It is the higher of two
+//! terms:
 //!
-//! - The term of the last entry in the hole. E is the hole's first entry, so E has this term or an earlier one.
-//! - The term of this node's durable vote, if that vote is for an established leader (`committed`). If the vote is only
-//!   a promise to a candidate, take the vote's term minus one, because a node acknowledges entries only to an
-//!   established leader.
+//! - The term of the last entry in the hole. E is the hole's first entry, so E has this term or an
+//!   earlier one.
+//! - The term of this node's durable vote, if that vote is for an established leader (`committed`).
+//!   If the vote is only a promise to a candidate, take the vote's term minus one, because a node
+//!   acknowledges entries only to an established leader.
 //!
-//! A voter *rules E out* if its durable vote has a term above `b`, and its log lacks E: the log ends before the
-//! position of E, or has another entry there. A log that is trimmed or damaged there proves nothing.
+//! A voter *rules E out* if its durable vote has a term above `b`, and its log lacks E: the log
+//! ends before the position of E, or has another entry there. A log that is trimmed or damaged
+//! there proves nothing.
 //!
-//! The *voter sets* are those of the last membership below E: one set, or two during a change (joint consensus). This
-//! node reads that membership from its own log. The chain checksum proves that the membership and E belong to the same
-//! log.
+//! The *voter sets* are those of the last membership below E: one set, or two during a change
+//! (joint consensus). This node reads that membership from its own log. The chain checksum proves
+//! that the membership and E belong to the same log.
 //!
-//! E may be cut if every majority of every voter set contains a voter that rules E out. Before the cut, this node takes
-//! the newest vote among the voters that rule E out, and stores it as its own vote.
+//! E may be cut if every majority of every voter set contains a voter that rules E out. Before the
+//! cut, this node takes the newest vote among the voters that rule E out, and stores it as its own
+//! vote.
 //!
 //! # Why this is safe
 //!
 //! Assume that a leader of term `t` commits E, and counts this node's acknowledgement.
 //!
-//! - Case `t` > `b`. By the definition of `b`, this node has not acknowledged E in term `t`, and it will not do so
-//!   before it has stored E again. So the leader did not count the damaged copy.
+//! - Case `t` > `b`. By the definition of `b`, this node has not acknowledged E in term `t`, and it
+//!   will not do so before it has stored E again. So the leader did not count the damaged copy.
 //! - Case `t` <= `b`.
-//!   1. A majority of at least one voter set has acknowledged E in term `t`. (This holds even if the voters change. If
-//!      E is the entry that ends a joint membership, the new set decides alone, but that set is one of the two voter
-//!      sets. Any other set takes over only through a joint membership, and committing that membership also needs a
-//!      majority of the older set.)
+//!   1. A majority of at least one voter set has acknowledged E in term `t`. (This holds even if
+//!      the voters change. If E is the entry that ends a joint membership, the new set decides
+//!      alone, but that set is one of the two voter sets. Any other set takes over only through a
+//!      joint membership, and committing that membership also needs a majority of the older set.)
 //!   2. By the rule, this majority contains a voter V that rules E out.
-//!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge anything in term
-//!      `t`. So V acknowledged E before that vote.
-//!   4. V lacks E now. So a leader of a term above `t`, whose log lacks E, has removed E from the log of V.
-//!   5. But every leader of a term above `t` holds all entries that were committed in `t`. This is a contradiction.
+//!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge
+//!      anything in term `t`. So V acknowledged E before that vote.
+//!   4. V lacks E now. So a leader of a term above `t`, whose log lacks E, has removed E from the
+//!      log of V.
+//!   5. But every leader of a term above `t` holds all entries that were committed in `t`. This is
+//!      a contradiction.
 //!
 //! Only the *durable* vote and log of V count, because both must survive a crash of V.
 //!
-//! By storing the newer vote before the cut, this node stops acknowledging entries to any leader of a term up to `b`.
-//! Such a leader might believe that this node still has E.
+//! By storing the newer vote before the cut, this node stops acknowledging entries to any leader of
+//! a term up to `b`. Such a leader might believe that this node still has E.
 //!
-//! The rule compares the term of V's vote with `b`. Comparing it with the term of E would be unsafe, because the leader
-//! of a later term may have sent E to this node again, and may still lead. That leader may have this node's
-//! acknowledgement already, and may commit E as soon as V receives it.
+//! The rule compares the term of V's vote with `b`. Comparing it with the term of E would be
+//! unsafe, because the leader of a later term may have sent E to this node again, and may still
+//! lead. That leader may have this node's acknowledgement already, and may commit E as soon as V
+//! receives it.
 //!
-//! In a hole of several positions, E is the first entry. The cut removes all later entries, too. That is safe because
-//! they can be committed only if E is.
+//! In a hole of several positions, E is the first entry. The cut removes all later entries, too.
+//! That is safe because they can be committed only if E is.
 
 use std::collections::BTreeSet;
 
@@ -85,18 +93,30 @@ pub enum Decision {
 
 impl HoleFacts {
     pub fn new(hole: &Hole, vote: Option<Vote>, voters: Vec<BTreeSet<u64>>) -> HoleFacts {
-        let identity = hole.identities.as_ref().and_then(|ids| ids.first().copied());
-        HoleFacts { first: hole.first, identity, after: hole.after, vote, voters }
+        let identity = hole
+            .identities
+            .as_ref()
+            .and_then(|ids| ids.first().copied());
+        HoleFacts {
+            first: hole.first,
+            identity,
+            after: hole.after,
+            vote,
+            voters,
+        }
     }
 
-    /// Whether at least one member rules the entry out. A cut needs such a member, so the caller looks up the voter
-    /// sets only if this returns true.
+    /// Whether at least one member rules the entry out. A cut needs such a member, so the caller
+    /// looks up the voter sets only if this returns true.
     pub fn is_ruled_out_by_any(&self, answers: &[PeerAnswer]) -> bool {
         self.ruled_out_by(answers).next().is_some()
     }
 
     /// The members that rule the entry out, and their votes.
-    fn ruled_out_by<'a>(&'a self, answers: &'a [PeerAnswer]) -> impl Iterator<Item = (u64, Vote)> + 'a {
+    fn ruled_out_by<'a>(
+        &'a self,
+        answers: &'a [PeerAnswer],
+    ) -> impl Iterator<Item = (u64, Vote)> + 'a {
         let bound = self.acknowledged_upto();
         answers.iter().filter_map(move |answer| {
             let state = answer.state.as_ref().ok()?;
@@ -111,7 +131,9 @@ impl HoleFacts {
         let mut newest: Option<Vote> = None;
         for (node, vote) in self.ruled_out_by(answers) {
             without.insert(node);
-            newest = newest.filter(|newest| newest.term >= vote.term).or(Some(vote));
+            newest = newest
+                .filter(|newest| newest.term >= vote.term)
+                .or(Some(vote));
         }
         let blocked = |voters: &BTreeSet<u64>| {
             let left = voters.difference(&without).count();
@@ -119,8 +141,14 @@ impl HoleFacts {
         };
         let all_blocked = !self.voters.is_empty() && self.voters.iter().all(blocked);
         match newest {
-            // Store the vote as uncommitted (a promise only), because no leader of that term has contacted this node.
-            Some(vote) if all_blocked => Decision::Cut { vote: Vote { committed: false, ..vote } },
+            // Store the vote as uncommitted (a promise only), because no leader of that term has
+            // contacted this node.
+            Some(vote) if all_blocked => Decision::Cut {
+                vote: Vote {
+                    committed: false,
+                    ..vote
+                },
+            },
             _ => Decision::Wait,
         }
     }
@@ -140,11 +168,16 @@ impl HoleFacts {
         if state.last.is_none_or(|last| last.position < self.first) {
             return true;
         }
-        let there = state.entries.iter().map(|entry| entry.id).find(|id| id.position == self.first);
+        let there = state
+            .entries
+            .iter()
+            .map(|entry| entry.id)
+            .find(|id| id.position == self.first);
         match (there, self.identity) {
             (Some(there), Some(own)) => there != own,
             (Some(there), None) => there.term > self.after.term,
-            // The entry is damaged on that member, too, or its answer does not include the position.
+            // The entry is damaged on that member, too, or its answer does not include the
+            // position.
             (None, _) => false,
         }
     }
@@ -161,23 +194,52 @@ mod tests {
             first: 10,
             identity: Some(LogId::new(5, 10)),
             after: LogId::new(5, 12),
-            vote: Some(Vote { term: 5, node: 1, committed: true }),
-            voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),
+            vote: Some(Vote {
+                term: 5,
+                node: 1,
+                committed: true,
+            }),
+            voters: voters
+                .iter()
+                .map(|set| set.iter().copied().collect())
+                .collect(),
         }
     }
 
     fn answer(node: u64, vote_term: u64, last: LogId) -> PeerAnswer {
-        let vote = Some(Vote { term: vote_term, node, committed: true });
+        let vote = Some(Vote {
+            term: vote_term,
+            node,
+            committed: true,
+        });
         let entries = match last.position {
             10.. => vec![LogEntry::new(LogId::new(last.term, 10), Kind::Entry, "x")],
             _ => Vec::new(),
         };
-        let source = Source { node, name: format!("n{node}"), address: String::new() };
-        PeerAnswer { source, state: Ok(Answer { entries, vote, last: Some(last), ..Answer::default() }) }
+        let source = Source {
+            node,
+            name: format!("n{node}"),
+            address: String::new(),
+        };
+        PeerAnswer {
+            source,
+            state: Ok(Answer {
+                entries,
+                vote,
+                last: Some(last),
+                ..Answer::default()
+            }),
+        }
     }
 
     fn cut(node: u64, term: u64) -> Decision {
-        Decision::Cut { vote: Vote { term, node, committed: false } }
+        Decision::Cut {
+            vote: Vote {
+                term,
+                node,
+                committed: false,
+            },
+        }
     }
 
     const THREE: &[&[u64]] = &[&[1, 2, 3]];
@@ -185,7 +247,10 @@ mod tests {
     #[test]
     fn two_of_three_voters_must_rule_the_entry_out() {
         let shorter = LogId::new(5, 9);
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(3, 7, shorter)]), cut(3, 7));
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter), answer(3, 7, shorter)]),
+            cut(3, 7)
+        );
         assert_eq!(case(THREE).rule(&[answer(2, 6, shorter)]), Decision::Wait);
         assert_eq!(case(THREE).rule(&[]), Decision::Wait);
     }
@@ -193,60 +258,124 @@ mod tests {
     #[test]
     fn a_voter_in_the_entrys_term_may_still_receive_it() {
         let shorter = LogId::new(5, 9);
-        assert_eq!(case(THREE).rule(&[answer(2, 5, shorter), answer(3, 7, shorter)]), Decision::Wait);
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 5, shorter), answer(3, 7, shorter)]),
+            Decision::Wait
+        );
     }
 
     #[test]
     fn a_voter_of_a_former_leader_does_not_prove_absence() {
         let shorter = LogId::new(4, 9);
         let mut case = case(THREE);
-        // The entry has term 5, but this node may have acknowledged it again to the leader of term 8. So only a vote
-        // above term 8 rules the entry out.
-        case.vote = Some(Vote { term: 8, node: 2, committed: true });
-        assert_eq!(case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]), Decision::Wait);
-        assert_eq!(case.rule(&[answer(2, 9, shorter), answer(3, 9, shorter)]), cut(2, 9));
+        // The entry has term 5, but this node may have acknowledged it again to the leader of
+        // term 8. So only a vote above term 8 rules the entry out.
+        case.vote = Some(Vote {
+            term: 8,
+            node: 2,
+            committed: true,
+        });
+        assert_eq!(
+            case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
+            Decision::Wait
+        );
+        assert_eq!(
+            case.rule(&[answer(2, 9, shorter), answer(3, 9, shorter)]),
+            cut(2, 9)
+        );
         // A node that has only voted for a candidate has acknowledged nothing in that term.
-        case.vote = Some(Vote { term: 8, node: 1, committed: false });
-        assert_eq!(case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]), cut(2, 8));
-        assert_eq!(case.rule(&[answer(2, 7, shorter), answer(3, 8, shorter)]), Decision::Wait);
+        case.vote = Some(Vote {
+            term: 8,
+            node: 1,
+            committed: false,
+        });
+        assert_eq!(
+            case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
+            cut(2, 8)
+        );
+        assert_eq!(
+            case.rule(&[answer(2, 7, shorter), answer(3, 8, shorter)]),
+            Decision::Wait
+        );
     }
 
     #[test]
     fn a_conflicting_entry_proves_absence_a_hole_does_not() {
         let shorter = LogId::new(5, 9);
         let other = LogId::new(6, 20);
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, other)]), cut(2, 6));
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, other)]),
+            cut(2, 6)
+        );
         let same = LogId::new(5, 20);
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, same)]), Decision::Wait);
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, same)]),
+            Decision::Wait
+        );
         let mut damaged = answer(3, 6, other);
-        damaged.state = damaged.state.map(|state| Answer { entries: Vec::new(), damaged: vec![10], ..state });
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), damaged]), Decision::Wait);
+        damaged.state = damaged.state.map(|state| Answer {
+            entries: Vec::new(),
+            damaged: vec![10],
+            ..state
+        });
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter), damaged]),
+            Decision::Wait
+        );
         let mut trimmed = answer(3, 6, other);
         trimmed.state = trimmed.state.map(|state| Answer { first: 15, ..state });
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), trimmed]), Decision::Wait);
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter), trimmed]),
+            Decision::Wait
+        );
     }
 
     #[test]
     fn only_a_later_term_proves_that_an_entry_is_missing() {
         let mut case = case(THREE);
         case.identity = None;
-        assert_eq!(case.rule(&[answer(2, 7, LogId::new(5, 9)), answer(3, 7, LogId::new(6, 10))]), cut(2, 7));
-        assert_eq!(case.rule(&[answer(2, 7, LogId::new(5, 9)), answer(3, 7, LogId::new(4, 10))]), Decision::Wait);
+        assert_eq!(
+            case.rule(&[
+                answer(2, 7, LogId::new(5, 9)),
+                answer(3, 7, LogId::new(6, 10))
+            ]),
+            cut(2, 7)
+        );
+        assert_eq!(
+            case.rule(&[
+                answer(2, 7, LogId::new(5, 9)),
+                answer(3, 7, LogId::new(4, 10))
+            ]),
+            Decision::Wait
+        );
     }
 
     #[test]
     fn both_voter_sets_count_during_a_change() {
         let shorter = LogId::new(5, 9);
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
-        assert_eq!(case(joint).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]), Decision::Wait);
-        let all = [answer(2, 6, shorter), answer(3, 6, shorter), answer(4, 7, shorter)];
+        assert_eq!(
+            case(joint).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
+            Decision::Wait
+        );
+        let all = [
+            answer(2, 6, shorter),
+            answer(3, 6, shorter),
+            answer(4, 7, shorter),
+        ];
         assert_eq!(case(joint).rule(&all), cut(4, 7));
     }
 
     #[test]
     fn learners_do_not_count() {
         let shorter = LogId::new(5, 9);
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(9, 6, shorter)]), Decision::Wait);
-        assert_eq!(case(&[]).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]), Decision::Wait);
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter), answer(9, 6, shorter)]),
+            Decision::Wait
+        );
+        assert_eq!(
+            case(&[]).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
+            Decision::Wait
+        );
     }
 }

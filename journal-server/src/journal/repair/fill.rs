@@ -1,5 +1,6 @@
-//! Repairs a running log while it is in use: holes are filled from the other members. If that takes too long, the group
-//! stops on this node, because a replica that cannot read its log must not continue to lead or vote.
+//! Repairs a running log while it is in use: holes are filled from the other members. If that takes
+//! too long, the group stops on this node, because a replica that cannot read its log must not
+//! continue to lead or vote.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,8 @@ use crate::raft::reading::READ_TIMEOUT;
 use crate::raft::{Replica, Role};
 use journal_log::{Error, Hole, Log, LogEntry};
 
-/// Interval at which the damaged frames are read from the disk again, in case they have become readable.
+/// Interval at which the damaged frames are read from the disk again, in case they have become
+/// readable.
 const RECHECK: Duration = Duration::from_secs(3);
 
 /// Fills the holes of one running log.
@@ -36,10 +38,22 @@ pub struct HoleFiller {
 }
 
 impl HoleFiller {
-    pub fn new(shared: &Arc<Shared>, group: u64, log: Log, progress: Arc<ProgressTracker>) -> Arc<HoleFiller> {
+    pub fn new(
+        shared: &Arc<Shared>,
+        group: u64,
+        log: Log,
+        progress: Arc<ProgressTracker>,
+    ) -> Arc<HoleFiller> {
         let replica = OnceLock::new();
         let recovered = AtomicBool::new(false);
-        Arc::new(HoleFiller { shared: shared.clone(), group, log, progress, replica, recovered })
+        Arc::new(HoleFiller {
+            shared: shared.clone(),
+            group,
+            log,
+            progress,
+            replica,
+            recovered,
+        })
     }
 
     /// Sets the replica that is stopped if a hole cannot be filled in time.
@@ -48,14 +62,19 @@ impl HoleFiller {
         let _ = self.replica.set(replica);
     }
 
-    /// Whether the group was stopped for damage that is repaired now, so that it may be opened again.
+    /// Whether the group was stopped for damage that is repaired now, so that it may be opened
+    /// again.
     pub fn recovered(&self) -> bool {
         self.recovered.load(Ordering::Acquire)
     }
 
     pub fn run(self: Arc<Self>, stop: CancellationToken) -> impl Future<Output = ()> + Send {
-        // Register the log before the task is first polled, so that peers can ask for entries at once.
-        let registration = self.shared.repairs.register(self.group, Holder::Running(self.log.clone()));
+        // Register the log before the task is first polled, so that peers can ask for entries at
+        // once.
+        let registration = self
+            .shared
+            .repairs
+            .register(self.group, Holder::Running(self.log.clone()));
         async move {
             let _: &Registration = &registration;
             stop.run_until_cancelled(self.keep_filling()).await;
@@ -76,7 +95,8 @@ impl HoleFiller {
         self.shared.recheck_groups.notify_one();
     }
 
-    /// Fills holes until there are none. Returns true if the repair took so long that the group stopped meanwhile.
+    /// Fills holes until there are none. Returns true if the repair took so long that the group
+    /// stopped meanwhile.
     async fn fill_all(&self) -> bool {
         let journal = self.log.name();
         let check = self.shared.health.check(format!("entries of {journal}"));
@@ -100,9 +120,13 @@ impl HoleFiller {
                 }
             }
             if self.log.holes().is_empty() {
-                // Check the replica, too: a read that waited for the hole may have timed out just before the repair,
-                // which also stops the replica.
-                return stopped || self.replica.get().is_some_and(|replica| replica.status().role == Role::Stopped);
+                // Check the replica, too: a read that waited for the hole may have timed out just
+                // before the repair, which also stops the replica.
+                return stopped
+                    || self
+                        .replica
+                        .get()
+                        .is_some_and(|replica| replica.status().role == Role::Stopped);
             }
             if Instant::now() >= deadline && !stopped && self.is_needed() {
                 stopped = true;
@@ -116,9 +140,15 @@ impl HoleFiller {
                 }
             }
             if stopped {
-                check.not_ready(Trouble::DAMAGED, format!("{journal}: stopped, and waiting for peers: {why}"))
+                check.not_ready(
+                    Trouble::DAMAGED,
+                    format!("{journal}: stopped, and waiting for peers: {why}"),
+                )
             } else {
-                check.degraded(Trouble::DAMAGED, format!("{journal}: being repaired: {why}"))
+                check.degraded(
+                    Trouble::DAMAGED,
+                    format!("{journal}: being repaired: {why}"),
+                )
             }
             let wake = Instant::now() + backoff.next_delay();
             tokio::time::sleep_until(if stopped { wake } else { wake.min(deadline) }).await;
@@ -129,24 +159,29 @@ impl HoleFiller {
         }
     }
 
-    /// Whether the entries of any hole may still be read. Only such a hole stops the group. On a follower, a hole below
-    /// the journal's start does not count. The other members cannot fill it, because they have purged those entries.
-    /// But the next trim removes the hole, provided that the log is undamaged at that trim's position. On a leader
-    /// every hole counts, because a leader may have to send even trimmed entries to a follower that is far behind. That
-    /// read would fail, and would stop the replica without reporting the damage as the cause.
+    /// Whether the entries of any hole may still be read. Only such a hole stops the group. On a
+    /// follower, a hole below the journal's start does not count. The other members cannot fill it,
+    /// because they have purged those entries. But the next trim removes the hole, provided that
+    /// the log is undamaged at that trim's position. On a leader every hole counts, because a
+    /// leader may have to send even trimmed entries to a follower that is far behind. That read
+    /// would fail, and would stop the replica without reporting the damage as the cause.
     fn is_needed(&self) -> bool {
         let start = self.progress.get().start;
-        let follows = self.replica.get().is_some_and(|replica| replica.status().role != Role::Leader);
+        let follows = self
+            .replica
+            .get()
+            .is_some_and(|replica| replica.status().role != Role::Leader);
         !follows || self.log.holes().iter().any(|hole| hole.last >= start)
     }
 
     /// Asks all members once for all missing entries. Returns which holes are still open, and why.
     async fn round(&self) -> String {
-        // Wait until the log's writer has finished its queued work (a barrier), because a hole in the newest segment
-        // can be repaired only after the writer has moved on to a new segment. Ignore the barrier's result, because the
-        // node exits anyway if the writer has failed.
+        // Wait until the log's writer has finished its queued work (a barrier), because a hole in
+        // the newest segment can be repaired only after the writer has moved on to a new segment.
+        // Ignore the barrier's result, because the node exits anyway if the writer has failed.
         let (done, written) = oneshot::channel();
-        self.log.barrier(Box::new(move |result| drop(done.send(result))));
+        self.log
+            .barrier(Box::new(move |result| drop(done.send(result))));
         let _ = written.await;
         let mut sources = self.sources();
         let mut waits = Vec::new();
@@ -159,8 +194,12 @@ impl HoleFiller {
     }
 
     fn describe_unanswered(&self) -> String {
-        let holes: Vec<String> =
-            self.log.holes().iter().map(|hole| format!("{hole} (no member has answered)")).collect();
+        let holes: Vec<String> = self
+            .log
+            .holes()
+            .iter()
+            .map(|hole| format!("{hole} (no member has answered)"))
+            .collect();
         holes.join("; ")
     }
 
@@ -168,7 +207,10 @@ impl HoleFiller {
         let log = self.log.clone();
         let recheck = move || log.recheck_blocking().map_err(io::Error::other);
         if let Err(error) = self.shared.offload().run(recheck).await {
-            tracing::warn!(journal = self.log.name(), "rechecking the damage failed: {error}");
+            tracing::warn!(
+                journal = self.log.name(),
+                "rechecking the damage failed: {error}"
+            );
         }
     }
 
@@ -181,10 +223,16 @@ impl HoleFiller {
                 let log = self.log.clone();
                 async move {
                     let patch = move || match log.patch_blocking(&entries) {
-                        Err(Error::Refused { why }) => Ok(Err(format!("returned entries that do not match: {why}"))),
+                        Err(Error::Refused { why }) => {
+                            Ok(Err(format!("returned entries that do not match: {why}")))
+                        }
                         done => done.map(Ok).map_err(io::Error::other),
                     };
-                    self.shared.offload().run(patch).await.map_err(|error| error.to_string())?
+                    self.shared
+                        .offload()
+                        .run(patch)
+                        .await
+                        .map_err(|error| error.to_string())?
                 }
             };
             let answer = ask::ask(&self.shared, self.group, source, hole, offer).await;
@@ -204,14 +252,29 @@ impl HoleFiller {
         (!filled).then(|| ask::describe_all(&answers, hole))
     }
 
-    /// The members to ask. Once Raft has started, these are the group's current members. Before that, they are the
-    /// members in the node file.
+    /// The members to ask. Once Raft has started, these are the group's current members. Before
+    /// that, they are the members in the node file.
     fn sources(&self) -> Vec<Source> {
-        let nodes = self.replica.get().map(|replica| replica.status().nodes).unwrap_or_default();
+        let nodes = self
+            .replica
+            .get()
+            .map(|replica| replica.status().nodes)
+            .unwrap_or_default();
         let own = self.shared.node();
-        let source =
-            |(node, member): (u64, crate::state::Member)| Source { node, name: member.name, address: member.address };
-        let sources: Vec<Source> = nodes.into_iter().filter(|(node, _)| *node != own).map(source).collect();
-        if sources.is_empty() { ask::sources(&self.shared, self.group) } else { sources }
+        let source = |(node, member): (u64, crate::state::Member)| Source {
+            node,
+            name: member.name,
+            address: member.address,
+        };
+        let sources: Vec<Source> = nodes
+            .into_iter()
+            .filter(|(node, _)| *node != own)
+            .map(source)
+            .collect();
+        if sources.is_empty() {
+            ask::sources(&self.shared, self.group)
+        } else {
+            sources
+        }
     }
 }

@@ -1,5 +1,6 @@
-//! [`Repairs`] is the registry of all logs of this node, running or waiting for repair. It answers the repair requests
-//! of peers even while no group runs here, so two nodes that are damaged in different places can repair each other.
+//! [`Repairs`] is the registry of all logs of this node, running or waiting for repair. It answers
+//! the repair requests of peers even while no group runs here, so two nodes that are damaged in
+//! different places can repair each other.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,9 +13,9 @@ use tokio::sync::oneshot;
 use crate::process::offload::Offload;
 use journal_log::{Damaged, Log, LogEntry, LogId, Vote};
 
-/// A log that waits for its repair. The repair task shares it with the code that answers the repair requests of peers.
-/// Access to the log may block on the disk, so each access copies the log's two counters into atomics, which can be
-/// read without blocking.
+/// A log that waits for its repair. The repair task shares it with the code that answers the repair
+/// requests of peers. Access to the log may block on the disk, so each access copies the log's two
+/// counters into atomics, which can be read without blocking.
 pub(super) struct LogUnderRepair {
     /// The journal's name in log lines.
     pub(super) name: String,
@@ -29,13 +30,19 @@ impl LogUnderRepair {
         let name = damaged.name().to_owned();
         let repaired = AtomicU64::default();
         let damaged_segments = AtomicU64::default();
-        let log = LogUnderRepair { name, damaged: Mutex::new(Some(damaged)), repaired, damaged_segments };
+        let log = LogUnderRepair {
+            name,
+            damaged: Mutex::new(Some(damaged)),
+            repaired,
+            damaged_segments,
+        };
         log.with(|_| ());
         Arc::new(log)
     }
 
     pub(super) fn with<T>(&self, access: impl FnOnce(&mut Damaged) -> T) -> T {
-        self.try_with(access).expect("taken only after the last round")
+        self.try_with(access)
+            .expect("taken only after the last round")
     }
 
     fn try_with<T>(&self, access: impl FnOnce(&mut Damaged) -> T) -> Option<T> {
@@ -43,7 +50,8 @@ impl LogUnderRepair {
         let damaged = damaged.as_mut()?;
         let value = access(damaged);
         self.repaired.store(damaged.repaired(), Ordering::Relaxed);
-        self.damaged_segments.store(damaged.damaged_segments(), Ordering::Relaxed);
+        self.damaged_segments
+            .store(damaged.damaged_segments(), Ordering::Relaxed);
         Some(value)
     }
 }
@@ -89,15 +97,19 @@ impl Repairs {
     pub(super) fn register(self: &Arc<Self>, group: u64, holder: Holder) -> Registration {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         self.holders.lock().insert(group, (number, holder));
-        Registration { repairs: self.clone(), group, number }
+        Registration {
+            repairs: self.clone(),
+            group,
+            number,
+        }
     }
 
-    /// Returns the entries that this node holds in `[from, to)`, up to about `max_bytes`. `None` if it has no such
-    /// group.
+    /// Returns the entries that this node holds in `[from, to)`, up to about `max_bytes`. `None` if
+    /// it has no such group.
     ///
-    /// This function first reads the entries and the vote, and then waits until the log is synced, so that a crash
-    /// cannot undo what the answer reports. So if the answer shows that an entry is missing here, the peer may rely on
-    /// its absence for as long as this node's vote is unchanged.
+    /// This function first reads the entries and the vote, and then waits until the log is synced,
+    /// so that a crash cannot undo what the answer reports. So if the answer shows that an entry is
+    /// missing here, the peer may rely on its absence for as long as this node's vote is unchanged.
     pub async fn answer(
         &self,
         offload: Offload,
@@ -106,19 +118,29 @@ impl Repairs {
         to: u64,
         max_bytes: usize,
     ) -> io::Result<Option<Answer>> {
-        let holder = self.holders.lock().get(&group).map(|(_, holder)| holder.clone());
+        let holder = self
+            .holders
+            .lock()
+            .get(&group)
+            .map(|(_, holder)| holder.clone());
         match holder {
             None => Ok(None),
             Some(Holder::Waiting(log)) => {
-                let read = move || Ok(log.try_with(|damaged| answer_waiting(damaged, from, to, max_bytes)));
+                let read = move || {
+                    Ok(log.try_with(|damaged| answer_waiting(damaged, from, to, max_bytes)))
+                };
                 offload.run(read).await
             }
             Some(Holder::Running(log)) => {
                 let reader = log.clone();
-                let answer = offload.run(move || Ok(answer_running(&reader, from, to, max_bytes))).await?;
+                let answer = offload
+                    .run(move || Ok(answer_running(&reader, from, to, max_bytes)))
+                    .await?;
                 let (done, durable) = oneshot::channel();
                 log.barrier(Box::new(move |result| drop(done.send(result))));
-                durable.await.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
+                durable
+                    .await
+                    .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
                 Ok(Some(answer))
             }
         }
@@ -133,7 +155,11 @@ impl Repairs {
 
     /// Segments that have holes now.
     pub fn damaged_segments(&self) -> u64 {
-        self.holders.lock().values().map(|(_, holder)| holder.damaged_segments()).sum()
+        self.holders
+            .lock()
+            .values()
+            .map(|(_, holder)| holder.damaged_segments())
+            .sum()
     }
 }
 
@@ -156,32 +182,46 @@ impl Holder {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut holders = self.repairs.holders.lock();
-        let own = holders.get(&self.group).is_some_and(|(number, _)| *number == self.number);
+        let own = holders
+            .get(&self.group)
+            .is_some_and(|(number, _)| *number == self.number);
         if own && let Some((_, Holder::Running(log))) = holders.remove(&self.group) {
-            self.repairs.past.fetch_add(log.repaired(), Ordering::Relaxed);
+            self.repairs
+                .past
+                .fetch_add(log.repaired(), Ordering::Relaxed);
         }
     }
 }
 
-/// Maximum number of damaged positions in one answer. Further ones are reported in the next answers.
+/// Maximum number of damaged positions in one answer. Further ones are reported in the next
+/// answers.
 const DAMAGED_MAX: usize = 4096;
 
 fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
-    // Read the vote first. The vote's term never decreases, so everything that is read afterwards shows the log in that
-    // term or a later one.
+    // Read the vote first. The vote's term never decreases, so everything that is read afterwards
+    // shows the log in that term or a later one.
     let vote = log.vote();
     let first = log.first_position();
     let last = log.last();
     let mut at = from.max(first);
     let end = to.min(last.map_or(0, |id| id.position + 1));
-    let mut answer = Answer { vote, last, first, cut: log.purge_mark(), ..Answer::default() };
+    let mut answer = Answer {
+        vote,
+        last,
+        first,
+        cut: log.purge_mark(),
+        ..Answer::default()
+    };
     let mut bytes_left = max_bytes;
     while at < end && bytes_left > 0 && answer.damaged.len() < DAMAGED_MAX {
         match log.read_blocking(at, end, bytes_left) {
             Ok(entries) if entries.is_empty() => break,
-            // The log returns at least one entry, whatever its size. If this answer has entries already, leave a large
-            // entry for the next answer, because the total might exceed what a message can hold.
-            Ok(entries) if entries[0].body.len() > bytes_left && !answer.entries.is_empty() => break,
+            // The log returns at least one entry, whatever its size. If this answer has entries
+            // already, leave a large entry for the next answer, because the total might exceed what
+            // a message can hold.
+            Ok(entries) if entries[0].body.len() > bytes_left && !answer.entries.is_empty() => {
+                break;
+            }
             Ok(entries) => {
                 at += entries.len() as u64;
                 bytes_left = bytes_left.saturating_sub(entries.iter().map(LogEntry::weight).sum());
@@ -199,7 +239,14 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
 fn answer_waiting(damaged: &Damaged, from: u64, to: u64, max_bytes: usize) -> Answer {
     let (entries, bad) = damaged.read(from, to, max_bytes);
     let first = damaged.purged().map_or(0, |mark| mark.position + 1);
-    Answer { entries, vote: damaged.vote(), last: damaged.last(), first, damaged: bad, cut: None }
+    Answer {
+        entries,
+        vote: damaged.vote(),
+        last: damaged.last(),
+        first,
+        damaged: bad,
+        cut: None,
+    }
 }
 
 #[cfg(test)]
@@ -214,27 +261,53 @@ mod tests {
     fn an_entry_that_does_not_fit_goes_into_the_next_answer() {
         let disk = FaultDisk::new(1);
         let dir = Path::new("/1");
-        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
         let open = || journal_log::open(disk.mount(), dir, ids, Options::default()).unwrap();
-        let Opened::Ready { log, mut writer, .. } = open() else { panic!("an empty disk is not damaged") };
+        let Opened::Ready {
+            log, mut writer, ..
+        } = open()
+        else {
+            panic!("an empty disk is not damaged")
+        };
         for (position, len) in (0..).zip([10, 600, 950, 60, 70, 10]) {
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![position as u8; len]);
+            let entry = LogEntry::new(
+                LogId::new(1, position),
+                Kind::Entry,
+                vec![position as u8; len],
+            );
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(plan) = writer.take() else { panic!("there is something to write") };
+            let Step::Write(plan) = writer.take() else {
+                panic!("there is something to write")
+            };
             let result = writer.perform(&plan);
             writer.done(plan, result);
         }
-        let positions = |answer: Answer| answer.entries.iter().map(|entry| entry.id.position).collect::<Vec<_>>();
+        let positions = |answer: Answer| {
+            answer
+                .entries
+                .iter()
+                .map(|entry| entry.id.position)
+                .collect::<Vec<_>>()
+        };
         for (from, expected) in [(1, vec![1]), (2, vec![2]), (3, vec![3, 4, 5])] {
             assert_eq!(positions(answer_running(&log, from, 9, 1000)), expected);
         }
 
         let path = &disk.files(dir)[0];
         let bytes = disk.durable_bytes(path).unwrap();
-        let body = bytes.windows(70).position(|some| some == [4u8; 70]).unwrap();
+        let body = bytes
+            .windows(70)
+            .position(|some| some == [4u8; 70])
+            .unwrap();
         assert!(disk.flip(path, body as u64, 1));
         disk.kill();
-        let Opened::Damaged(damaged) = open() else { panic!("a flipped bit in a synced entry is damage") };
+        let Opened::Damaged(damaged) = open() else {
+            panic!("a flipped bit in a synced entry is damage")
+        };
         for (from, expected) in [(1, vec![1]), (2, vec![2]), (3, vec![3, 5])] {
             assert_eq!(positions(answer_waiting(&damaged, from, 9, 1000)), expected);
         }

@@ -1,6 +1,6 @@
-//! The scrubber: slowly reads all sealed segments (those that the writer has finished). Damage must be found while
-//! other nodes still have the lost entries, and clients read old segments too rarely to find it. `HoleFiller` fills the
-//! holes that the scrubber finds.
+//! The scrubber: slowly reads all sealed segments (those that the writer has finished). Damage must
+//! be found while other nodes still have the lost entries, and clients read old segments too rarely
+//! to find it. `HoleFiller` fills the holes that the scrubber finds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,11 @@ pub async fn scrub(shared: Arc<Shared>, log: Log, stop: CancellationToken) {
         loop {
             let begun = Instant::now();
             scrubber = pass(&shared.scrub, shared.offload(), log.name(), scrubber).await;
-            let rest = shared.scrub.every.saturating_sub(begun.elapsed()).max(REST_MIN);
+            let rest = shared
+                .scrub
+                .every
+                .saturating_sub(begun.elapsed())
+                .max(REST_MIN);
             scrubber.free_buffer();
             tokio::time::sleep(rest).await;
         }
@@ -48,8 +52,8 @@ async fn pass(pace: &Pace, offload: Offload, journal: &str, mut scrubber: Scrubb
                 scrubber = back;
                 result
             }
-            // The offloaded step was cancelled because the runtime is shutting down, or it panicked, which ends the
-            // process. In both cases this task ends, too.
+            // The offloaded step was cancelled because the runtime is shutting down, or it
+            // panicked, which ends the process. In both cases this task ends, too.
             Err(_) => return std::future::pending().await,
         };
         match stepped {
@@ -79,14 +83,29 @@ mod tests {
 
     /// A log with sealed segments that hold a little more than a MiB.
     fn log(group: u64) -> Log {
-        let ids = Ids { cluster: 1, node: 1, group };
-        let options = Options { segment_bytes: 64 << 10, ..Options::default() };
-        let opened = journal_log::open(FaultDisk::new(group).mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, mut writer, .. }) = opened else { panic!("an empty disk is not damaged") };
+        let ids = Ids {
+            cluster: 1,
+            node: 1,
+            group,
+        };
+        let options = Options {
+            segment_bytes: 64 << 10,
+            ..Options::default()
+        };
+        let opened =
+            journal_log::open(FaultDisk::new(group).mount(), Path::new("/1"), ids, options);
+        let Ok(Opened::Ready {
+            log, mut writer, ..
+        }) = opened
+        else {
+            panic!("an empty disk is not damaged")
+        };
         for position in 0..120 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; 10_000]);
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(plan) = writer.take() else { panic!("there is something to write") };
+            let Step::Write(plan) = writer.take() else {
+                panic!("there is something to write")
+            };
             let result = writer.perform(&plan);
             writer.done(plan, result);
         }
@@ -101,6 +120,9 @@ mod tests {
         let pass = |group| pass(&pace, Offload::Inline, "a", log(group).scrubber());
         join_all((1..=JOURNALS).map(pass)).await;
         let took = begun.elapsed();
-        assert!((JOURNALS..2 * JOURNALS).contains(&took.as_secs()), "{took:?}");
+        assert!(
+            (JOURNALS..2 * JOURNALS).contains(&took.as_secs()),
+            "{took:?}"
+        );
     }
 }

@@ -1,6 +1,6 @@
-//! Repairs a log before its group runs, however long that takes. Each hole that was found when the log was opened is
-//! filled from peers. If no peer can fill a hole, and its entries cannot have been committed, the log is cut
-//! (truncated) at the hole.
+//! Repairs a log before its group runs, however long that takes. Each hole that was found when the
+//! log was opened is filled from peers. If no peer can fill a hole, and its entries cannot have
+//! been committed, the log is cut (truncated) at the hole.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,12 +19,15 @@ use crate::journal::repair::registry::{Holder, LogUnderRepair};
 use crate::raft;
 use journal_log::{Damaged, Error, Hole, LogEntry, Opened};
 
-/// Longest pause between two rounds. It is short, because the group may lack its majority until this log is repaired.
+/// Longest pause between two rounds. It is short, because the group may lack its majority until
+/// this log is repaired.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Bytes that are read at once while the log is locked. Bounded, because answers to peers wait for the same lock.
+/// Bytes that are read at once while the log is locked. Bounded, because answers to peers wait for
+/// the same lock.
 const STEP_BYTES: usize = 4 << 20;
 
-/// Repairs the log, and opens it again once nothing is missing. Fails only if the disk fails or `give_up` is cancelled.
+/// Repairs the log, and opens it again once nothing is missing. Fails only if the disk fails or
+/// `give_up` is cancelled.
 pub async fn before_start(
     shared: &Arc<Shared>,
     group: u64,
@@ -37,8 +40,12 @@ pub async fn before_start(
     let mut backoff = Backoff::RESTART.up_to(PAUSE_MAX);
     let mut voters = Voters::default();
     loop {
-        let repaired = give_up.run_until_cancelled(round(shared, group, &log, &mut voters)).await;
-        let Some(repaired) = repaired else { anyhow::bail!("the node is stopping, or the journal was deleted") };
+        let repaired = give_up
+            .run_until_cancelled(round(shared, group, &log, &mut voters))
+            .await;
+        let Some(repaired) = repaired else {
+            anyhow::bail!("the node is stopping, or the journal was deleted")
+        };
         match repaired? {
             Round::Repaired => break,
             Round::Waits(why) => {
@@ -46,12 +53,20 @@ pub async fn before_start(
                 on_wait(format!("damaged, and waiting for peers: {why}"));
             }
         }
-        let slept = give_up.run_until_cancelled(tokio::time::sleep(backoff.next_delay())).await;
-        anyhow::ensure!(slept.is_some(), "the node is stopping, or the journal was deleted");
+        let slept = give_up
+            .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))
+            .await;
+        anyhow::ensure!(
+            slept.is_some(),
+            "the node is stopping, or the journal was deleted"
+        );
     }
     let reopen = move || {
         let damaged = log.damaged.lock().take();
-        damaged.expect("only this function takes it, and once").reopen().map_err(io::Error::from)
+        damaged
+            .expect("only this function takes it, and once")
+            .reopen()
+            .map_err(io::Error::from)
     };
     Ok(shared.offload().run(reopen).await?)
 }
@@ -62,14 +77,21 @@ enum Round {
     Waits(String),
 }
 
-/// The first position of the lowest hole, and the voter sets of the last membership below it. These voters decide
-/// whether the log may be cut there. Cached between rounds, because the lookup may have to read the whole log, and the
-/// log does not change below that position.
+/// The first position of the lowest hole, and the voter sets of the last membership below it. These
+/// voters decide whether the log may be cut there. Cached between rounds, because the lookup may
+/// have to read the whole log, and the log does not change below that position.
 type Voters = Option<(u64, Vec<BTreeSet<u64>>)>;
 
 /// Asks all members once for all missing entries.
-async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, voters: &mut Voters) -> io::Result<Round> {
-    let state = inspect(shared, log, |damaged| (damaged.holes().to_vec(), damaged.is_state_lost()));
+async fn round(
+    shared: &Arc<Shared>,
+    group: u64,
+    log: &Arc<LogUnderRepair>,
+    voters: &mut Voters,
+) -> io::Result<Round> {
+    let state = inspect(shared, log, |damaged| {
+        (damaged.holes().to_vec(), damaged.is_state_lost())
+    });
     let (holes, state_lost) = state.await?;
     if state_lost {
         let why = "the replicated state at the trim position is lost, and cannot be rebuilt: this node must be \
@@ -103,14 +125,20 @@ async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, vote
             lowest.get_or_insert((hole, answers));
         }
     }
-    let Some((hole, answers)) = lowest else { return Ok(Round::Repaired) };
+    let Some((hole, answers)) = lowest else {
+        return Ok(Round::Repaired);
+    };
     if cut(shared, log, hole, &answers, voters).await? {
         return Ok(Round::Repaired);
     }
     Ok(Round::Waits(waits.join("; ")))
 }
 
-async fn fill(shared: &Arc<Shared>, log: Arc<LogUnderRepair>, entries: Vec<LogEntry>) -> Result<(), String> {
+async fn fill(
+    shared: &Arc<Shared>,
+    log: Arc<LogUnderRepair>,
+    entries: Vec<LogEntry>,
+) -> Result<(), String> {
     let fill = move || match log.with(|damaged| damaged.fill(&entries)) {
         Ok(_) => Ok(None),
         // Another member may have the right entries.
@@ -137,26 +165,41 @@ async fn cut(
     if !facts.is_ruled_out_by_any(answers) {
         return Ok(false);
     }
-    if voters.as_ref().is_none_or(|(below, _)| *below != hole.first) {
+    if voters
+        .as_ref()
+        .is_none_or(|(below, _)| *below != hole.first)
+    {
         let log = log.clone();
         let below = hole.first;
-        // A failed lookup does not fail the repair. The voters stay unknown, so nothing is cut, and the next round
-        // tries again.
+        // A failed lookup does not fail the repair. The voters stay unknown, so nothing is cut, and
+        // the next round tries again.
         let look_up = move || {
             let versions = log.with(|damaged| damaged.versions().to_vec());
-            // Read in steps and release the log's lock between them, because answering the repair requests of peers
-            // needs the same lock.
+            // Read in steps and release the log's lock between them, because answering the repair
+            // requests of peers needs the same lock.
             let read = |from| log.with(|damaged| damaged.read(from, below, STEP_BYTES));
             let found = raft::voters_below(below, &versions, read);
             let found = found.inspect_err(|error| {
-                tracing::warn!(journal = log.name, "the voters before position {below} are not known: {error}");
+                tracing::warn!(
+                    journal = log.name,
+                    "the voters before position {below} are not known: {error}"
+                );
             });
             Ok(found.ok())
         };
-        *voters = shared.offload().run(look_up).await?.map(|found| (hole.first, found));
+        *voters = shared
+            .offload()
+            .run(look_up)
+            .await?
+            .map(|found| (hole.first, found));
     }
-    facts.voters = voters.as_ref().map(|(_, voters)| voters.clone()).unwrap_or_default();
-    let Decision::Cut { vote: newer } = facts.rule(answers) else { return Ok(false) };
+    facts.voters = voters
+        .as_ref()
+        .map(|(_, voters)| voters.clone())
+        .unwrap_or_default();
+    let Decision::Cut { vote: newer } = facts.rule(answers) else {
+        return Ok(false);
+    };
     let log = log.clone();
     let cut = move || {
         let done = log.with(|damaged| {
@@ -185,17 +228,23 @@ async fn cut(
     shared.offload().run(cut).await
 }
 
-/// Reads the state of the damaged log. This runs as offloaded work, because another thread may hold the lock while it
-/// reads entries for a peer.
+/// Reads the state of the damaged log. This runs as offloaded work, because another thread may hold
+/// the lock while it reads entries for a peer.
 async fn inspect<T: Send + 'static>(
     shared: &Arc<Shared>,
     log: &Arc<LogUnderRepair>,
     inspect: impl FnOnce(&Damaged) -> T + Send + 'static,
 ) -> io::Result<T> {
     let log = log.clone();
-    shared.offload().run(move || Ok(log.with(|damaged| inspect(damaged)))).await
+    shared
+        .offload()
+        .run(move || Ok(log.with(|damaged| inspect(damaged))))
+        .await
 }
 
 fn is_open(damaged: &Damaged, hole: &Hole) -> bool {
-    damaged.holes().iter().any(|open| (open.segment, open.offset) == (hole.segment, hole.offset))
+    damaged
+        .holes()
+        .iter()
+        .any(|open| (open.segment, open.offset) == (hole.segment, hole.offset))
 }

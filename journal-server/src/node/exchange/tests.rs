@@ -1,4 +1,5 @@
-//! Runs the checks, the rules, the catalogue and the membership reconciler against a model of the machines.
+//! Runs the checks, the rules, the catalogue and the membership reconciler against a model of the
+//! machines.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use proto::peer::NodeHealth;
 
 use super::*;
 use crate::state::{
-    Checkpoint, GroupState, GroupView, JournalRecord, MemberRecord, MemberStep, Outcome, Registered, next_step,
+    Checkpoint, GroupState, GroupView, JournalRecord, MemberRecord, MemberStep, Outcome,
+    Registered, next_step,
 };
 
 const DEFAULT: Duration = Duration::from_secs(30);
@@ -36,7 +38,8 @@ struct World {
 }
 
 impl World {
-    /// A machine for each letter of `zones`, with `-` for no zone. The first `voters` vote. All have run for a window.
+    /// A machine for each letter of `zones`, with `-` for no zone. The first `voters` vote. All
+    /// have run for a window.
     fn new(zones: &str, voters: usize, replace_after: Duration) -> World {
         let machine = |(node, zone): (u64, char)| Machine {
             member: Member::separate(format!("n{node}"), format!("h{node}:1")),
@@ -47,10 +50,21 @@ impl World {
             checkpoints_held: Vec::new(),
         };
         let machines: Vec<Machine> = (0..).zip(zones.chars()).map(machine).collect();
-        let record = |it: &Machine| (it.node, MemberRecord::new(it.member.clone(), it.node < voters as u64));
+        let record = |it: &Machine| {
+            (
+                it.node,
+                MemberRecord::new(it.member.clone(), it.node < voters as u64),
+            )
+        };
         let mut world = World {
-            catalogue: Catalogue { members: machines.iter().map(record).collect(), ..Catalogue::default() },
-            group: GroupView { configs: vec![(0..voters as u64).collect()], ..GroupView::default() },
+            catalogue: Catalogue {
+                members: machines.iter().map(record).collect(),
+                ..Catalogue::default()
+            },
+            group: GroupView {
+                configs: vec![(0..voters as u64).collect()],
+                ..GroupView::default()
+            },
             machines,
             checks: Checks::new(replace_after),
             now: Instant::now(),
@@ -66,8 +80,13 @@ impl World {
         self.position += 1;
         let mut state = GroupState::Catalogue(std::mem::take(&mut self.catalogue));
         let outcome = state.apply(self.position, command);
-        assert!(!matches!(outcome, Outcome::Refused(_)), "{command:?}: {outcome:?}");
-        let GroupState::Catalogue(catalogue) = state else { unreachable!("made as a catalogue") };
+        assert!(
+            !matches!(outcome, Outcome::Refused(_)),
+            "{command:?}: {outcome:?}"
+        );
+        let GroupState::Catalogue(catalogue) = state else {
+            unreachable!("made as a catalogue")
+        };
         self.catalogue = catalogue;
     }
 
@@ -80,12 +99,17 @@ impl World {
         (0..2 * seconds).for_each(|_| self.tick());
     }
 
-    /// Runs until the next step is recorded, and returns its first word and the seconds that have passed.
+    /// Runs until the next step is recorded, and returns its first word and the seconds that have
+    /// passed.
     fn next(&mut self) -> (String, u64) {
         let begun = self.now;
         let steps = self.steps.len();
         while self.steps.len() == steps {
-            assert!(self.now - begun < Duration::from_secs(7200), "no step: {:?}", self.catalogue);
+            assert!(
+                self.now - begun < Duration::from_secs(7200),
+                "no step: {:?}",
+                self.catalogue
+            );
             self.tick();
         }
         (self.steps[steps].0.clone(), (self.now - begun).as_secs())
@@ -95,41 +119,78 @@ impl World {
         self.now += INTERVAL;
         self.reconcile();
         let mut answers = Answers::new();
-        for Machine { member, zone, node, ready, checkpoints_held, .. } in self.machines.iter().filter(|it| it.runs) {
+        for Machine {
+            member,
+            zone,
+            node,
+            ready,
+            checkpoints_held,
+            ..
+        } in self.machines.iter().filter(|it| it.runs)
+        {
             answers.insert(member.clone(), *node);
             if self.group.nodes.contains_key(node) {
                 let zone = zone.clone();
                 let checkpoints_held = checkpoints_held.clone();
-                let health = NodeHealth { serves: *ready, zone, checkpoints_held, ..NodeHealth::default() };
+                let health = NodeHealth {
+                    serves: *ready,
+                    zone,
+                    checkpoints_held,
+                    ..NodeHealth::default()
+                };
                 self.checks.on_report(*node, &health, self.now);
             }
         }
         self.checks.check(&self.catalogue, self.now);
-        let Some(command) = decide(&self.catalogue, &self.checks, &answers, self.now, 0) else { return };
+        let Some(command) = decide(&self.catalogue, &self.checks, &answers, self.now, 0) else {
+            return;
+        };
         let majority_before = self.zone_with_majority();
         self.apply(&command);
-        let Command::AutomaticChange { change, step, .. } = command else { return };
-        self.steps.push((step.text.split(':').next().unwrap().to_owned(), self.now));
+        let Command::AutomaticChange { change, step, .. } = command else {
+            return;
+        };
+        self.steps
+            .push((step.text.split(':').next().unwrap().to_owned(), self.now));
 
         let members = || self.catalogue.members.values();
         assert_eq!(members().filter(|it| it.voter).count(), self.voters);
-        assert!([None, majority_before].contains(&self.zone_with_majority()), "{change:?}: {:?}", self.catalogue);
+        assert!(
+            [None, majority_before].contains(&self.zone_with_majority()),
+            "{change:?}: {:?}",
+            self.catalogue
+        );
         for machine in &self.machines {
-            assert!((1..=2).contains(&members().filter(|it| it.member == machine.member).count()), "{change:?}");
-            assert_ne!(change, MemberChange::Remove { node: machine.node }, "its disk still exists");
+            assert!(
+                (1..=2).contains(&members().filter(|it| it.member == machine.member).count()),
+                "{change:?}"
+            );
+            assert_ne!(
+                change,
+                MemberChange::Remove { node: machine.node },
+                "its disk still exists"
+            );
         }
     }
 
     fn reconcile(&mut self) {
-        self.group.caught_up = self.machines.iter().filter(|it| it.runs && it.ready).map(|it| it.node).collect();
+        self.group.caught_up = self
+            .machines
+            .iter()
+            .filter(|it| it.runs && it.ready)
+            .map(|it| it.node)
+            .collect();
         loop {
             match next_step(&self.catalogue, &self.group) {
-                MemberStep::AddLearner { node, member } | MemberStep::SetAddress { node, member } => {
+                MemberStep::AddLearner { node, member }
+                | MemberStep::SetAddress { node, member } => {
                     self.group.nodes.insert(node, member);
                 }
                 MemberStep::SetVoters(voters) => {
                     let before = std::mem::replace(&mut self.group.configs[0], voters.clone());
-                    self.group.nodes.retain(|node, _| voters.contains(node) || !before.contains(node));
+                    self.group
+                        .nodes
+                        .retain(|node, _| voters.contains(node) || !before.contains(node));
                 }
                 MemberStep::RemoveLearner { node } => drop(self.group.nodes.remove(&node)),
                 MemberStep::WaitFor(_) => return,
@@ -137,18 +198,33 @@ impl World {
             }
         }
         if let Some(change_id) = self.catalogue.change.as_ref().map(|change| change.id) {
-            self.apply(&Command::ChangeReconciled { change_id, group_id: 0 });
+            self.apply(&Command::ChangeReconciled {
+                change_id,
+                group_id: 0,
+            });
         }
     }
 
     fn zone_with_majority(&self) -> Option<String> {
-        let zones = || self.catalogue.members.values().filter(|it| it.voter).map(|it| &it.zone);
-        zones().find(|zone| !zone.is_empty() && 2 * zones().filter(|it| it == zone).count() > self.voters).cloned()
+        let zones = || {
+            self.catalogue
+                .members
+                .values()
+                .filter(|it| it.voter)
+                .map(|it| &it.zone)
+        };
+        zones()
+            .find(|zone| {
+                !zone.is_empty() && 2 * zones().filter(|it| it == zone).count() > self.voters
+            })
+            .cloned()
     }
 
     /// The machines whose present node votes in the Raft group.
     fn voting(&self) -> Vec<usize> {
-        (0..self.machines.len()).filter(|it| self.group.configs[0].contains(&self.machines[*it].node)).collect()
+        (0..self.machines.len())
+            .filter(|it| self.group.configs[0].contains(&self.machines[*it].node))
+            .collect()
     }
 
     fn words(&self) -> Vec<&str> {
@@ -157,8 +233,17 @@ impl World {
 
     /// Checks that every machine is one member, and that no change is pending.
     fn assert_whole(&self) {
-        let nodes: BTreeMap<u64, Member> = self.machines.iter().map(|it| (it.node, it.member.clone())).collect();
-        assert_eq!((&self.group.nodes, &self.catalogue.change), (&nodes, &None), "{:?}", self.words());
+        let nodes: BTreeMap<u64, Member> = self
+            .machines
+            .iter()
+            .map(|it| (it.node, it.member.clone()))
+            .collect();
+        assert_eq!(
+            (&self.group.nodes, &self.catalogue.change),
+            (&nodes, &None),
+            "{:?}",
+            self.words()
+        );
         assert_eq!(self.voting().len(), self.voters);
     }
 }
@@ -171,7 +256,10 @@ fn a_killed_voter_is_exchanged_and_returns_as_a_spare() {
     world.run(600);
     world.machines[1].runs = true;
     world.run(600);
-    assert_eq!((world.voting(), world.words()), (vec![0, 2, 3], vec!["exchange"]));
+    assert_eq!(
+        (world.voting(), world.words()),
+        (vec![0, 2, 3], vec!["exchange"])
+    );
     world.assert_whole();
 }
 
@@ -201,7 +289,10 @@ fn a_rolling_reboot_admits_and_removes_no_node() {
             world.run(5);
         }
         world.run(600);
-        assert!(world.words().iter().all(|word| *word == "exchange") && world.steps.len() <= zones.len());
+        assert!(
+            world.words().iter().all(|word| *word == "exchange")
+                && world.steps.len() <= zones.len()
+        );
         world.assert_whole();
     }
 }
@@ -214,7 +305,14 @@ fn steps_need_a_ready_majority_and_silence_a_fit_one() {
     world.run(600);
     assert_eq!(world.words(), [""; 0]);
     world.machines[1].ready = true;
-    assert_eq!([(); 3].map(|()| world.next()), [("admit".into(), 0), ("remove".into(), 0), ("exchange".into(), 54)]);
+    assert_eq!(
+        [(); 3].map(|()| world.next()),
+        [
+            ("admit".into(), 0),
+            ("remove".into(), 0),
+            ("exchange".into(), 54)
+        ]
+    );
 }
 
 #[test]
@@ -247,21 +345,47 @@ fn no_zone_gains_a_majority() {
         let mut world = World::new(zones, voters, DEFAULT);
         world.machines[failing].runs = false;
         world.run(300);
-        assert_eq!(world.voting().into_iter().find(|it| *it >= voters), spare, "{zones}");
+        assert_eq!(
+            world.voting().into_iter().find(|it| *it >= voters),
+            spare,
+            "{zones}"
+        );
     }
 }
 
 #[test]
 fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
     let mut world = World::new("-----", 3, DEFAULT);
-    let registered = Some(Registered { position: 1, end: 2, bytes: 3, hash: [0; 16], time_ms: 0 });
+    let registered = Some(Registered {
+        position: 1,
+        end: 2,
+        bytes: 3,
+        hash: [0; 16],
+        time_ms: 0,
+    });
     let checkpoint = |registered| {
-        let checkpoint = Some(Checkpoint { bytes_max: 9, begun_ms: 0, registered });
-        JournalRecord { parent: 5, checkpoint, ..JournalRecord::default() }
+        let checkpoint = Some(Checkpoint {
+            bytes_max: 9,
+            begun_ms: 0,
+            registered,
+        });
+        JournalRecord {
+            parent: 5,
+            checkpoint,
+            ..JournalRecord::default()
+        }
     };
-    let journals = [JournalRecord::default(), checkpoint(registered), checkpoint(registered), checkpoint(None)];
+    let journals = [
+        JournalRecord::default(),
+        checkpoint(registered),
+        checkpoint(registered),
+        checkpoint(None),
+    ];
     world.catalogue.journals = (5..).zip(journals).collect();
-    world.machines.iter_mut().for_each(|machine| machine.checkpoints_held = vec![7]);
+    world
+        .machines
+        .iter_mut()
+        .for_each(|machine| machine.checkpoints_held = vec![7]);
     world.machines[4].checkpoints_held = vec![6];
     world.apply(&Command::Quarantine { node: 3 });
     world.machines[1].runs = false;
@@ -269,7 +393,10 @@ fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
     assert_eq!(world.words(), [""; 0]);
     world.machines[4].checkpoints_held.push(7);
     world.next();
-    assert_eq!(world.catalogue.change.unwrap().what, MemberChange::Exchange { old: 1, new: 4 });
+    assert_eq!(
+        world.catalogue.change.unwrap().what,
+        MemberChange::Exchange { old: 1, new: 4 }
+    );
 }
 
 #[test]
@@ -329,19 +456,31 @@ fn an_exchange_whose_spare_dies_is_displaced() {
     assert!(world.catalogue.change.is_some());
     world.machines[1].runs = true;
     world.run(300);
-    assert_eq!((world.voting(), &world.catalogue.change), (vec![0, 1, 2], &None), "by the old voter");
+    assert_eq!(
+        (world.voting(), &world.catalogue.change),
+        (vec![0, 1, 2], &None),
+        "by the old voter"
+    );
 
     let mut world = interrupted("----");
     world.wipe(3);
     world.machines[3].runs = true;
     world.run(300);
-    assert_eq!((world.voting(), &world.catalogue.change), (vec![0, 2, 3], &None), "by the spare's successor");
+    assert_eq!(
+        (world.voting(), &world.catalogue.change),
+        (vec![0, 2, 3], &None),
+        "by the spare's successor"
+    );
 
     let mut world = interrupted("----");
     world.machines[1].runs = true;
     world.wipe(2);
     world.run(300);
-    assert_eq!((world.voting(), &world.catalogue.change), (vec![0, 1, 2], &None), "though another voter is wiped");
+    assert_eq!(
+        (world.voting(), &world.catalogue.change),
+        (vec![0, 1, 2], &None),
+        "though another voter is wiped"
+    );
 }
 
 #[test]
@@ -354,10 +493,17 @@ fn admissions_of_one_name_back_off_up_to_sixty_windows() {
         while world.next().0 != "admit" {}
         (world.now - begun).as_secs() / WINDOW
     };
-    assert_eq!([(); 9].map(|()| admit(&mut world)), [0, 1, 2, 4, 8, 16, 32, 60, 60]);
+    assert_eq!(
+        [(); 9].map(|()| admit(&mut world)),
+        [0, 1, 2, 4, 8, 16, 32, 60, 60]
+    );
     world.run(120 * WINDOW);
     world.assert_whole();
-    assert_eq!([(); 2].map(|()| admit(&mut world)), [0, 1], "the backoff ends after a quiet time");
+    assert_eq!(
+        [(); 2].map(|()| admit(&mut world)),
+        [0, 1],
+        "the backoff ends after a quiet time"
+    );
 }
 
 #[test]
@@ -376,7 +522,12 @@ fn a_managed_node_is_never_touched() {
         let mut world = World::new("----", 3, DEFAULT);
         let member = &mut world.machines[managed].member;
         member.kind = proto::NodeKind::Managed;
-        world.catalogue.members.get_mut(&(managed as u64)).unwrap().member = member.clone();
+        world
+            .catalogue
+            .members
+            .get_mut(&(managed as u64))
+            .unwrap()
+            .member = member.clone();
         world.wipe(1);
         world.run(600);
         assert_eq!(world.words(), expected);
@@ -389,7 +540,11 @@ fn a_change_of_an_operator_blocks_all_steps() {
     let mut world = World::new("-----", 3, DEFAULT);
     (world.machines[1].runs, world.machines[3].runs) = (false, false);
     let member = world.machines[3].member.clone();
-    world.apply(&Command::ChangeMembers(MemberChange::Replace { old: 1, new: 3, member }));
+    world.apply(&Command::ChangeMembers(MemberChange::Replace {
+        old: 1,
+        new: 3,
+        member,
+    }));
     world.run(600);
     assert_eq!(world.words(), [""; 0]);
 }
@@ -397,8 +552,8 @@ fn a_change_of_an_operator_blocks_all_steps() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// `World::tick` checks the invariants at each step. Disks are lost only while a majority of the voters keeps its
-    /// own.
+    /// `World::tick` checks the invariants at each step. Disks are lost only while a majority of
+    /// the voters keeps its own.
     #[test]
     fn any_faults_of_a_minority_heal_and_the_steps_end(
         (zones, voters) in prop_oneof![("[-abc]{3,5}", Just(3)), ("[-abc]{5,7}", Just(5))],

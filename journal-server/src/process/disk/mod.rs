@@ -1,9 +1,11 @@
-//! The disk under a node: its free space, and its health, which is judged by the latency of its syncs.
+//! The disk under a node: its free space, and its health, which is judged by the latency of its
+//! syncs.
 //!
-//! [`Disk`] is the one handle for space and health. A leader consults it before admitting an entry, and a follower
-//! before accepting an entry. The logs' writers report every sync to it. The decision logic is in `space_level` and
-//! `slow`. This file takes the samples, publishes the results and updates the metrics. It does not move leaderships
-//! away from a slow disk. The maintenance loop, which watches [`Disk::transfers`], does that.
+//! [`Disk`] is the one handle for space and health. A leader consults it before admitting an entry,
+//! and a follower before accepting an entry. The logs' writers report every sync to it. The
+//! decision logic is in `space_level` and `slow`. This file takes the samples, publishes the
+//! results and updates the metrics. It does not move leaderships away from a slow disk. The
+//! maintenance loop, which watches [`Disk::transfers`], does that.
 
 mod checkpoint_space;
 mod estimate;
@@ -37,9 +39,10 @@ use space_level::ReserveUse;
 pub use space_level::{SpaceLevel, SpaceThresholds};
 pub use urgent_rate_limit::UrgentRateLimit;
 
-/// Bounds of the interval between two samples of the free space. Within these bounds, the interval is the time in which
-/// writes at `FAST_DISK_BYTES_PER_SECOND` would reach the `low` threshold, where ordinary entries are refused. The
-/// node counts its own entries between two samples (see `estimate`), so samples mainly detect other users of the disk.
+/// Bounds of the interval between two samples of the free space. Within these bounds, the interval
+/// is the time in which writes at `FAST_DISK_BYTES_PER_SECOND` would reach the `low` threshold,
+/// where ordinary entries are refused. The node counts its own entries between two samples (see
+/// `estimate`), so samples mainly detect other users of the disk.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
@@ -73,8 +76,8 @@ struct Inner {
     estimate: Mutex<SpaceEstimate>,
     /// Bytes that ordinary entries must now leave free for checkpoints.
     kept_free: AtomicU64,
-    /// The amount that [`Disk::keep_free_for`] computed last. It may exceed `kept_free`, because an increase takes
-    /// effect one call later.
+    /// The amount that [`Disk::keep_free_for`] computed last. It may exceed `kept_free`, because an
+    /// increase takes effect one call later.
     kept_free_next: AtomicU64,
     health: AtomicU8,
     transfers: watch::Sender<u64>,
@@ -94,9 +97,11 @@ impl Disk {
     /// Creates the handle, and takes the first sample of the free space. Blocks on the file system.
     pub fn open(fs: Arc<dyn Fs>, config: &Config) -> Result<Disk, DiskError> {
         let dir = config.data_dir.clone();
-        let space = fs.space(&dir).map_err(|error| DiskError::Unreadable(dir.clone(), error))?;
-        let thresholds =
-            SpaceThresholds::of(config.space_low, space.total_bytes).map_err(DiskError::SpaceThresholds)?;
+        let space = fs
+            .space(&dir)
+            .map_err(|error| DiskError::Unreadable(dir.clone(), error))?;
+        let thresholds = SpaceThresholds::of(config.space_low, space.total_bytes)
+            .map_err(DiskError::SpaceThresholds)?;
         let disk = Disk(Arc::new(Inner {
             fs,
             dir,
@@ -132,12 +137,17 @@ impl Disk {
         SpaceLevel::from_wire(self.0.space_level.load(Ordering::Relaxed).into())
     }
 
-    /// Whether this node, as a follower, accepts a replication request that has this many bytes of ordinary entries.
+    /// Whether this node, as a follower, accepts a replication request that has this many bytes of
+    /// ordinary entries.
     pub fn has_space_for(&self, ordinary_bytes: u64) -> bool {
-        self.0.reserve_use.lock().takes(self.space_level(), ordinary_bytes)
+        self.0
+            .reserve_use
+            .lock()
+            .takes(self.space_level(), ordinary_bytes)
     }
 
-    /// Counts entries that this node is about to write, so that the space level follows them without a new sample.
+    /// Counts entries that this node is about to write, so that the space level follows them
+    /// without a new sample.
     pub fn count(&self, bytes: u64) {
         self.update(|estimate| estimate.taken += bytes);
     }
@@ -148,26 +158,38 @@ impl Disk {
     }
 
     pub fn space(&self) -> Space {
-        Space { total_bytes: self.0.total_bytes.load(Ordering::Relaxed), free_bytes: self.0.estimate.lock().free.bytes }
+        Space {
+            total_bytes: self.0.total_bytes.load(Ordering::Relaxed),
+            free_bytes: self.0.estimate.lock().free.bytes,
+        }
     }
 
     /// Sets how many bytes the journals of this node hold on disk. They count against the quota.
     pub fn set_journal_bytes(&self, bytes: u64) {
         let mut estimate = self.0.estimate.lock();
-        estimate.journals = Measured { bytes, taken: estimate.taken };
+        estimate.journals = Measured {
+            bytes,
+            taken: estimate.taken,
+        };
     }
 
     pub fn journal_bytes(&self) -> u64 {
         self.0.estimate.lock().journals.bytes
     }
 
-    /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries that much earlier.
-    /// Call it periodically. An increase of the amount takes effect one call later. The amount rises when a checkpoint
-    /// is registered, but deleting the oldest checkpoint frees space only a moment afterwards. Without the delay,
-    /// ordinary entries would be refused needlessly in between.
+    /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries
+    /// that much earlier. Call it periodically. An increase of the amount takes effect one call
+    /// later. The amount rises when a checkpoint is registered, but deleting the oldest checkpoint
+    /// frees space only a moment afterwards. Without the delay, ordinary entries would be refused
+    /// needlessly in between.
     pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointSizes>) {
         let total_bytes = self.space().total_bytes;
-        let usable_bytes = self.0.quota.unwrap_or(total_bytes).min(total_bytes).saturating_sub(self.0.thresholds.low());
+        let usable_bytes = self
+            .0
+            .quota
+            .unwrap_or(total_bytes)
+            .min(total_bytes)
+            .saturating_sub(self.0.thresholds.low());
         let now = checkpoint_space::kept_free(journals, usable_bytes);
         let before = self.0.kept_free_next.swap(now, Ordering::Relaxed);
         self.0.kept_free.store(now.min(before), Ordering::Relaxed);
@@ -186,10 +208,14 @@ impl Disk {
         self.0.transfers.subscribe()
     }
 
-    /// Sets whether a healthy majority remains without this node. A node whose disk hangs exits only in that case.
-    /// Call it periodically, because the finding expires.
+    /// Sets whether a healthy majority remains without this node. A node whose disk hangs exits
+    /// only in that case. Call it periodically, because the finding expires.
     pub fn set_peers_healthy(&self, healthy: bool) {
-        self.0.syncs.lock().watch.set_peers_healthy(Instant::now(), healthy);
+        self.0
+            .syncs
+            .lock()
+            .watch
+            .set_peers_healthy(Instant::now(), healthy);
     }
 
     /// Call it right before a sync, on any thread, and [`SyncTimer::done`] right after the sync.
@@ -199,7 +225,11 @@ impl Disk {
         let number = syncs.next;
         syncs.next += 1;
         syncs.under_way.insert(number, began);
-        SyncTimer { disk: self.clone(), number, began }
+        SyncTimer {
+            disk: self.clone(),
+            number,
+            began,
+        }
     }
 
     /// Latencies of the recent syncs.
@@ -207,8 +237,8 @@ impl Disk {
         self.0.syncs.lock().recent.get(Instant::now())
     }
 
-    /// Samples the free space, and reports every change of the space level, for ever. A node may be short of space when
-    /// it starts, so the level that [`Disk::open`] found is reported first.
+    /// Samples the free space, and reports every change of the space level, for ever. A node may be
+    /// short of space when it starts, so the level that [`Disk::open`] found is reported first.
     pub async fn watch_space(self, env: Env, check: Check) {
         let gauges = Gauges::new();
         let mut reported = SpaceLevel::Ok;
@@ -229,8 +259,8 @@ impl Disk {
                     warned = false;
                     self.sampled(space, taken);
                 }
-                // A warning is enough, because if the disk is gone, the next write fails. The last space level stays in
-                // force.
+                // A warning is enough, because if the disk is gone, the next write fails. The last
+                // space level stays in force.
                 Err(error) if !warned => {
                     warned = true;
                     tracing::warn!(dir = %self.0.dir.display(), %error, "cannot read the free space");
@@ -240,8 +270,8 @@ impl Disk {
         }
     }
 
-    /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if the disk hangs and a
-    /// healthy majority remains without this node.
+    /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if
+    /// the disk hangs and a healthy majority remains without this node.
     pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
         let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -262,7 +292,10 @@ impl Disk {
                     }
                     DiskHealth::Failed => {
                         tracing::error!(%trouble, ?waiting, "the disk hangs");
-                        check.not_ready(trouble, format!("the disk hangs: a write has been waiting for {waiting:.1?}"));
+                        check.not_ready(
+                            trouble,
+                            format!("the disk hangs: a write has been waiting for {waiting:.1?}"),
+                        );
                     }
                     health => {
                         tracing::warn!(%trouble, %health, ?waiting, "the disk is slow");
@@ -274,8 +307,10 @@ impl Disk {
                 self.0.transfers.send_modify(|count| *count += 1);
             }
             if verdict.exit {
-                fatal_error
-                    .fail(ExitReason::HungDisk, format!("a write has been waiting for the disk for {waiting:.1?}"));
+                fatal_error.fail(
+                    ExitReason::HungDisk,
+                    format!("a write has been waiting for the disk for {waiting:.1?}"),
+                );
                 return;
             }
         }
@@ -284,25 +319,40 @@ impl Disk {
     fn evaluate(&self, now: Instant) -> (DiskAction, Duration) {
         let mut syncs = self.0.syncs.lock();
         let oldest = syncs.under_way.values().next();
-        let waiting = oldest.map(|began| now.saturating_duration_since(*began)).unwrap_or_default();
+        let waiting = oldest
+            .map(|began| now.saturating_duration_since(*began))
+            .unwrap_or_default();
         (syncs.watch.evaluate(now, waiting), waiting)
     }
 
     /// Records a sample, which began when the node had taken `taken` bytes.
     fn sampled(&self, space: Space, taken: u64) {
-        self.0.total_bytes.store(space.total_bytes, Ordering::Relaxed);
-        self.update(|estimate| estimate.free = Measured { bytes: space.free_bytes, taken });
+        self.0
+            .total_bytes
+            .store(space.total_bytes, Ordering::Relaxed);
+        self.update(|estimate| {
+            estimate.free = Measured {
+                bytes: space.free_bytes,
+                taken,
+            }
+        });
     }
 
-    /// Changes the estimate, and publishes the resulting space level. The lock keeps the levels in order.
+    /// Changes the estimate, and publishes the resulting space level. The lock keeps the levels in
+    /// order.
     fn update(&self, change: impl FnOnce(&mut SpaceEstimate)) {
         let inner = &*self.0;
         let mut estimate = inner.estimate.lock();
         change(&mut estimate);
         let before = self.space_level();
-        let space_level = inner.thresholds.evaluate(estimate.available(inner.quota), self.kept_free(), before);
+        let space_level =
+            inner
+                .thresholds
+                .evaluate(estimate.available(inner.quota), self.kept_free(), before);
         if space_level != before {
-            inner.space_level.store(space_level as u8, Ordering::Relaxed);
+            inner
+                .space_level
+                .store(space_level as u8, Ordering::Relaxed);
             inner.space_levels.send_replace(space_level);
         }
     }
@@ -318,7 +368,10 @@ impl Disk {
         let free_bytes = self.space().free_bytes;
         let kept_free = self.kept_free();
         if space_level == SpaceLevel::Ok {
-            tracing::info!(free_bytes, "disk space is sufficient again, admitting all entries");
+            tracing::info!(
+                free_bytes,
+                "disk space is sufficient again, admitting all entries"
+            );
             return check.ok();
         }
         let trouble = Trouble::DISK_LOW;
@@ -346,7 +399,10 @@ impl Disk {
         // A majority that needs this node refuses ordinary entries.
         check.cannot_vote(
             trouble,
-            format!("space is {space_level} ({} MiB free{for_checkpoint}): {refused}", free_bytes >> 20),
+            format!(
+                "space is {space_level} ({} MiB free{for_checkpoint}): {refused}",
+                free_bytes >> 20
+            ),
         );
     }
 }

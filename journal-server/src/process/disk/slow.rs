@@ -1,4 +1,5 @@
-//! Slow disk detection: rates a disk that answers slowly or not at all, and decides what to do about it.
+//! Slow disk detection: rates a disk that answers slowly or not at all, and decides what to do
+//! about it.
 //!
 //! | A sync takes, by default | Health | Reaction |
 //! |---|---|---|
@@ -6,12 +7,12 @@
 //! | 1 s (`disk-slow`) | slow | The node transfers its leaderships to healthier nodes, at most once a minute. |
 //! | 10 s (ten times `disk-slow`), and has not returned | failed | The node exits with code 5. |
 //!
-//! This file only decides. `Disk::watch_health` logs and exits, and the task in `node/` that exchanges health reports
-//! with the peers transfers the leaderships.
+//! This file only decides. `Disk::watch_health` logs and exits, and the task in `node/` that
+//! exchanges health reports with the peers transfers the leaderships.
 //!
-//! The inputs are the latency of each sync, the age of the oldest sync under way, and the disk health that the peers
-//! report. A node exits only while the other nodes form a healthy majority. Otherwise a fault of storage that all nodes
-//! share would make all of them exit at once.
+//! The inputs are the latency of each sync, the age of the oldest sync under way, and the disk
+//! health that the peers report. A node exits only while the other nodes form a healthy majority.
+//! Otherwise a fault of storage that all nodes share would make all of them exit at once.
 
 use std::fmt;
 use std::time::Duration;
@@ -63,13 +64,13 @@ pub struct DiskAction {
 /// How long a slow sync counts against the disk.
 pub const SLOW_SYNC_WINDOW: Duration = Duration::from_secs(10);
 
-/// Shortest time between two requests to transfer leaderships, because a cluster whose disks are all slow must not
-/// spend its time on elections.
+/// Shortest time between two requests to transfer leaderships, because a cluster whose disks are
+/// all slow must not spend its time on elections.
 pub const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
 
-/// How long the finding that the peers are healthy permits an exit. The maintenance loop renews it twice in this time.
-/// That loop stands still while it transfers leaderships, which can take seconds on a disk that hangs. By then the
-/// peers' disks may hang, too.
+/// How long the finding that the peers are healthy permits an exit. The maintenance loop renews it
+/// twice in this time. That loop stands still while it transfers leaderships, which can take
+/// seconds on a disk that hangs. By then the peers' disks may hang, too.
 const PEERS_HEALTHY_FOR: Duration = Duration::from_secs(1);
 
 /// Watches one disk.
@@ -81,13 +82,20 @@ pub struct LatencyMonitor {
     /// The end of the last sync that took at least `limits.slow`.
     last_slow: Option<Instant>,
     last_transfer: Option<Instant>,
-    /// When a healthy majority without this node was last found. `None` if the last look found none.
+    /// When a healthy majority without this node was last found. `None` if the last look found
+    /// none.
     peers_healthy_at: Option<Instant>,
 }
 
 impl LatencyMonitor {
     pub fn new(limits: SlowDisk) -> LatencyMonitor {
-        LatencyMonitor { limits, last_degraded: None, last_slow: None, last_transfer: None, peers_healthy_at: None }
+        LatencyMonitor {
+            limits,
+            last_degraded: None,
+            last_slow: None,
+            last_transfer: None,
+            peers_healthy_at: None,
+        }
     }
 
     /// Records whether a healthy majority remains without this node at `now`.
@@ -105,9 +113,12 @@ impl LatencyMonitor {
         }
     }
 
-    /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest unfinished sync.
+    /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest
+    /// unfinished sync.
     pub fn evaluate(&mut self, now: Instant, waiting: Duration) -> DiskAction {
-        let recent = |at: Option<Instant>| at.is_some_and(|at| now.saturating_duration_since(at) < SLOW_SYNC_WINDOW);
+        let recent = |at: Option<Instant>| {
+            at.is_some_and(|at| now.saturating_duration_since(at) < SLOW_SYNC_WINDOW)
+        };
         let health = if waiting >= self.limits.failed {
             DiskHealth::Failed
         } else if waiting >= self.limits.slow || recent(self.last_slow) {
@@ -117,14 +128,21 @@ impl LatencyMonitor {
         } else {
             DiskHealth::Ok
         };
-        let pause_is_over = self.last_transfer.is_none_or(|at| now.saturating_duration_since(at) >= TRANSFER_PAUSE);
+        let pause_is_over = self
+            .last_transfer
+            .is_none_or(|at| now.saturating_duration_since(at) >= TRANSFER_PAUSE);
         let transfer = health >= DiskHealth::Slow && pause_is_over;
         if transfer {
             self.last_transfer = Some(now);
         }
-        let peers_healthy =
-            self.peers_healthy_at.is_some_and(|at| now.saturating_duration_since(at) < PEERS_HEALTHY_FOR);
-        DiskAction { health, transfer, exit: health == DiskHealth::Failed && peers_healthy }
+        let peers_healthy = self
+            .peers_healthy_at
+            .is_some_and(|at| now.saturating_duration_since(at) < PEERS_HEALTHY_FOR);
+        DiskAction {
+            health,
+            transfer,
+            exit: health == DiskHealth::Failed && peers_healthy,
+        }
     }
 }
 
@@ -155,7 +173,13 @@ mod tests {
             (10_000, DiskHealth::Failed),
         ];
         for (waiting, expected) in table {
-            assert_eq!(LatencyMonitor::new(LIMITS).evaluate(start, ms(waiting)).health, expected, "{waiting} ms");
+            assert_eq!(
+                LatencyMonitor::new(LIMITS)
+                    .evaluate(start, ms(waiting))
+                    .health,
+                expected,
+                "{waiting} ms"
+            );
         }
     }
 
@@ -166,9 +190,18 @@ mod tests {
         watch.synced(start, ms(1500));
         watch.synced(start + ms(2000), ms(150));
         watch.synced(start + ms(3000), ms(1));
-        assert_eq!(watch.evaluate(start + ms(9_999), ms(0)).health, DiskHealth::Slow);
-        assert_eq!(watch.evaluate(start + ms(10_000), ms(0)).health, DiskHealth::Degraded);
-        assert_eq!(watch.evaluate(start + ms(12_000), ms(0)).health, DiskHealth::Ok);
+        assert_eq!(
+            watch.evaluate(start + ms(9_999), ms(0)).health,
+            DiskHealth::Slow
+        );
+        assert_eq!(
+            watch.evaluate(start + ms(10_000), ms(0)).health,
+            DiskHealth::Degraded
+        );
+        assert_eq!(
+            watch.evaluate(start + ms(12_000), ms(0)).health,
+            DiskHealth::Ok
+        );
     }
 
     #[test]
@@ -191,7 +224,10 @@ mod tests {
             watch.synced(now, ms(900));
             watch.set_peers_healthy(now, true);
             let verdict = watch.evaluate(now, ms(900));
-            assert_eq!((verdict.health, verdict.transfer, verdict.exit), (DiskHealth::Degraded, false, false));
+            assert_eq!(
+                (verdict.health, verdict.transfer, verdict.exit),
+                (DiskHealth::Degraded, false, false)
+            );
         }
     }
 

@@ -1,16 +1,18 @@
-//! Space levels: how much disk space is left, as a level that decides what is still admitted (disk pressure).
+//! Space levels: how much disk space is left, as a level that decides what is still admitted (disk
+//! pressure).
 //!
-//! This module does no I/O. There are four thresholds of free space: `low > urgent > reserve > floor`. The level is
-//! named after the lowest threshold that the free space is under. The level gets worse as soon as the free space falls
-//! under a threshold. It gets better only when the free space exceeds the threshold by a margin (hysteresis), so that
-//! creating or deleting one file does not make the level flap.
+//! This module does no I/O. There are four thresholds of free space:
+//! `low > urgent > reserve > floor`. The level is named after the lowest threshold that the free
+//! space is under. The level gets worse as soon as the free space falls under a threshold. It gets
+//! better only when the free space exceeds the threshold by a margin (hysteresis), so that creating
+//! or deleting one file does not make the level flap.
 
 use std::fmt;
 
 use crate::config::SpaceThreshold;
 
-/// The free disk space, as a level that decides which writes are admitted. Each level also refuses all writes that the
-/// levels before it refuse.
+/// The free disk space, as a level that decides which writes are admitted. Each level also refuses
+/// all writes that the levels before it refuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum SpaceLevel {
@@ -20,25 +22,37 @@ pub enum SpaceLevel {
     Low = 1,
     /// Below `urgent`: a leader refuses urgent entries too.
     Urgent = 2,
-    /// Below `reserve`: a follower accepts only those entries that release disk space (such as trims), and a limited
-    /// amount of ordinary entries (see `ReserveUse`).
+    /// Below `reserve`: a follower accepts only those entries that release disk space (such as
+    /// trims), and a limited amount of ordinary entries (see `ReserveUse`).
     Reserve = 3,
     /// Below `floor`: the node writes only the data that it needs to vote.
     Floor = 4,
 }
 
 impl SpaceLevel {
-    const ALL: [SpaceLevel; 5] =
-        [SpaceLevel::Ok, SpaceLevel::Low, SpaceLevel::Urgent, SpaceLevel::Reserve, SpaceLevel::Floor];
+    const ALL: [SpaceLevel; 5] = [
+        SpaceLevel::Ok,
+        SpaceLevel::Low,
+        SpaceLevel::Urgent,
+        SpaceLevel::Reserve,
+        SpaceLevel::Floor,
+    ];
 
     /// Decodes a level from a message. A level that this version does not know counts as the worst.
     pub fn from_wire(level: u32) -> SpaceLevel {
-        SpaceLevel::ALL.get(level as usize).copied().unwrap_or(SpaceLevel::Floor)
+        SpaceLevel::ALL
+            .get(level as usize)
+            .copied()
+            .unwrap_or(SpaceLevel::Floor)
     }
 
     /// Whether a leader may admit an entry.
     pub fn admits(self, urgent: bool) -> bool {
-        self < if urgent { SpaceLevel::Urgent } else { SpaceLevel::Low }
+        self < if urgent {
+            SpaceLevel::Urgent
+        } else {
+            SpaceLevel::Low
+        }
     }
 }
 
@@ -50,9 +64,10 @@ impl fmt::Display for SpaceLevel {
 
 /// Bytes of ordinary entries that a follower has accepted since its disk fell below `reserve`.
 ///
-/// Raft replicates entries in order, so a follower receives an entry that frees space (a trim) only after it has
-/// accepted the ordinary entries before it. The follower therefore accepts a limited amount of ordinary entries.
-/// Without the limit, ordinary entries would use up the reserve down to `floor`, where nothing is accepted.
+/// Raft replicates entries in order, so a follower receives an entry that frees space (a trim) only
+/// after it has accepted the ordinary entries before it. The follower therefore accepts a limited
+/// amount of ordinary entries. Without the limit, ordinary entries would use up the reserve down to
+/// `floor`, where nothing is accepted.
 #[derive(Debug, Default)]
 pub struct ReserveUse {
     taken_bytes: u64,
@@ -84,7 +99,8 @@ pub struct SpaceThresholds {
 }
 
 impl SpaceThresholds {
-    /// Derives the thresholds for a disk of this size from `space-low`, or returns why that is invalid for the disk.
+    /// Derives the thresholds for a disk of this size from `space-low`, or returns why that is
+    /// invalid for the disk.
     pub fn of(space_low: SpaceThreshold, total_bytes: u64) -> Result<SpaceThresholds, String> {
         let low = space_low.bytes_of(total_bytes);
         if low >= total_bytes {
@@ -95,9 +111,13 @@ impl SpaceThresholds {
         }
         let eighth = low / 8;
         if eighth == 0 {
-            return Err(format!("space-low ({space_low}) keeps no space free for votes: raise it"));
+            return Err(format!(
+                "space-low ({space_low}) keeps no space free for votes: raise it"
+            ));
         }
-        Ok(SpaceThresholds { bytes: [low, 6 * eighth, 4 * eighth, eighth] })
+        Ok(SpaceThresholds {
+            bytes: [low, 6 * eighth, 4 * eighth, eighth],
+        })
     }
 
     /// The `low` threshold, which is the highest.
@@ -110,9 +130,9 @@ impl SpaceThresholds {
         self.bytes[1]
     }
 
-    /// The new level, given the free space and the previous level `before`. `kept_free` is the space that is kept free
-    /// for checkpoints. Only ordinary entries must leave it free, so it is added only to `low`, the threshold at which
-    /// they are refused.
+    /// The new level, given the free space and the previous level `before`. `kept_free` is the
+    /// space that is kept free for checkpoints. Only ordinary entries must leave it free, so it is
+    /// added only to `low`, the threshold at which they are refused.
     pub fn evaluate(&self, free_bytes: u64, kept_free: u64, before: SpaceLevel) -> SpaceLevel {
         let mut thresholds = *self;
         thresholds.bytes[0] = thresholds.bytes[0].saturating_add(kept_free);
@@ -120,14 +140,21 @@ impl SpaceThresholds {
         if level >= before {
             level
         } else {
-            // The level improves only as far as the free space exceeds the thresholds plus their margins.
+            // The level improves only as far as the free space exceeds the thresholds plus their
+            // margins.
             thresholds.level(free_bytes, true).min(before)
         }
     }
 
     fn level(&self, free_bytes: u64, rising: bool) -> SpaceLevel {
-        let under = |threshold: u64| free_bytes < threshold.saturating_add(if rising { margin(threshold) } else { 0 });
-        SpaceLevel::ALL[self.bytes.iter().take_while(|threshold| under(**threshold)).count()]
+        let under = |threshold: u64| {
+            free_bytes < threshold.saturating_add(if rising { margin(threshold) } else { 0 })
+        };
+        SpaceLevel::ALL[self
+            .bytes
+            .iter()
+            .take_while(|threshold| under(**threshold))
+            .count()]
     }
 }
 
@@ -148,7 +175,12 @@ mod tests {
 
     #[test]
     fn the_lower_thresholds_are_shares_of_the_highest() {
-        let mebibytes = |low| SpaceThresholds::of(low, 8000 << 20).unwrap().bytes.map(|bytes| bytes >> 20);
+        let mebibytes = |low| {
+            SpaceThresholds::of(low, 8000 << 20)
+                .unwrap()
+                .bytes
+                .map(|bytes| bytes >> 20)
+        };
         assert_eq!(mebibytes(Bytes(1 << 30)), [1024, 768, 512, 128]);
         assert_eq!(mebibytes(Percent(10.0)), [800, 600, 400, 100]);
     }
@@ -170,7 +202,11 @@ mod tests {
             (130, SpaceLevel::Floor, SpaceLevel::Floor),
         ];
         for (free, before, expected) in table {
-            assert_eq!(thresholds().evaluate(free, 0, before), expected, "{free} bytes after {before}");
+            assert_eq!(
+                thresholds().evaluate(free, 0, before),
+                expected,
+                "{free} bytes after {before}"
+            );
         }
     }
 
@@ -185,7 +221,11 @@ mod tests {
             (749, SpaceLevel::Ok, SpaceLevel::Urgent),
         ];
         for (free, before, expected) in table {
-            assert_eq!(thresholds().evaluate(free, 2000, before), expected, "{free} bytes after {before}");
+            assert_eq!(
+                thresholds().evaluate(free, 2000, before),
+                expected,
+                "{free} bytes after {before}"
+            );
         }
     }
 
@@ -194,7 +234,10 @@ mod tests {
         assert!(SpaceLevel::Ok.admits(false) && SpaceLevel::Ok.admits(true));
         assert!(!SpaceLevel::Low.admits(false) && SpaceLevel::Low.admits(true));
         for space_level in [SpaceLevel::Urgent, SpaceLevel::Reserve, SpaceLevel::Floor] {
-            assert!(!space_level.admits(false) && !space_level.admits(true), "{space_level}");
+            assert!(
+                !space_level.admits(false) && !space_level.admits(true),
+                "{space_level}"
+            );
         }
     }
 
@@ -228,7 +271,10 @@ mod tests {
     #[test]
     fn impossible_thresholds_are_refused_with_their_numbers() {
         let error = SpaceThresholds::of(Percent(0.0), 10_000).unwrap_err();
-        assert!(error.contains("space-low (0%) keeps no space free"), "{error}");
+        assert!(
+            error.contains("space-low (0%) keeps no space free"),
+            "{error}"
+        );
         let error = SpaceThresholds::of(Bytes(1 << 30), 1 << 20).unwrap_err();
         assert!(error.contains("more than the whole disk has"), "{error}");
     }

@@ -1,20 +1,22 @@
-//! Rate limit for urgent entries while ordinary entries are refused for lack of disk space (a token bucket).
+//! Rate limit for urgent entries while ordinary entries are refused for lack of disk space (a token
+//! bucket).
 //!
-//! This module does no I/O. Urgent entries are those needed to recover from a full disk: deletes, compactions,
-//! checkpoints, and the status reports of the adapters that propose these commands. Urgent entries are few and small.
-//! But a client could mark all its entries as urgent, and so use up the space that recovery needs. To prevent that, the
-//! size of each urgent entry is deducted from an allowance that is refilled at a fixed rate. The limit does not apply
-//! while ordinary entries are admitted, because urgency then has no effect.
+//! This module does no I/O. Urgent entries are those needed to recover from a full disk: deletes,
+//! compactions, checkpoints, and the status reports of the adapters that propose these commands.
+//! Urgent entries are few and small. But a client could mark all its entries as urgent, and so use
+//! up the space that recovery needs. To prevent that, the size of each urgent entry is deducted
+//! from an allowance that is refilled at a fixed rate. The limit does not apply while ordinary
+//! entries are admitted, because urgency then has no effect.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Growth of the allowance, in bytes per second. Enough for one status report per second from every adapter, and for as
-/// many deletes as compactions can keep up with.
+/// Growth of the allowance, in bytes per second. Enough for one status report per second from every
+/// adapter, and for as many deletes as compactions can keep up with.
 pub const BYTES_PER_SECOND: u64 = 1 << 20;
-/// Largest allowance, in bytes. It is smaller than the distance between any two default thresholds of free space, so a
-/// burst of urgent entries cannot skip a space level.
+/// Largest allowance, in bytes. It is smaller than the distance between any two default thresholds
+/// of free space, so a burst of urgent entries cannot skip a space level.
 pub const BYTES_MAX: u64 = 8 << 20;
 /// Bytes added to the cost of each entry, because an entry takes more disk space than its payload.
 const ENTRY_OVERHEAD: u64 = 256;
@@ -30,11 +32,14 @@ pub struct UrgentRateLimit {
 impl UrgentRateLimit {
     /// A full allowance.
     pub fn new(now: Instant) -> UrgentRateLimit {
-        UrgentRateLimit { bytes: BYTES_MAX, at: now }
+        UrgentRateLimit {
+            bytes: BYTES_MAX,
+            at: now,
+        }
     }
 
-    /// Deducts the entry's size from the allowance, or returns how long the entry has to wait. An entry larger than the
-    /// whole allowance takes all of it.
+    /// Deducts the entry's size from the allowance, or returns how long the entry has to wait. An
+    /// entry larger than the whole allowance takes all of it.
     pub fn pay(&mut self, entry_bytes: usize, now: Instant) -> Result<(), Duration> {
         self.grow(now);
         let cost = (entry_bytes as u64 + ENTRY_OVERHEAD).min(BYTES_MAX);
@@ -43,7 +48,9 @@ impl UrgentRateLimit {
                 self.bytes = left;
                 Ok(())
             }
-            None => Err(Duration::from_micros((cost - self.bytes) * 1_000_000 / BYTES_PER_SECOND + 1)),
+            None => Err(Duration::from_micros(
+                (cost - self.bytes) * 1_000_000 / BYTES_PER_SECOND + 1,
+            )),
         }
     }
 
@@ -55,7 +62,8 @@ impl UrgentRateLimit {
             (self.bytes, self.at) = (BYTES_MAX, now);
             return;
         }
-        // Advance `at` only by the time that produced whole bytes, so that fractions of a byte are not lost.
+        // Advance `at` only by the time that produced whole bytes, so that fractions of a byte are
+        // not lost.
         let counted = (grown * NANOS).div_ceil(u128::from(BYTES_PER_SECOND));
         self.bytes = (self.bytes + grown as u64).min(BYTES_MAX);
         self.at += Duration::from_nanos(counted as u64);
@@ -70,12 +78,18 @@ mod tests {
         start + Duration::from_millis(millis)
     }
 
-    /// The bytes that are admitted in this many seconds if `entry_bytes` are offered every millisecond.
+    /// The bytes that are admitted in this many seconds if `entry_bytes` are offered every
+    /// millisecond.
     fn flood(entry_bytes: usize, seconds: u64) -> u64 {
         let start = Instant::now();
         let mut urgent_rate_limit = UrgentRateLimit::new(start);
-        let paid =
-            (0..seconds * 1000).filter(|ms| urgent_rate_limit.pay(entry_bytes, after(start, *ms)).is_ok()).count();
+        let paid = (0..seconds * 1000)
+            .filter(|ms| {
+                urgent_rate_limit
+                    .pay(entry_bytes, after(start, *ms))
+                    .is_ok()
+            })
+            .count();
         paid as u64 * entry_bytes as u64
     }
 
@@ -96,7 +110,9 @@ mod tests {
         let mut urgent_rate_limit = UrgentRateLimit::new(start);
         for second in 0..600 {
             for _ in 0..100 {
-                urgent_rate_limit.pay(4096, after(start, second * 1000)).unwrap();
+                urgent_rate_limit
+                    .pay(4096, after(start, second * 1000))
+                    .unwrap();
             }
         }
     }
@@ -108,7 +124,11 @@ mod tests {
         urgent_rate_limit.pay(16 << 20, start).unwrap();
         let wait = urgent_rate_limit.pay(16 << 20, start).unwrap_err();
         assert_eq!(wait.as_secs(), 8);
-        assert!(urgent_rate_limit.pay(16 << 20, start + wait - Duration::from_millis(1)).is_err());
+        assert!(
+            urgent_rate_limit
+                .pay(16 << 20, start + wait - Duration::from_millis(1))
+                .is_err()
+        );
         urgent_rate_limit.pay(16 << 20, start + wait).unwrap();
     }
 

@@ -21,18 +21,21 @@ pub const NAMES: [&str; 3] = ["checkpoint_p99", "checkpoint_rate", "checkpoint_d
 const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
 const CLIENTS: usize = 256;
-/// Interval between two compactions. It is much shorter than Kubernetes' five minutes, because this benchmark writes
-/// much faster than Kubernetes does.
+/// Interval between two compactions. It is much shorter than Kubernetes' five minutes, because this
+/// benchmark writes much faster than Kubernetes does.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// How often to sample the list of checkpoints and the disk usage. This is precise enough to tell when the upload of a
-/// checkpoint begins and ends, because an upload takes hundreds of these intervals.
+/// How often to sample the list of checkpoints and the disk usage. This is precise enough to tell
+/// when the upload of a checkpoint begins and ends, because an upload takes hundreds of these
+/// intervals.
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
-/// Measures all three figures under one load. Clients write as fast as they can, while checkpoints are written and the
-/// journal is trimmed.
+/// Measures all three figures under one load. Clients write as fast as they can, while checkpoints
+/// are written and the journal is trimmed.
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let minutes = plan.write_minutes;
-    print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes, then {minutes} minutes of puts"));
+    print_step(format!(
+        "{OBJECTS} objects of {OBJECT_BYTES} bytes, then {minutes} minutes of puts"
+    ));
     let scene = scene::adapters(plan, 1).await?;
     scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
     let journal = scene::journal(&scene).await?;
@@ -41,7 +44,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut phases = Vec::new();
     while Instant::now() < end {
         let phase = phase(&scene, &journal, &mut disk, end).await?;
-        print_step(format!("{} a checkpoint: {phase}", if phase.is_upload { "during" } else { "without" }));
+        print_step(format!(
+            "{} a checkpoint: {phase}",
+            if phase.is_upload { "during" } else { "without" }
+        ));
         phases.push(phase);
     }
     table.push(disk.figure(minutes, &phases));
@@ -49,8 +55,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene.stop().await
 }
 
-/// A period of the load, with the results of its puts. The period is either one upload, in which the adapter writes a
-/// checkpoint to the journal's nodes, or the time between two uploads.
+/// A period of the load, with the results of its puts. The period is either one upload, in which
+/// the adapter writes a checkpoint to the journal's nodes, or the time between two uploads.
 struct Phase {
     is_upload: bool,
     puts: Outcome,
@@ -58,20 +64,44 @@ struct Phase {
 
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { per_second, seconds, all, .. } = &self.puts;
+        let Outcome {
+            per_second,
+            seconds,
+            all,
+            ..
+        } = &self.puts;
         let p99 = all.p99_us as f64 / 1e3;
         let longest = all.max_us as f64 / 1e3;
-        write!(f, "{per_second:.0}/s, p99 {p99:.1} ms, longest {longest:.0} ms in {seconds:.0} s")
+        write!(
+            f,
+            "{per_second:.0}/s, p99 {p99:.1} ms, longest {longest:.0} ms in {seconds:.0} s"
+        )
     }
 }
 
 /// Sends puts continuously until an upload begins or ends, or until the time `end`.
-async fn phase(scene: &Deployment, journal: &RemoteJournal, disk: &mut DiskUse, end: Instant) -> anyhow::Result<Phase> {
-    let uploads = |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
+async fn phase(
+    scene: &Deployment,
+    journal: &RemoteJournal,
+    disk: &mut DiskUse,
+    end: Instant,
+) -> anyhow::Result<Phase> {
+    let uploads =
+        |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
     let is_upload = uploads(&journal.describe().await?);
     let stop = Arc::new(AtomicBool::new(false));
-    let load = closed_loop(Profile::Put, CLIENTS, OBJECTS, OBJECT_BYTES, (end - Instant::now()).as_secs() + 1);
-    let load = etcd_load::LoadPlan { warm_up: Duration::ZERO, stop: Some(stop.clone()), ..load };
+    let load = closed_loop(
+        Profile::Put,
+        CLIENTS,
+        OBJECTS,
+        OBJECT_BYTES,
+        (end - Instant::now()).as_secs() + 1,
+    );
+    let load = etcd_load::LoadPlan {
+        warm_up: Duration::ZERO,
+        stop: Some(stop.clone()),
+        ..load
+    };
     let watch = async {
         let mut compacted = Instant::now();
         loop {
@@ -87,27 +117,53 @@ async fn phase(scene: &Deployment, journal: &RemoteJournal, disk: &mut DiskUse, 
             }
         }
     };
-    // Stop the load whenever `watch` returns, even with an error. Otherwise `join!` would wait until `end`.
+    // Stop the load whenever `watch` returns, even with an error. Otherwise `join!` would wait
+    // until `end`.
     let watch = watch.inspect(|_| stop.store(true, Ordering::Relaxed));
     let (puts, watched) = tokio::join!(scene::load(scene, "puts", load), watch);
     watched?;
-    Ok(Phase { is_upload, puts: puts? })
+    Ok(Phase {
+        is_upload,
+        puts: puts?,
+    })
 }
 
-/// Compares the puts during each upload with the puts in the phase before that upload. Leaves out the last phase,
-/// because the end of the load cut it short.
+/// Compares the puts during each upload with the puts in the phase before that upload. Leaves out
+/// the last phase, because the end of the load cut it short.
 fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
     let whole = &phases[..phases.len().saturating_sub(1)];
-    let pairs: Vec<_> = whole.windows(2).filter(|pair| pair[1].is_upload).map(|pair| (&pair[0], &pair[1])).collect();
-    ensure!(!pairs.is_empty(), "no checkpoint upload both began and ended during the load: raise --write-minutes");
+    let pairs: Vec<_> = whole
+        .windows(2)
+        .filter(|pair| pair[1].is_upload)
+        .map(|pair| (&pair[0], &pair[1]))
+        .collect();
+    ensure!(
+        !pairs.is_empty(),
+        "no checkpoint upload both began and ended during the load: raise --write-minutes"
+    );
     let ratios = |of: fn(&Outcome) -> f64| -> Vec<f64> {
-        pairs.iter().map(|(before, during)| of(&during.puts) / of(&before.puts)).collect()
+        pairs
+            .iter()
+            .map(|(before, during)| of(&during.puts) / of(&before.puts))
+            .collect()
     };
     let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, relative to the \
                 time since the last one";
     for (name, figure, comparison, target, ratios) in [
-        (NAMES[0], "p99", Comparison::AtMost, 1.2, ratios(|puts| puts.all.p99_us as f64)),
-        (NAMES[1], "puts/s", Comparison::AtLeast, 0.85, ratios(|puts| puts.per_second)),
+        (
+            NAMES[0],
+            "p99",
+            Comparison::AtMost,
+            1.2,
+            ratios(|puts| puts.all.p99_us as f64),
+        ),
+        (
+            NAMES[1],
+            "puts/s",
+            Comparison::AtLeast,
+            0.85,
+            ratios(|puts| puts.per_second),
+        ),
     ] {
         table.push(Figure {
             name: name.into(),
@@ -139,7 +195,14 @@ struct DiskUse {
 impl DiskUse {
     fn sample(&mut self, journal_bytes: u64, journal: &Description) {
         self.journals = self.journals.max(journal_bytes);
-        let Some(newest) = journal.checkpoints.iter().rev().find_map(|it| it.registered) else { return };
+        let Some(newest) = journal
+            .checkpoints
+            .iter()
+            .rev()
+            .find_map(|it| it.registered)
+        else {
+            return;
+        };
         self.checkpoint = self.checkpoint.max(newest.bytes);
         match self.newest.replace(newest) {
             Some(before) if before.position == newest.position => {}
@@ -153,7 +216,11 @@ impl DiskUse {
     fn figure(&self, minutes: u64, phases: &[Phase]) -> Figure {
         let gb = |bytes: u64| bytes as f64 / 1e9;
         let puts: u64 = phases.iter().map(|phase| phase.puts.answers).sum();
-        let longest_us = phases.iter().map(|phase| phase.puts.all.max_us).max().unwrap_or(0);
+        let longest_us = phases
+            .iter()
+            .map(|phase| phase.puts.all.max_us)
+            .max()
+            .unwrap_or(0);
         Figure {
             name: NAMES[2].into(),
             what: format!(

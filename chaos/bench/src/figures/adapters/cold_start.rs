@@ -1,5 +1,5 @@
-//! How long an adapter that starts without a store takes to become ready. The adapter loads a checkpoint, then replays
-//! the entries after the checkpoint.
+//! How long an adapter that starts without a store takes to become ready. The adapter loads a
+//! checkpoint, then replays the entries after the checkpoint.
 
 use std::time::Duration;
 
@@ -22,7 +22,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut medians = Vec::new();
     let mut notes = Vec::new();
     for objects in SIZES {
-        print_step(format!("{objects} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"));
+        print_step(format!(
+            "{objects} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"
+        ));
         let scene = scene::adapters(plan, 1).await?;
         let (checkpoint_bytes, tail) = prepare(&scene, objects).await?;
         print_step("cold starts");
@@ -61,7 +63,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     });
     table.push(Figure {
         name: NAMES[1].into(),
-        what: "cold start with 5 million objects, relative to 5 times the cold start with one million".into(),
+        what:
+            "cold start with 5 million objects, relative to 5 times the cold start with one million"
+                .into(),
         unit: "x",
         comparison: Comparison::AtMost,
         target: 1.2,
@@ -71,12 +75,13 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the objects, then one checkpoint, then at least [`TAIL`] more entries. Returns the size of the checkpoint in
-/// bytes, and the number of entries after the checkpoint.
+/// Writes the objects, then one checkpoint, then at least [`TAIL`] more entries. Returns the size
+/// of the checkpoint in bytes, and the number of entries after the checkpoint.
 ///
-/// Checkpoints are disabled while the objects are written, so that the first checkpoint holds all objects and begins at
-/// once. After each checkpoint, the adapter waits three times as long as the upload took before it begins the next, so
-/// a checkpoint of only some objects would delay the complete one.
+/// Checkpoints are disabled while the objects are written, so that the first checkpoint holds all
+/// objects and begins at once. After each checkpoint, the adapter waits three times as long as the
+/// upload took before it begins the next, so a checkpoint of only some objects would delay the
+/// complete one.
 async fn prepare(scene: &Deployment, objects: u64) -> anyhow::Result<(u64, u64)> {
     const NEVER: u64 = 1 << 50;
     scene::checkpoint_after(scene, NEVER).await?;
@@ -91,6 +96,14 @@ async fn prepare(scene: &Deployment, objects: u64) -> anyhow::Result<(u64, u64)>
             return Ok((checkpoint.bytes, tail));
         }
         let load = closed_loop(Profile::Put, 8, 100, 64, 1);
-        scene::load(scene, "tail", etcd_load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;
+        scene::load(
+            scene,
+            "tail",
+            etcd_load::LoadPlan {
+                warm_up: Duration::ZERO,
+                ..load
+            },
+        )
+        .await?;
     }
 }

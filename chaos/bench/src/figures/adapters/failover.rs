@@ -1,4 +1,5 @@
-//! What a client of etcd's API notices of a fault: the longest gap between answers, and the requests that fail.
+//! What a client of etcd's API notices of a fault: the longest gap between answers, and the
+//! requests that fail.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use super::scene::{self, closed_loop};
 
 /// The round trip between zones. A failover may take four of them longer.
 const ROUND_TRIP: Duration = Duration::from_millis(10);
-/// A request that has no answer this long after the gap counts as failed. etcd fails such writes after seven seconds.
+/// A request that has no answer this long after the gap counts as failed. etcd fails such writes
+/// after seven seconds.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,14 +55,34 @@ const ROWS: [(&str, Shape, Fault, f64); 13] = [
     ("cut_3", Shape::Three, Fault::Cut, 800.0),
     ("killed_5", Shape::Five, Fault::Killed, 250.0),
     ("frozen_5", Shape::Five, Fault::Frozen, 800.0),
-    ("killed_100_journals", Shape::HundredJournals, Fault::Killed, 250.0),
-    ("frozen_100_journals", Shape::HundredJournals, Fault::Frozen, 800.0),
+    (
+        "killed_100_journals",
+        Shape::HundredJournals,
+        Fault::Killed,
+        250.0,
+    ),
+    (
+        "frozen_100_journals",
+        Shape::HundredJournals,
+        Fault::Frozen,
+        800.0,
+    ),
     ("killed_zones", Shape::Zones, Fault::Killed, 290.0),
     ("frozen_zones", Shape::Zones, Fault::Frozen, 840.0),
     ("killed_members", Shape::Members, Fault::Killed, 250.0),
     ("frozen_members", Shape::Members, Fault::Frozen, 800.0),
-    ("adapter_separate", Shape::Three, Fault::FrozenAdapter, 2500.0),
-    ("adapter_members", Shape::Members, Fault::FrozenAdapter, 2500.0),
+    (
+        "adapter_separate",
+        Shape::Three,
+        Fault::FrozenAdapter,
+        2500.0,
+    ),
+    (
+        "adapter_members",
+        Shape::Members,
+        Fault::FrozenAdapter,
+        2500.0,
+    ),
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
@@ -69,7 +91,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = row(plan, name, shape, fault, target, table).await;
         table.record_part(&format!("the failover {name}"), result);
     }
-    for (name, fault) in [("etcd_killed", Fault::Killed), ("etcd_frozen", Fault::Frozen)] {
+    for (name, fault) in [
+        ("etcd_killed", Fault::Killed),
+        ("etcd_frozen", Fault::Frozen),
+    ] {
         if wants(name) {
             let result = row(plan, name, Shape::Etcd, fault, 0.0, table).await;
             table.record_part("etcd's failover", result);
@@ -100,26 +125,52 @@ impl Shape {
     async fn start(self, plan: &Plan, fault: Fault) -> anyhow::Result<Deployment> {
         let separate = |options: Options| -> Setup {
             let adapters = if fault == Fault::FrozenAdapter { 2 } else { 1 };
-            scene::adapter_setup(plan, adapters).nodes(Options { links: fault == Fault::Cut, ..options })
+            scene::adapter_setup(plan, adapters).nodes(Options {
+                links: fault == Fault::Cut,
+                ..options
+            })
         };
         match self {
             Shape::Three => separate(Options::default()).start().await,
-            Shape::Five => separate(Options { nodes: Some(5), ..Options::default() }).start().await,
+            Shape::Five => {
+                separate(Options {
+                    nodes: Some(5),
+                    ..Options::default()
+                })
+                .start()
+                .await
+            }
             Shape::Zones => separate(Options::default()).zones(ROUND_TRIP).start().await,
             Shape::HundredJournals => {
                 // Small segments, because every node preallocates segment files for each journal.
-                let flags = ["--entry-max=64KiB", "--segment-size=1MiB"].map(str::to_owned).into();
-                let scene = separate(Options { flags, ..Options::default() }).start().await?;
+                let flags = ["--entry-max=64KiB", "--segment-size=1MiB"]
+                    .map(str::to_owned)
+                    .into();
+                let scene = separate(Options {
+                    flags,
+                    ..Options::default()
+                })
+                .start()
+                .await?;
                 let names: Vec<_> = (1..100).map(|number| format!("j{number}")).collect();
                 for names in names.chunks(10) {
                     try_join_all(names.iter().map(|name| scene.cluster().journal(name))).await?;
                 }
                 Ok(scene)
             }
-            Shape::Members => Deployment::members(3).timers(Timers::Production).below(&plan.dir).start().await,
+            Shape::Members => {
+                Deployment::members(3)
+                    .timers(Timers::Production)
+                    .below(&plan.dir)
+                    .start()
+                    .await
+            }
             Shape::Etcd => {
-                let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-                scene::etcd_setup(plan, &stock).start_as(Program::Stock).await
+                let stock = Stock::build(&plan.repository, "3.7")?
+                    .context("etcd could not be built here")?;
+                scene::etcd_setup(plan, &stock)
+                    .start_as(Program::Stock)
+                    .await
             }
         }
     }
@@ -153,16 +204,26 @@ async fn row(
     }
     recorder.check(&scene).await?;
     let may_fail = shape == Shape::Etcd || (fault == Fault::FrozenAdapter && failed_later == 0);
-    ensure!(failed == 0 || may_fail, "{failed} requests failed, {failed_later} of them sent after the gap");
+    ensure!(
+        failed == 0 || may_fail,
+        "{failed} requests failed, {failed_later} of them sent after the gap"
+    );
     let middle = median(gaps.clone());
     table.push(Figure {
         name: format!("failover_{name}").into(),
         what: format!("{what}: longest gap between answers, worst").into(),
         unit: "ms",
-        comparison: if shape == Shape::Etcd { Comparison::NoTarget } else { Comparison::AtMost },
+        comparison: if shape == Shape::Etcd {
+            Comparison::NoTarget
+        } else {
+            Comparison::AtMost
+        },
         target,
         value: Some(worst(&gaps)),
-        note: format!("{}, median {middle:.0}; {failed} requests failed", range(&gaps, 0)),
+        note: format!(
+            "{}, median {middle:.0}; {failed} requests failed",
+            range(&gaps, 0)
+        ),
     });
     if (shape, fault) == (Shape::Three, Fault::Killed) {
         table.push(Figure {
@@ -178,11 +239,15 @@ async fn row(
     Ok(())
 }
 
-/// Injects one fault under load. The victim is then killed and started, as a machine that hangs is rebooted. That uses
-/// up no rate limit, because those are for processes that were only busy.
+/// Injects one fault under load. The victim is then killed and started, as a machine that hangs is
+/// rebooted. That uses up no rate limit, because those are for processes that were only busy.
 async fn once(scene: &Deployment, shape: Shape, fault: Fault) -> anyhow::Result<Answers> {
     let leader = leader(scene, shape).await?;
-    let server = if scene.has_nodes() { &scene[0] } else { &scene[(leader + 1) % 3] };
+    let server = if scene.has_nodes() {
+        &scene[0]
+    } else {
+        &scene[(leader + 1) % 3]
+    };
     let load = Load::start(server);
     sleep(Duration::from_millis(rand::random_range(300..500))).await;
     let began = Instant::now();
@@ -194,7 +259,12 @@ async fn once(scene: &Deployment, shape: Shape, fault: Fault) -> anyhow::Result<
         (Fault::Cut, _) => scene.cluster().isolate(leader),
         (Fault::FrozenAdapter, _) => {
             let adapter = server.child("child").context("no adapter process runs")?;
-            ensure!(Command::new("kill").args(["-STOP", &adapter.to_string()]).status()?.success());
+            ensure!(
+                Command::new("kill")
+                    .args(["-STOP", &adapter.to_string()])
+                    .status()?
+                    .success()
+            );
         }
     }
     let answers = load.end(began, Instant::now()).await?;
@@ -218,23 +288,35 @@ async fn once(scene: &Deployment, shape: Shape, fault: Fault) -> anyhow::Result<
 async fn leader(scene: &Deployment, shape: Shape) -> anyhow::Result<usize> {
     if shape == Shape::Etcd {
         let endpoint = scene::leaders_endpoint(scene).await?;
-        return scene.endpoints().iter().position(|it| *it == endpoint).context("the leader is a member");
+        return scene
+            .endpoints()
+            .iter()
+            .position(|it| *it == endpoint)
+            .context("the leader is a member");
     }
     let endpoints = scene.journal_endpoints();
-    let cluster = Cluster::new(&endpoints, Arc::new(TcpConnector::new(None, false)?), Settings::default())?;
+    let cluster = Cluster::new(
+        &endpoints,
+        Arc::new(TcpConnector::new(None, false)?),
+        Settings::default(),
+    )?;
     let journal = cluster.journal(&"kubernetes".parse()?).await?;
     let term = journal.check_tail().await?.term;
     for _ in 0..100 {
         let described = journal.describe().await?;
         if let Some(leader) = described.leader.filter(|_| described.term >= term) {
-            return endpoints.iter().position(|it| *it == leader).context("the leader is a node");
+            return endpoints
+                .iter()
+                .position(|it| *it == leader)
+                .context("the leader is a node");
         }
         sleep(Duration::from_millis(20)).await;
     }
     bail!("no node names the leader")
 }
 
-/// A hundred puts and a hundred linearizable gets a second on one connection, whether or not they are answered.
+/// A hundred puts and a hundred linearizable gets a second on one connection, whether or not they
+/// are answered.
 struct Load {
     requests: Arc<Mutex<Vec<Request>>>,
     stop: CancellationToken,
@@ -271,7 +353,11 @@ impl Load {
                 let mut client = client.clone();
                 let number = calls.len();
                 let is_put = number.is_multiple_of(2);
-                sent.lock().push(Request { is_put, sent: Instant::now(), succeeded: None });
+                sent.lock().push(Request {
+                    is_put,
+                    sent: Instant::now(),
+                    succeeded: None,
+                });
                 calls.spawn(async move {
                     let answer = if is_put {
                         client.put("load", "v").await.map(drop)
@@ -286,20 +372,32 @@ impl Load {
             }
             calls
         });
-        Load { requests, stop, sender }
+        Load {
+            requests,
+            stop,
+            sender,
+        }
     }
 
-    /// Ends the load soon after it has recovered from a fault that took effect between these two times.
+    /// Ends the load soon after it has recovered from a fault that took effect between these two
+    /// times.
     async fn end(self, began: Instant, injected: Instant) -> anyhow::Result<Answers> {
         let first_success = |is_put: bool| {
             let requests = self.requests.lock();
-            requests.iter().filter(|it| it.is_put == is_put && it.sent > injected).filter_map(|it| it.succeeded).min()
+            requests
+                .iter()
+                .filter(|it| it.is_put == is_put && it.sent > injected)
+                .filter_map(|it| it.succeeded)
+                .min()
         };
         let recovered = loop {
             if let Some((put, get)) = first_success(true).zip(first_success(false)) {
                 break put.max(get);
             }
-            ensure!(injected.elapsed() < Duration::from_secs(30), "no request succeeds after the fault");
+            ensure!(
+                injected.elapsed() < Duration::from_secs(30),
+                "no request succeeds after the fault"
+            );
             sleep(Duration::from_millis(20)).await;
         };
         sleep(Duration::from_millis(200)).await;
@@ -307,21 +405,35 @@ impl Load {
         let _ = timeout(STRAGGLERS, self.sender.await?.join_all()).await;
         let requests = self.requests.lock();
         let gap = |is_put: bool| {
-            let mut times: Vec<_> =
-                requests.iter().filter(|it| it.is_put == is_put).filter_map(|it| it.succeeded).collect();
+            let mut times: Vec<_> = requests
+                .iter()
+                .filter(|it| it.is_put == is_put)
+                .filter_map(|it| it.succeeded)
+                .collect();
             times.sort();
-            times.windows(2).filter(|two| two[1] > began).map(|two| two[1] - two[0]).max().unwrap_or_default()
+            times
+                .windows(2)
+                .filter(|two| two[1] > began)
+                .map(|two| two[1] - two[0])
+                .max()
+                .unwrap_or_default()
         };
         let failed = || requests.iter().filter(|it| it.succeeded.is_none());
         let failed_later = failed().filter(|it| it.sent > recovered).count();
-        Ok(Answers { gap: gap(true).max(gap(false)), failed: failed().count(), failed_later })
+        Ok(Answers {
+            gap: gap(true).max(gap(false)),
+            failed: failed().count(),
+            failed_later,
+        })
     }
 }
 
-/// Restarts a member under etcd's Go client, which knows only that member, and waits while it cannot connect.
+/// Restarts a member under etcd's Go client, which knows only that member, and waits while it
+/// cannot connect.
 async fn restarts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("3 members, one is restarted, {} times", plan.kills));
-    let program = build_peer(&plan.repository, "clients")?.context("etcd's Go client could not be built here")?;
+    let program = build_peer(&plan.repository, "clients")?
+        .context("etcd's Go client could not be built here")?;
     let scene = Shape::Members.start(plan, Fault::Killed).await?;
     let mut gaps = Vec::new();
     let mut failed = 0;
@@ -329,28 +441,51 @@ async fn restarts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         // Every second time, the member's node leads.
         let member = &scene[(leader(&scene, Shape::Members).await? + round % 2) % 3];
         let mut client = tokio::process::Command::new(&program);
-        client.args(["--steady=60s", "--pause=40ms", &format!("--endpoints={}", member.endpoint())]);
+        client.args([
+            "--steady=60s",
+            "--pause=40ms",
+            &format!("--endpoints={}", member.endpoint()),
+        ]);
         let mut client = client.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-        let mut lines = BufReader::new(client.stdout.take().context("the output is piped")?).lines();
+        let mut lines =
+            BufReader::new(client.stdout.take().context("the output is piped")?).lines();
         lines.next_line().await?;
         sleep(Duration::from_millis(300)).await;
         member.restart().await?;
         // The client ends after the calls that wait for the member.
-        Command::new("kill").arg(client.id().context("the client has ended")?.to_string()).status()?;
-        let report: serde_json::Value = serde_json::from_str(&lines.next_line().await?.unwrap_or_default())?;
-        ensure!(client.wait().await?.success(), "the client has found a problem: {report}");
-        gaps.push(report["longest_ms"].as_f64().context("the report has no time")?);
-        failed += ["failed_reads", "failed_writes"].iter().filter_map(|it| report[it].as_u64()).sum::<u64>();
+        Command::new("kill")
+            .arg(client.id().context("the client has ended")?.to_string())
+            .status()?;
+        let report: serde_json::Value =
+            serde_json::from_str(&lines.next_line().await?.unwrap_or_default())?;
+        ensure!(
+            client.wait().await?.success(),
+            "the client has found a problem: {report}"
+        );
+        gaps.push(
+            report["longest_ms"]
+                .as_f64()
+                .context("the report has no time")?,
+        );
+        failed += ["failed_reads", "failed_writes"]
+            .iter()
+            .filter_map(|it| report[it].as_u64())
+            .sum::<u64>();
     }
     ensure!(failed == 0, "{failed} requests failed");
     table.push(Figure {
         name: "failover_restart".into(),
-        what: "3 members, the only member that a Go client knows is restarted: longest call, worst".into(),
+        what: "3 members, the only member that a Go client knows is restarted: longest call, worst"
+            .into(),
         unit: "ms",
         comparison: Comparison::AtMost,
         target: 1300.0,
         value: Some(worst(&gaps)),
-        note: format!("{}, median {:.0}; 0 requests failed", range(&gaps, 0), median(gaps.clone())),
+        note: format!(
+            "{}, median {:.0}; 0 requests failed",
+            range(&gaps, 0),
+            median(gaps.clone())
+        ),
     });
     Ok(())
 }
@@ -358,11 +493,29 @@ async fn restarts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 /// A busy machine must not look like a dead one.
 async fn busy(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let minutes = plan.write_minutes.min(10);
-    print_step(format!("3 nodes and 3 adapters: {minutes} minutes of full load beside four busy loops"));
+    print_step(format!(
+        "3 nodes and 3 adapters: {minutes} minutes of full load beside four busy loops"
+    ));
     let scene = scene::adapters(plan, 3).await?;
-    let adapters = || scene.iter().map(|server| server.child("child")).collect::<Vec<_>>();
-    let terms =
-        async || anyhow::Ok(scene.cluster().status(0).await?.groups.iter().take(2).map(|it| it.term).sum::<u64>());
+    let adapters = || {
+        scene
+            .iter()
+            .map(|server| server.child("child"))
+            .collect::<Vec<_>>()
+    };
+    let terms = async || {
+        anyhow::Ok(
+            scene
+                .cluster()
+                .status(0)
+                .await?
+                .groups
+                .iter()
+                .take(2)
+                .map(|it| it.term)
+                .sum::<u64>(),
+        )
+    };
     let adapters_before = adapters();
     let terms_before = terms().await?;
     let ended = Arc::new(AtomicBool::new(false));
@@ -389,7 +542,10 @@ async fn busy(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     };
     ended.store(true, Ordering::Relaxed);
     let puts = puts?;
-    ensure!(adapters() == adapters_before, "an adapter process was killed");
+    ensure!(
+        adapters() == adapters_before,
+        "an adapter process was killed"
+    );
     table.push(Figure {
         name: "failover_busy".into(),
         what: "256 clients put as fast as they can, beside four busy loops: elections".into(),

@@ -12,7 +12,11 @@ use proto::etcd::kv_client::KvClient;
 use super::super::{Comparison, Figure, Plan, Table, print_step};
 use super::scene::{self, closed_loop};
 
-pub const NAMES: [&str; 3] = ["flood_lease_p99", "flood_full_lease_p99", "flood_lease_failures"];
+pub const NAMES: [&str; 3] = [
+    "flood_lease_p99",
+    "flood_full_lease_p99",
+    "flood_lease_failures",
+];
 
 const RENEWALS_PER_SECOND: u64 = 5000;
 /// So few that the warm-up creates all Leases, and only renewals are measured.
@@ -32,29 +36,55 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         rate: Some(RENEWALS_PER_SECOND),
         ..closed_loop(Profile::Leases, RENEWERS, NODES, 0, seconds)
     };
-    let flood = LoadPlan { endpoints, ..closed_loop(Profile::Events, FLOODERS, 1, EVENT_BYTES, seconds) };
+    let flood = LoadPlan {
+        endpoints,
+        ..closed_loop(Profile::Events, FLOODERS, 1, EVENT_BYTES, seconds)
+    };
 
     set_events_quota(&scene, "1024GiB").await?;
-    print_step(format!("{RENEWALS_PER_SECOND} lease renewals a second, alone"));
+    print_step(format!(
+        "{RENEWALS_PER_SECOND} lease renewals a second, alone"
+    ));
     let idle = run(&renewals).await?;
 
     print_step("the same beside a flood of events");
     let (flooded, accepted) = tokio::try_join!(run(&renewals), run(&flood))?;
-    ensure!(accepted.failed == 0, "{} events failed: {:?}", accepted.failed, accepted.first_failure);
+    ensure!(
+        accepted.failed == 0,
+        "{} events failed: {:?}",
+        accepted.failed,
+        accepted.first_failure
+    );
 
     set_events_quota(&scene, "1MiB").await?;
     print_step("the same while the flood meets a full partition");
     let (full, refused) = tokio::try_join!(run(&renewals), run(&flood))?;
-    let is_full = refused.answers == 0 && refused.first_failure.as_ref().is_some_and(|why| why.contains("exceeded"));
-    ensure!(is_full, "the partition was not full: {} events passed; {:?}", refused.answers, refused.first_failure);
+    let is_full = refused.answers == 0
+        && refused
+            .first_failure
+            .as_ref()
+            .is_some_and(|why| why.contains("exceeded"));
+    ensure!(
+        is_full,
+        "the partition was not full: {} events passed; {:?}",
+        refused.answers,
+        refused.first_failure
+    );
     scene.stop().await?;
 
     let p99 = |outcome: &Outcome| outcome.all.p99_us as f64 / 1e3;
-    let accepted = format!("{:.0} MB of events a second", accepted.per_second * EVENT_BYTES as f64 / 1e6);
-    let refused = format!("{:.0} refused events a second", refused.failed as f64 / refused.seconds);
-    for (name, beside, outcome, flood) in
-        [(NAMES[0], "a flood of 16 KiB events", &flooded, accepted), (NAMES[1], "a full partition", &full, refused)]
-    {
+    let accepted = format!(
+        "{:.0} MB of events a second",
+        accepted.per_second * EVENT_BYTES as f64 / 1e6
+    );
+    let refused = format!(
+        "{:.0} refused events a second",
+        refused.failed as f64 / refused.seconds
+    );
+    for (name, beside, outcome, flood) in [
+        (NAMES[0], "a flood of 16 KiB events", &flooded, accepted),
+        (NAMES[1], "a full partition", &full, refused),
+    ] {
         table.push(Figure {
             name: name.into(),
             what: format!(
@@ -69,18 +99,35 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             note: format!("idle {:.1} ms; {:.0} renewals and {flood}", p99(&idle), outcome.per_second),
         });
     }
-    let stages = [("alone", &idle), ("beside the flood", &flooded), ("beside the full partition", &full)];
+    let stages = [
+        ("alone", &idle),
+        ("beside the flood", &flooded),
+        ("beside the full partition", &full),
+    ];
     table.push(Figure {
         name: NAMES[2].into(),
-        what: "failed lease renewals: alone, beside the flood, and beside the full partition".into(),
+        what: "failed lease renewals: alone, beside the flood, and beside the full partition"
+            .into(),
         unit: "",
         comparison: Comparison::AtMost,
         target: 0.0,
-        value: Some(stages.iter().map(|(_, outcome)| outcome.failed).sum::<u64>() as f64),
-        note: stages.iter().find_map(|(_, outcome)| outcome.first_failure.clone()).unwrap_or_default(),
+        value: Some(
+            stages
+                .iter()
+                .map(|(_, outcome)| outcome.failed)
+                .sum::<u64>() as f64,
+        ),
+        note: stages
+            .iter()
+            .find_map(|(_, outcome)| outcome.first_failure.clone())
+            .unwrap_or_default(),
     });
-    let lines = stages.iter().map(|(stage, outcome)| format!("{stage}: {}", outcome.all.line()));
-    table.appendix.push(("Lease renewals beside a flood".into(), lines.collect()));
+    let lines = stages
+        .iter()
+        .map(|(stage, outcome)| format!("{stage}: {}", outcome.all.line()));
+    table
+        .appendix
+        .push(("Lease renewals beside a flood".into(), lines.collect()));
     Ok(())
 }
 
@@ -88,15 +135,24 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 async fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
     let profile = plan.profile;
     let plan = plan.clone();
-    tokio::task::spawn_blocking(move || etcd_load::run(&plan)).await?.with_context(|| format!("the load {profile:?}"))
+    tokio::task::spawn_blocking(move || etcd_load::run(&plan))
+        .await?
+        .with_context(|| format!("the load {profile:?}"))
 }
 
 /// Sets the two partitions of the built-in table that the loads write to.
 async fn set_events_quota(scene: &Deployment, quota: &str) -> anyhow::Result<()> {
-    let table =
-        format!("leases default essential /registry/leases/kube-node-lease/\nevents {quota} /registry/events/\n");
+    let table = format!(
+        "leases default essential /registry/leases/kube-node-lease/\nevents {quota} /registry/events/\n"
+    );
     let mut client = KvClient::connect(format!("http://{}", scene.endpoints()[0])).await?;
-    client.put(PutRequest { key: TABLE_KEY.into(), value: table.into(), ..Default::default() }).await?;
+    client
+        .put(PutRequest {
+            key: TABLE_KEY.into(),
+            value: table.into(),
+            ..Default::default()
+        })
+        .await?;
     // Adapters read the table ten times a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     Ok(())

@@ -1,4 +1,5 @@
-//! Runs the same loads, from the same client, against three adapters and etcd in turn, and some against one adapter.
+//! Runs the same loads, from the same client, against three adapters and etcd in turn, and some
+//! against one adapter.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +18,19 @@ struct Load {
     profile: Profile,
     clients: usize,
     keys: u64,
-    /// If set, names an earlier load. This load then sends at a fixed rate (an open loop): half of the rate that the
-    /// earlier load reached on the same servers.
+    /// If set, names an earlier load. This load then sends at a fixed rate (an open loop): half of
+    /// the rate that the earlier load reached on the same servers.
     half_of: Option<&'static str>,
 }
 
 const fn load(name: &'static str, profile: Profile, clients: usize, keys: u64) -> Load {
-    Load { name, profile, clients, keys, half_of: None }
+    Load {
+        name,
+        profile,
+        clients,
+        keys,
+        half_of: None,
+    }
 }
 
 const LOADS: [Load; 12] = [
@@ -34,11 +41,19 @@ const LOADS: [Load; 12] = [
     load("txn_256", Profile::Txn, 256, 10_000),
     load("txn_1000", Profile::Txn, 1000, 10_000),
     load("get_256", Profile::Get, 256, 10_000),
-    load("get_serializable_256", Profile::GetSerializable, 256, 10_000),
+    load(
+        "get_serializable_256",
+        Profile::GetSerializable,
+        256,
+        10_000,
+    ),
     load("range_1000_keys", Profile::Range, 16, 10_000),
     load("nodes_256", Profile::Nodes, 256, 10_000),
     load("watch_100", Profile::Watch, 64, 10_000),
-    Load { half_of: Some("watch_100"), ..load("watch_100_half", Profile::Watch, 256, 10_000) },
+    Load {
+        half_of: Some("watch_100"),
+        ..load("watch_100_half", Profile::Watch, 256, 10_000)
+    },
 ];
 
 /// One result of a load.
@@ -51,14 +66,19 @@ struct Measure {
 }
 
 const fn ratio(load: &'static str, what: &'static str, of: fn(&Outcome) -> Option<f64>) -> Measure {
-    Measure { load, what, of, unit: "x" }
+    Measure {
+        load,
+        what,
+        of,
+        unit: "x",
+    }
 }
 
 /// A number of adapters, and a figure's target for that number.
 type Target = (usize, Comparison, f64);
 
-/// Three adapters, without a target. It is for results that the shared cores limit, because real adapters have cores of
-/// their own.
+/// Three adapters, without a target. It is for results that the shared cores limit, because real
+/// adapters have cores of their own.
 const THREE_WITHOUT_TARGET: Target = (3, NoTarget, 0.0);
 
 /// Defines one figure for each of its `targets`.
@@ -119,7 +139,12 @@ const ROWS: &[Row] = &[
         targets: &[(1, AtLeast, 5.0), THREE_WITHOUT_TARGET],
         notes: &[
             ratio("put_256", "server CPU", cpu),
-            Measure { load: "put_256", what: "the load client's CPU", of: client_cpu, unit: "µs" },
+            Measure {
+                load: "put_256",
+                what: "the load client's CPU",
+                of: client_cpu,
+                unit: "µs",
+            },
             ratio("put_1000", "1000 clients", rate),
             ratio("put_1000", "server CPU with 1000 clients", cpu),
         ],
@@ -148,7 +173,12 @@ const ROWS: &[Row] = &[
         targets: &[(1, AtLeast, 5.0), THREE_WITHOUT_TARGET],
         notes: &[
             ratio("txn_256", "server CPU", cpu),
-            Measure { load: "txn_256", what: "the load client's CPU", of: client_cpu, unit: "µs" },
+            Measure {
+                load: "txn_256",
+                what: "the load client's CPU",
+                of: client_cpu,
+                unit: "µs",
+            },
             ratio("txn_1000", "1000 clients", rate),
             ratio("txn_1000", "server CPU with 1000 clients", cpu),
         ],
@@ -167,7 +197,11 @@ const ROWS: &[Row] = &[
     },
     Row {
         name: "rate",
-        value: ratio("get_serializable_256", "256 clients, serializable gets/s", rate),
+        value: ratio(
+            "get_serializable_256",
+            "256 clients, serializable gets/s",
+            rate,
+        ),
         targets: &[(3, AtLeast, 2.0)],
         notes: &[ratio("get_serializable_256", "server CPU", cpu)],
     },
@@ -179,19 +213,31 @@ const ROWS: &[Row] = &[
     },
     Row {
         name: "rate",
-        value: ratio("nodes_256", "256 clients, the requests of 100,000 nodes: answers/s", rate),
+        value: ratio(
+            "nodes_256",
+            "256 clients, the requests of 100,000 nodes: answers/s",
+            rate,
+        ),
         targets: &[(3, AtLeast, 3.0)],
         notes: &[],
     },
     Row {
         name: "cpu",
-        value: ratio("nodes_256", "256 clients, the requests of 100,000 nodes: server CPU time per answer", cpu),
+        value: ratio(
+            "nodes_256",
+            "256 clients, the requests of 100,000 nodes: server CPU time per answer",
+            cpu,
+        ),
         targets: &[(3, AtMost, 1.0 / 3.0)],
         notes: &[],
     },
     Row {
         name: "rate",
-        value: ratio("watch_100", "100 watchers of everything, events/s", event_rate),
+        value: ratio(
+            "watch_100",
+            "100 watchers of everything, events/s",
+            event_rate,
+        ),
         targets: &[(1, AtLeast, 3.0), (3, AtLeast, 3.0)],
         notes: &[ratio("watch_100", "server CPU", event_cpu)],
     },
@@ -233,13 +279,23 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut outcomes = Outcomes::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
-        for adapters in ADAPTERS.into_iter().filter(|adapters| LOADS.iter().any(|load| needs(plan, *adapters, load))) {
-            print_step(format!("pair {number} of {}: {} over three nodes", plan.pairs, scene::side(adapters)));
+        for adapters in ADAPTERS
+            .into_iter()
+            .filter(|adapters| LOADS.iter().any(|load| needs(plan, *adapters, load)))
+        {
+            print_step(format!(
+                "pair {number} of {}: {} over three nodes",
+                plan.pairs,
+                scene::side(adapters)
+            ));
             let scene = scene::adapters(plan, adapters).await?;
             run_all(plan, scene, adapters, &mut outcomes, &mut lines).await?;
         }
         if let Some(etcd) = &etcd {
-            print_step(format!("pair {number} of {}: three members of etcd", plan.pairs));
+            print_step(format!(
+                "pair {number} of {}: three members of etcd",
+                plan.pairs
+            ));
             let scene = scene::etcd(plan, etcd).await?;
             run_all(plan, scene, 0, &mut outcomes, &mut lines).await?;
         }
@@ -255,7 +311,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
 /// The figures that the plan includes.
 fn figures(plan: &Plan) -> impl Iterator<Item = (&'static Row, Target)> {
-    let all = ROWS.iter().flat_map(|row| row.targets.iter().map(move |target| (row, *target)));
+    let all = ROWS
+        .iter()
+        .flat_map(|row| row.targets.iter().map(move |target| (row, *target)));
     all.filter(move |(row, (adapters, ..))| plan.wants(&[&name(*adapters, row)]))
 }
 
@@ -266,14 +324,27 @@ fn name(adapters: usize, row: &Row) -> String {
 fn figure(row: &Row, (adapters, comparison, target): Target, outcomes: &Outcomes) -> Figure {
     let Measure { what, unit, .. } = row.value;
     let values = values_of(&row.value, adapters, outcomes);
-    let mut note = if values.is_empty() { "etcd could not be built here".into() } else { range(&values, 2) };
+    let mut note = if values.is_empty() {
+        "etcd could not be built here".into()
+    } else {
+        range(&values, 2)
+    };
     for measure in row.notes {
         let values = values_of(measure, adapters, outcomes);
         if !values.is_empty() {
-            note.push_str(&format!("; {} {:.2} {}", measure.what, median(values), measure.unit));
+            note.push_str(&format!(
+                "; {} {:.2} {}",
+                measure.what,
+                median(values),
+                measure.unit
+            ));
         }
     }
-    let relative = if unit == "x" { ", relative to etcd" } else { "" };
+    let relative = if unit == "x" {
+        ", relative to etcd"
+    } else {
+        ""
+    };
     Figure {
         name: name(adapters, row).into(),
         what: format!("{}, {what}{relative}", scene::side(adapters)).into(),
@@ -287,10 +358,17 @@ fn figure(row: &Row, (adapters, comparison, target): Target, outcomes: &Outcomes
 
 /// The result of each repetition.
 fn values_of(measure: &Measure, adapters: usize, outcomes: &Outcomes) -> Vec<f64> {
-    let side = |side: usize| outcomes.get(&(side, measure.load)).map(Vec::as_slice).unwrap_or_default();
+    let side = |side: usize| {
+        outcomes
+            .get(&(side, measure.load))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
+    };
     if measure.unit == "x" {
         let pairs = side(adapters).iter().zip(side(0));
-        pairs.filter_map(|(ours, theirs)| Some((measure.of)(ours)? / (measure.of)(theirs)?)).collect()
+        pairs
+            .filter_map(|(ours, theirs)| Some((measure.of)(ours)? / (measure.of)(theirs)?))
+            .collect()
     } else {
         side(adapters).iter().filter_map(measure.of).collect()
     }
@@ -304,11 +382,23 @@ async fn run_all(
     lines: &mut Vec<String>,
 ) -> anyhow::Result<()> {
     for load in LOADS.iter().filter(|load| needs(plan, side, load)) {
-        let mut loaded = closed_loop(load.profile, load.clients, load.keys, 256, plan.adapter_duration_s);
+        let mut loaded = closed_loop(
+            load.profile,
+            load.clients,
+            load.keys,
+            256,
+            plan.adapter_duration_s,
+        );
         if let Some(whole) = load.half_of {
             let whole = outcomes.get(&(side, whole)).and_then(|all| all.last());
-            loaded.rate = Some((whole.context("the load with the full rate runs first")?.per_second / 2.0) as u64);
-            // Record commit times only for adapters, because those of etcd (side 0) cannot be observed.
+            loaded.rate = Some(
+                (whole
+                    .context("the load with the full rate runs first")?
+                    .per_second
+                    / 2.0) as u64,
+            );
+            // Record commit times only for adapters, because those of etcd (side 0) cannot be
+            // observed.
             loaded.commits = (side > 0).then(Commits::default);
         }
         let outcome = scene::load(&scene, load.name, loaded).await?;
@@ -321,11 +411,15 @@ async fn run_all(
     scene.stop().await
 }
 
-/// Whether any figure of the plan needs this load on this side: a number of adapters, or 0 for etcd.
+/// Whether any figure of the plan needs this load on this side: a number of adapters, or 0 for
+/// etcd.
 fn needs(plan: &Plan, side: usize, load: &Load) -> bool {
-    // If another load names `load` in `half_of`, it derives its rate from the result of `load`. So the figures of that
-    // other load need `load` too.
-    let halves = LOADS.iter().filter(|half| half.half_of == Some(load.name)).map(|half| half.name);
+    // If another load names `load` in `half_of`, it derives its rate from the result of `load`. So
+    // the figures of that other load need `load` too.
+    let halves = LOADS
+        .iter()
+        .filter(|half| half.half_of == Some(load.name))
+        .map(|half| half.name);
     let loads: Vec<_> = halves.chain([load.name]).collect();
     let of_side = figures(plan).filter(|(_, (adapters, ..))| side == 0 || side == *adapters);
     let mut measures = of_side.flat_map(|(row, _)| row.notes.iter().chain([&row.value]));

@@ -1,5 +1,6 @@
-//! Benchmarks of adapters over three journal nodes, measured at the etcd client. Some benchmarks compare the adapters
-//! with three etcd members under the same load. Others compare two runs of the adapters under different conditions.
+//! Benchmarks of adapters over three journal nodes, measured at the etcd client. Some benchmarks
+//! compare the adapters with three etcd members under the same load. Others compare two runs of the
+//! adapters under different conditions.
 
 mod checkpoints;
 mod cold_start;
@@ -37,7 +38,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = loads::measure(plan, table).await;
         table.record_part("loads", result);
     }
-    if ADAPTERS.iter().any(|adapters| wanted(plan, *adapters, &tool::NAMES)) {
+    if ADAPTERS
+        .iter()
+        .any(|adapters| wanted(plan, *adapters, &tool::NAMES))
+    {
         let result = tool::measure(plan, table).await;
         table.record_part("etcd's own benchmark", result);
     }
@@ -55,7 +59,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
             table.record_part(&format!("lists, {}", side(adapters)), result);
         }
     }
-    if ADAPTERS.iter().any(|adapters| wanted(plan, *adapters, &memory::NAMES)) {
+    if ADAPTERS
+        .iter()
+        .any(|adapters| wanted(plan, *adapters, &memory::NAMES))
+    {
         let result = memory::measure(plan, table).await;
         table.record_part("memory", result);
     }

@@ -15,8 +15,8 @@ const FEW: u64 = 500;
 const CLIENTS: usize = 4;
 const OLD: Duration = Duration::from_secs(10);
 
-/// For each repetition, the cost of a page out of `MANY` keys divided by the cost of a page out of `FEW` keys: (ratio
-/// of p50, ratio of server CPU time).
+/// For each repetition, the cost of a page out of `MANY` keys divided by the cost of a page out of
+/// `FEW` keys: (ratio of p50, ratio of server CPU time).
 type Ratios = Vec<(f64, f64)>;
 
 pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow::Result<()> {
@@ -30,26 +30,48 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             side(adapters)
         ));
         let scene = scene::adapters(plan, adapters).await?;
-        let load = |profile, keys| closed_loop(profile, CLIENTS, keys, 256, plan.adapter_duration_s);
-        let few = cost(&scene::load(&scene, "few", load(Profile::FirstPage, FEW)).await?, "first page")?;
+        let load =
+            |profile, keys| closed_loop(profile, CLIENTS, keys, 256, plan.adapter_duration_s);
+        let few = cost(
+            &scene::load(&scene, "few", load(Profile::FirstPage, FEW)).await?,
+            "first page",
+        )?;
         let over = |(p50, cpu): (f64, f64)| (p50 / few.0, cpu / few.1);
-        first.push(over(cost(&scene::load(&scene, "first", load(Profile::FirstPage, MANY)).await?, "first page")?));
-        let aged = etcd_load::LoadPlan { warm_up: OLD, ..load(Profile::OldPage, MANY) };
-        old.push(over(cost(&scene::load(&scene, "old", aged).await?, "first page")?));
-        next.push(over(cost(&scene::load(&scene, "next", load(Profile::List, MANY)).await?, "next page")?));
+        first.push(over(cost(
+            &scene::load(&scene, "first", load(Profile::FirstPage, MANY)).await?,
+            "first page",
+        )?));
+        let aged = etcd_load::LoadPlan {
+            warm_up: OLD,
+            ..load(Profile::OldPage, MANY)
+        };
+        old.push(over(cost(
+            &scene::load(&scene, "old", aged).await?,
+            "first page",
+        )?));
+        next.push(over(cost(
+            &scene::load(&scene, "next", load(Profile::List, MANY)).await?,
+            "next page",
+        )?));
         scene.stop().await?;
     }
     let kinds = [
         ("first pages at the current revision", first),
-        ("first pages at a revision at least 10 s old, during puts", old),
+        (
+            "first pages at a revision at least 10 s old, during puts",
+            old,
+        ),
         ("continuation pages", next),
     ];
     for (figure, (what, ratios)) in NAMES.into_iter().zip(kinds) {
         let (p50s, cpus): (Vec<f64>, Vec<f64>) = ratios.into_iter().unzip();
         table.push(Figure {
             name: name(adapters, figure).into(),
-            what: format!("{}, {what}, 500 of {MANY} keys: p50, relative to a list of {FEW} keys", side(adapters))
-                .into(),
+            what: format!(
+                "{}, {what}, 500 of {MANY} keys: p50, relative to a list of {FEW} keys",
+                side(adapters)
+            )
+            .into(),
             unit: "x",
             comparison: Comparison::AtMost,
             target: 2.0,
@@ -60,9 +82,17 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
     Ok(())
 }
 
-/// The p50 latency of one kind of page, and the servers' CPU time per answer. The CPU time is known only as an average
-/// over all answers of the load. That is close enough, because nearly all answers are pages of that kind.
+/// The p50 latency of one kind of page, and the servers' CPU time per answer. The CPU time is known
+/// only as an average over all answers of the load. That is close enough, because nearly all
+/// answers are pages of that kind.
 fn cost(outcome: &Outcome, kind: &str) -> anyhow::Result<(f64, f64)> {
-    let page = outcome.kinds.iter().find(|(name, _)| *name == kind).context("no page was answered")?;
-    Ok((page.1.p50_us as f64, outcome.server_cpu_us.context("the servers are known")?))
+    let page = outcome
+        .kinds
+        .iter()
+        .find(|(name, _)| *name == kind)
+        .context("no page was answered")?;
+    Ok((
+        page.1.p50_us as f64,
+        outcome.server_cpu_us.context("the servers are known")?,
+    ))
 }

@@ -1,5 +1,5 @@
-//! A scene is the deployment that a benchmark runs against: either adapters on three journal nodes, or three etcd
-//! members. Each scene is one side of a comparison.
+//! A scene is the deployment that a benchmark runs against: either adapters on three journal nodes,
+//! or three etcd members. Each scene is one side of a comparison.
 
 use std::future::pending;
 use std::path::PathBuf;
@@ -25,12 +25,14 @@ const COLD_START_MAX: Duration = Duration::from_secs(600);
 const UPLOAD_MAX: Duration = Duration::from_secs(1800);
 /// Puts that [`fill_in_random_order`] has in flight.
 const FILL_PUTS: usize = 1024;
-/// A quota of 8 GiB on both sides, because a benchmark's load would use up the default in a few minutes.
+/// A quota of 8 GiB on both sides, because a benchmark's load would use up the default in a few
+/// minutes.
 const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// The default name of the adapters' journal.
 const JOURNAL: &str = "kubernetes";
 
-/// The figures are measured with three adapters that share the same processors, and a few also with one adapter.
+/// The figures are measured with three adapters that share the same processors, and a few also with
+/// one adapter.
 pub const ADAPTERS: [usize; 2] = [1, 3];
 
 pub fn name(adapters: usize, figure: &str) -> String {
@@ -47,11 +49,17 @@ pub fn side(adapters: usize) -> String {
 }
 
 pub fn wanted(plan: &Plan, adapters: usize, figures: &[&str]) -> bool {
-    figures.iter().any(|figure| plan.wants(&[&name(adapters, figure)]))
+    figures
+        .iter()
+        .any(|figure| plan.wants(&[&name(adapters, figure)]))
 }
 
 pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
-    Deployment::separate(count).timers(Timers::Production).below(&plan.dir).stores_in_memory().flags([QUOTA])
+    Deployment::separate(count)
+        .timers(Timers::Production)
+        .below(&plan.dir)
+        .stores_in_memory()
+        .flags([QUOTA])
 }
 
 pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
@@ -77,19 +85,32 @@ pub async fn etcd(plan: &Plan, stock: &Stock) -> anyhow::Result<Deployment> {
 /// The endpoint in the leader's zone. The other members of etcd only forward writes to the leader.
 pub async fn leaders_endpoint(scene: &Deployment) -> anyhow::Result<String> {
     if scene.has_nodes() {
-        let leader = scene.cluster().leader_of(journal(scene).await?.id()).await?;
-        return scene.endpoints().into_iter().nth(leader).context("the leader's zone has no adapter");
+        let leader = scene
+            .cluster()
+            .leader_of(journal(scene).await?.id())
+            .await?;
+        return scene
+            .endpoints()
+            .into_iter()
+            .nth(leader)
+            .context("the leader's zone has no adapter");
     }
     for member in scene.iter() {
-        if member.page("/metrics").await?.body.lines().any(|line| line == "etcd_server_is_leader 1") {
+        if member
+            .page("/metrics")
+            .await?
+            .body
+            .lines()
+            .any(|line| line == "etcd_server_is_leader 1")
+        {
             return Ok(member.endpoint().to_string());
         }
     }
     bail!("etcd has no leader")
 }
 
-/// All processes that take part in serving a request: the journal's leader, its followers and the adapters, or etcd's
-/// members.
+/// All processes that take part in serving a request: the journal's leader, its followers and the
+/// adapters, or etcd's members.
 pub async fn pids(scene: &Deployment) -> anyhow::Result<Vec<u32>> {
     let servers = scene.iter().flat_map(Server::pids);
     if !scene.has_nodes() {
@@ -97,19 +118,33 @@ pub async fn pids(scene: &Deployment) -> anyhow::Result<Vec<u32>> {
     }
     let cluster = scene.cluster();
     let leader = cluster.leader_of(journal(scene).await?.id()).await?;
-    let nodes = [cluster.node(leader)].into_iter().chain(cluster.others(leader).map(|(_, node)| node));
+    let nodes = [cluster.node(leader)]
+        .into_iter()
+        .chain(cluster.others(leader).map(|(_, node)| node));
     Ok(nodes.filter_map(|node| node.pid()).chain(servers).collect())
 }
 
 /// The files of the first server: an adapter's whole store, or the database of an etcd member.
 pub fn replica_files(scene: &Deployment) -> PathBuf {
-    if scene.has_nodes() { scene[0].data_dir() } else { scene[0].data_dir().join("member/snap/db") }
+    if scene.has_nodes() {
+        scene[0].data_dir()
+    } else {
+        scene[0].data_dir().join("member/snap/db")
+    }
 }
 
 /// Runs a load on a separate thread, because the calling task records commit times meanwhile.
 pub async fn load(scene: &Deployment, name: &str, plan: LoadPlan) -> anyhow::Result<Outcome> {
-    let endpoints = if plan.endpoints.is_empty() { scene.endpoints() } else { plan.endpoints };
-    let plan = LoadPlan { endpoints, server_pids: pids(scene).await?, ..plan };
+    let endpoints = if plan.endpoints.is_empty() {
+        scene.endpoints()
+    } else {
+        plan.endpoints
+    };
+    let plan = LoadPlan {
+        endpoints,
+        server_pids: pids(scene).await?,
+        ..plan
+    };
     let commits = plan.commits.clone();
     let loading = tokio::task::spawn_blocking(move || etcd_load::run(&plan));
     let outcome = tokio::select! {
@@ -117,17 +152,30 @@ pub async fn load(scene: &Deployment, name: &str, plan: LoadPlan) -> anyhow::Res
         Err(error) = record_commits(scene, commits) => return Err(error.context("cannot read the commit times")),
     };
     let outcome = outcome.with_context(|| format!("the load {name}"))?;
-    ensure!(outcome.failed == 0, "{name}: {} failed: {:?}", outcome.failed, outcome.first_failure);
+    ensure!(
+        outcome.failed == 0,
+        "{name}: {} failed: {:?}",
+        outcome.failed,
+        outcome.first_failure
+    );
     Ok(outcome)
 }
 
 /// Writes `objects` objects of `value_bytes` bytes each.
 pub async fn fill(scene: &Deployment, objects: u64, value_bytes: usize) -> anyhow::Result<()> {
-    // Every read load begins by writing all the keys that it will read. So a read load of one second does the job.
-    load(scene, "objects", closed_loop(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
+    // Every read load begins by writing all the keys that it will read. So a read load of one
+    // second does the job.
+    load(
+        scene,
+        "objects",
+        closed_loop(Profile::Get, 256, objects, value_bytes, 1),
+    )
+    .await
+    .map(drop)
 }
 
-/// Writes `objects` objects below `/registry/pods/`, in random order, `puts` of them in each revision.
+/// Writes `objects` objects below `/registry/pods/`, in random order, `puts` of them in each
+/// revision.
 pub async fn fill_in_random_order(
     scene: &Deployment,
     objects: u64,
@@ -140,21 +188,40 @@ pub async fn fill_in_random_order(
     numbers.shuffle(&mut rng);
     let txns = numbers.chunks(puts).map(|numbers| {
         let put = |number: &u64| {
-            let key = format!("/registry/pods/namespace-{:05}/pod-{number:010}", number / 1000).into();
-            let put = PutRequest { key, value: etcd_load::value(&mut rng, value_bytes).into(), ..Default::default() };
-            RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+            let key = format!(
+                "/registry/pods/namespace-{:05}/pod-{number:010}",
+                number / 1000
+            )
+            .into();
+            let put = PutRequest {
+                key,
+                value: etcd_load::value(&mut rng, value_bytes).into(),
+                ..Default::default()
+            };
+            RequestOp {
+                request: Some(request_op::Request::RequestPut(put)),
+            }
         };
         let mut kv = kv.clone();
-        let txn = TxnRequest { success: numbers.iter().map(put).collect(), ..Default::default() };
+        let txn = TxnRequest {
+            success: numbers.iter().map(put).collect(),
+            ..Default::default()
+        };
         async move { kv.txn(txn).await.map(drop) }
     });
-    stream::iter(txns).buffer_unordered(FILL_PUTS / puts).try_collect().await.context("cannot write the objects")
+    stream::iter(txns)
+        .buffer_unordered(FILL_PUTS / puts)
+        .try_collect()
+        .await
+        .context("cannot write the objects")
 }
 
-/// If the load needs commit times, reads the journal at its leader and records the time at which each put appears
-/// there. Returns only on an error.
+/// If the load needs commit times, reads the journal at its leader and records the time at which
+/// each put appears there. Returns only on an error.
 async fn record_commits(scene: &Deployment, commits: Option<Commits>) -> anyhow::Result<()> {
-    let Some(commits) = commits else { return pending().await };
+    let Some(commits) = commits else {
+        return pending().await;
+    };
     let journal = journal(scene).await?;
     let mut tail = journal.tail(journal.check_tail().await?.tail).await?;
     loop {
@@ -179,10 +246,14 @@ pub async fn journal(scene: &Deployment) -> anyhow::Result<RemoteJournal> {
 /// The disk space that all journals use on one node.
 pub async fn journal_bytes(scene: &Deployment) -> anyhow::Result<u64> {
     let status = scene.cluster().status(0).await?;
-    Ok(status.disk.context("the node's status has no disk usage")?.journal_bytes)
+    Ok(status
+        .disk
+        .context("the node's status has no disk usage")?
+        .journal_bytes)
 }
 
-/// Restarts the first adapter with a flag that makes it write a checkpoint after `tail_bytes` bytes of entries.
+/// Restarts the first adapter with a flag that makes it write a checkpoint after `tail_bytes` bytes
+/// of entries.
 pub async fn checkpoint_after(scene: &Deployment, tail_bytes: u64) -> anyhow::Result<()> {
     scene[0].stop().await?;
     scene[0].set_flag("checkpoint-tail-bytes", &tail_bytes.to_string());
@@ -190,23 +261,29 @@ pub async fn checkpoint_after(scene: &Deployment, tail_bytes: u64) -> anyhow::Re
     scene[0].wait_ready_within(COLD_START_MAX).await
 }
 
-/// Waits until a checkpoint is registered. Returns when it was begun, in milliseconds since 1970, and its record.
+/// Waits until a checkpoint is registered. Returns when it was begun, in milliseconds since 1970,
+/// and its record.
 pub async fn first_checkpoint(scene: &Deployment) -> anyhow::Result<(u64, Registered)> {
     let journal = journal(scene).await?;
     let registered = async {
         loop {
             let checkpoints = journal.describe().await?.checkpoints;
-            if let Some(first) = checkpoints.iter().find_map(|it| Some((it.begun_ms, it.registered?))) {
+            if let Some(first) = checkpoints
+                .iter()
+                .find_map(|it| Some((it.begun_ms, it.registered?)))
+            {
                 return Ok(first);
             }
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(UPLOAD_MAX, registered).await.context("the adapter registered no checkpoint")?
+    timeout(UPLOAD_MAX, registered)
+        .await
+        .context("the adapter registered no checkpoint")?
 }
 
-/// Stops the first adapter and deletes its store. Then starts the adapter again, and returns how long it takes to
-/// become ready.
+/// Stops the first adapter and deletes its store. Then starts the adapter again, and returns how
+/// long it takes to become ready.
 pub async fn cold_start(scene: &Deployment) -> anyhow::Result<Duration> {
     scene[0].stop().await?;
     scene[0].wipe()?;
@@ -216,9 +293,15 @@ pub async fn cold_start(scene: &Deployment) -> anyhow::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Plans a closed-loop load: each client waits for its answer before it sends the next request. [`load`] fills
-/// in the endpoints and processes.
-pub fn closed_loop(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seconds: u64) -> LoadPlan {
+/// Plans a closed-loop load: each client waits for its answer before it sends the next request.
+/// [`load`] fills in the endpoints and processes.
+pub fn closed_loop(
+    profile: Profile,
+    clients: usize,
+    keys: u64,
+    value_bytes: usize,
+    seconds: u64,
+) -> LoadPlan {
     LoadPlan {
         endpoints: Vec::new(),
         profile,

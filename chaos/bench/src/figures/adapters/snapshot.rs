@@ -17,12 +17,15 @@ const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let (Some(member), Some(etcdctl)) =
-        (Stock::build(&plan.repository, "3.7")?, build_peer(&plan.repository, "etcdctl")?)
-    else {
+    let (Some(member), Some(etcdctl)) = (
+        Stock::build(&plan.repository, "3.7")?,
+        build_peer(&plan.repository, "etcdctl")?,
+    ) else {
         anyhow::bail!("etcd cannot be built here");
     };
-    print_step(format!("`etcdctl snapshot save` of {OBJECTS} objects of {OBJECT_BYTES} bytes"));
+    print_step(format!(
+        "`etcdctl snapshot save` of {OBJECTS} objects of {OBJECT_BYTES} bytes"
+    ));
     let theirs = saved(plan, scene::etcd(plan, &member).await?, &etcdctl).await?;
     let ours = saved(plan, scene::adapters(plan, 1).await?, &etcdctl).await?;
     table.push(Figure {
@@ -49,7 +52,12 @@ impl Saved {
     }
 
     fn describe(&self) -> String {
-        format!("{:.0} MB in {} s, {:.0} MB/s", self.bytes as f64 / 1e6, range(&self.seconds, 1), self.speed())
+        format!(
+            "{:.0} MB in {} s, {:.0} MB/s",
+            self.bytes as f64 / 1e6,
+            range(&self.seconds, 1),
+            self.speed()
+        )
     }
 }
 
@@ -61,9 +69,20 @@ async fn saved(plan: &Plan, scene: Deployment, etcdctl: &Path) -> anyhow::Result
     for _ in 0..plan.pairs {
         let begun = Instant::now();
         let mut save = Command::new(etcdctl);
-        save.args(["--command-timeout=10m", "--endpoints", &scene.endpoints()[0], "snapshot", "save"]).arg(&file);
+        save.args([
+            "--command-timeout=10m",
+            "--endpoints",
+            &scene.endpoints()[0],
+            "snapshot",
+            "save",
+        ])
+        .arg(&file);
         let output = tokio::task::spawn_blocking(move || save.output()).await??;
-        ensure!(output.status.success(), "etcdctl failed: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "etcdctl failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         seconds.push(begun.elapsed().as_secs_f64());
     }
     let bytes = file.metadata()?.len();

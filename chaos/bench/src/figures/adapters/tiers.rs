@@ -22,7 +22,11 @@ pub fn name(tier: &Tier) -> String {
 pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("chaos tier-check {}", tier.name));
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
-    let deployment = Deployment::separate(0).timers(Timers::Production).below(&plan.dir).start().await?;
+    let deployment = Deployment::separate(0)
+        .timers(Timers::Production)
+        .below(&plan.dir)
+        .start()
+        .await?;
     let cluster = deployment.cluster();
     // This also waits until the cluster can create journals.
     cluster.create_adapters_journal().await?;
@@ -39,19 +43,35 @@ pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Res
         eprintln!("    {line}");
         if line.starts_with(MIDDLE) {
             let journals = cluster.client()?.admin().list().await?;
-            let scratch = journals.iter().find(|journal| journal.name == "etcd-adapter-tier-check");
-            let leader = cluster.leader_of(scratch.context("the check has no journal")?.id).await?;
+            let scratch = journals
+                .iter()
+                .find(|journal| journal.name == "etcd-adapter-tier-check");
+            let leader = cluster
+                .leader_of(scratch.context("the check has no journal")?.id)
+                .await?;
             cluster.node(leader).kill9();
             is_killed = true;
             print_step("the journal's leader is killed");
         }
-        results.extend(RESULTS.iter().any(|start| line.starts_with(start)).then_some(line));
+        results.extend(
+            RESULTS
+                .iter()
+                .any(|start| line.starts_with(start))
+                .then_some(line),
+        );
     }
     let status = check.wait().await?;
-    ensure!(is_killed || !status.success(), "the check passed, but no node was killed");
+    ensure!(
+        is_killed || !status.success(),
+        "the check passed, but no node was killed"
+    );
     table.push(Figure {
         name: name(tier).into(),
-        what: format!("`tier-check {}`, with the journal's leader killed under load: exit status", tier.name).into(),
+        what: format!(
+            "`tier-check {}`, with the journal's leader killed under load: exit status",
+            tier.name
+        )
+        .into(),
         unit: "",
         comparison: Comparison::AtMost,
         target: 0.0,

@@ -17,34 +17,69 @@ const OBJECT_BYTES: usize = 1024;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = OBJECTS * u64::from(plan.large_percent) / 100;
-    print_step(format!("{DELETED} objects are deleted, among {objects} of {OBJECT_BYTES} bytes"));
+    print_step(format!(
+        "{DELETED} objects are deleted, among {objects} of {OBJECT_BYTES} bytes"
+    ));
     let scene = scene::adapters(plan, 1).await?;
     scene::fill(&scene, objects, OBJECT_BYTES).await?;
     let mut client = scene.client(0);
     let object = |namespace: &str, name: &str| {
         let metadata = format!(r#"{{"namespace":"{namespace}","name":"{name}","uid":"{name}"}}"#);
-        format!(r#"{{"apiVersion":"v1","kind":"Any","metadata":{metadata},"data":"{}"}}"#, "v".repeat(OBJECT_BYTES))
+        format!(
+            r#"{{"apiVersion":"v1","kind":"Any","metadata":{metadata},"data":"{}"}}"#,
+            "v".repeat(OBJECT_BYTES)
+        )
     };
-    client.put("/registry/namespaces/shop", object("", "shop")).await?;
+    client
+        .put("/registry/namespaces/shop", object("", "shop"))
+        .await?;
     for number in 0..DELETED {
-        client.put(&format!("/registry/limitranges/shop/{number}"), object("shop", &number.to_string())).await?;
+        client
+            .put(
+                &format!("/registry/limitranges/shop/{number}"),
+                object("shop", &number.to_string()),
+            )
+            .await?;
     }
     let key = "/registry/limitranges/shop/";
     let range_end = "/registry/limitranges/shop0";
-    let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+    let delete = DeleteRangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        ..Default::default()
+    };
     client.kv.delete_range(delete).await?;
 
-    let workload = Workload { clients: 8, timeout: Duration::from_secs(10), ..Workload::default() };
+    let workload = Workload {
+        clients: 8,
+        timeout: Duration::from_secs(10),
+        ..Workload::default()
+    };
     let recorder = Recorder::start(&scene, workload);
     let undelete = |flags: &[&str]| {
-        let mut command = scene.tool("etcd-adapter", &["undelete", "--namespace=shop", "--unverified"]);
-        command.args(["--work-dir", &scene.path(""), "--endpoints", &scene[0].endpoint().to_string()]).args(flags);
+        let mut command = scene.tool(
+            "etcd-adapter",
+            &["undelete", "--namespace=shop", "--unverified"],
+        );
+        command
+            .args([
+                "--work-dir",
+                &scene.path(""),
+                "--endpoints",
+                &scene[0].endpoint().to_string(),
+            ])
+            .args(flags);
         scene.spawn(command)
     };
     let began = Instant::now();
-    let dry_run = undelete(&[])?.finish().await.unwrap_or_else(|printed| printed);
+    let dry_run = undelete(&[])?
+        .finish()
+        .await
+        .unwrap_or_else(|printed| printed);
     let proposed_s = began.elapsed().as_secs_f64();
-    let at = dry_run.rsplit_once(" --yes").and_then(|(command, _)| command.rsplit(' ').next());
+    let at = dry_run
+        .rsplit_once(" --yes")
+        .and_then(|(command, _)| command.rsplit(' ').next());
     let at = at.with_context(|| format!("the dry run has proposed no moment: {dry_run}"))?;
     let began = Instant::now();
     let running = undelete(&["--at", at, "--yes"])?;
@@ -53,13 +88,21 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     running.finish().await.map_err(|printed| anyhow!(printed))?;
 
     let writes = recorder.check(&scene).await?;
-    let count = RangeRequest { key: key.into(), range_end: range_end.into(), count_only: true, ..Default::default() };
+    let count = RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        count_only: true,
+        ..Default::default()
+    };
     let back = client.kv.range(count).await?.into_inner().count;
     anyhow::ensure!(back == DELETED, "only {back} objects are back");
     scene.stop().await?;
     table.push(Figure {
         name: NAMES[0].into(),
-        what: format!("1,000 deleted objects among {objects} of 1 KiB: from --yes until all are written").into(),
+        what: format!(
+            "1,000 deleted objects among {objects} of 1 KiB: from --yes until all are written"
+        )
+        .into(),
         unit: "s",
         comparison: Comparison::AtMost,
         target: 30.0,

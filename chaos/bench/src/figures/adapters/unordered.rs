@@ -1,5 +1,5 @@
-//! Large lists of keys that were written in random order, as a watch cache reads them at its start. The store keeps
-//! rows in the order of their revisions, so each key of such a list costs a lookup.
+//! Large lists of keys that were written in random order, as a watch cache reads them at its start.
+//! The store keeps rows in the order of their revisions, so each key of such a list costs a lookup.
 
 use std::time::Instant;
 
@@ -11,12 +11,17 @@ use proto::etcd::{RangeRequest, RangeResponse};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene;
 
-/// The number of objects, and the KiB of each. Most of them must have left the store's first level, which is not
-/// compressed.
+/// The number of objects, and the KiB of each. Most of them must have left the store's first level,
+/// which is not compressed.
 const STORES: [(u64, usize); 2] = [(400_000, 1), (200_000, 4)];
-/// The two ways to list: the figure's name, its description, and the keys of a page. 0 stands for RangeStream.
-const WAYS: [(&str, &str, i64); 2] = [("stream", "by RangeStream", 0), ("pages", "in pages of 10,000", 10_000)];
-/// Puts in one revision. They are so few that the rows of a list lie as far apart as with a revision for each.
+/// The two ways to list: the figure's name, its description, and the keys of a page. 0 stands for
+/// RangeStream.
+const WAYS: [(&str, &str, i64); 2] = [
+    ("stream", "by RangeStream", 0),
+    ("pages", "in pages of 10,000", 10_000),
+];
+/// Puts in one revision. They are so few that the rows of a list lie as far apart as with a
+/// revision for each.
 const PUTS: usize = 8;
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
@@ -35,9 +40,16 @@ fn name(way: &str, kib: usize) -> String {
 /// One member of etcd is enough, because only one serves a list.
 async fn compare(plan: &Plan, table: &mut Table, objects: u64, kib: usize) -> anyhow::Result<()> {
     let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-    print_step(format!("{objects} objects of {kib} KiB, in random order, into an adapter and into etcd"));
-    let ours = scene::adapter_setup(plan, 1).flags(["--checkpoint-tail-bytes=0"]).start().await?;
-    let theirs = scene::members_setup(plan, &stock, 1).start_as(Program::Stock).await?;
+    print_step(format!(
+        "{objects} objects of {kib} KiB, in random order, into an adapter and into etcd"
+    ));
+    let ours = scene::adapter_setup(plan, 1)
+        .flags(["--checkpoint-tail-bytes=0"])
+        .start()
+        .await?;
+    let theirs = scene::members_setup(plan, &stock, 1)
+        .start_as(Program::Stock)
+        .await?;
     for scene in [&ours, &theirs] {
         scene::fill_in_random_order(scene, objects, kib << 10, PUTS).await?;
     }
@@ -45,7 +57,10 @@ async fn compare(plan: &Plan, table: &mut Table, objects: u64, kib: usize) -> an
         let mut our_times = Vec::new();
         let mut their_times = Vec::new();
         for number in 0..=plan.pairs {
-            let pair = (list(&ours, objects, page).await?, list(&theirs, objects, page).await?);
+            let pair = (
+                list(&ours, objects, page).await?,
+                list(&theirs, objects, page).await?,
+            );
             eprintln!("    {how}: {:.2} s; etcd {:.2} s", pair.0, pair.1);
             // The first pair is the warm-up.
             if number > 0 {
@@ -53,7 +68,11 @@ async fn compare(plan: &Plan, table: &mut Table, objects: u64, kib: usize) -> an
                 their_times.push(pair.1);
             }
         }
-        let ratios: Vec<f64> = our_times.iter().zip(&their_times).map(|(ours, theirs)| theirs / ours).collect();
+        let ratios: Vec<f64> = our_times
+            .iter()
+            .zip(&their_times)
+            .map(|(ours, theirs)| theirs / ours)
+            .collect();
         table.push(Figure {
             name: name(way, kib).into(),
             what: format!(
@@ -78,7 +97,12 @@ async fn list(scene: &Deployment, objects: u64, page: i64) -> anyhow::Result<f64
     let mut listed = 0;
     let key = "/registry/pods/".into();
     let range_end = "/registry/pods0".into();
-    let mut request = RangeRequest { key, range_end, limit: page, ..Default::default() };
+    let mut request = RangeRequest {
+        key,
+        range_end,
+        limit: page,
+        ..Default::default()
+    };
     if page == 0 {
         let mut pieces = kv.range_stream(request).await?.into_inner();
         while let Some(piece) = pieces.message().await? {
@@ -86,15 +110,22 @@ async fn list(scene: &Deployment, objects: u64, page: i64) -> anyhow::Result<f64
         }
     } else {
         loop {
-            let RangeResponse { header, kvs, more, .. } = kv.range(request.clone()).await?.into_inner();
+            let RangeResponse {
+                header, kvs, more, ..
+            } = kv.range(request.clone()).await?.into_inner();
             listed += kvs.len();
-            let Some(last) = kvs.last().filter(|_| more) else { break };
+            let Some(last) = kvs.last().filter(|_| more) else {
+                break;
+            };
             request.key = [&last.key[..], &[0]].concat().into();
             if request.revision == 0 {
                 request.revision = header.map_or(0, |header| header.revision);
             }
         }
     }
-    ensure!(listed as u64 == objects, "{listed} of {objects} objects were listed");
+    ensure!(
+        listed as u64 == objects,
+        "{listed} of {objects} objects were listed"
+    );
     Ok(began.elapsed().as_secs_f64())
 }

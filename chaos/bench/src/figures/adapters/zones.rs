@@ -1,4 +1,5 @@
-//! Three zones, each with one node and one adapter, or with one member of etcd. Clients use the server of their zone.
+//! Three zones, each with one node and one adapter, or with one member of etcd. Clients use the
+//! server of their zone.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,12 +19,23 @@ const GRACE: Duration = Duration::from_secs(20);
 const CHECKPOINT: &str = "zones_checkpoint";
 const CHECKPOINT_OBJECTS: u64 = 400_000;
 
-/// A figure's name, description, unit and target, if it has one. A figure in `x` is relative to etcd.
+/// A figure's name, description, unit and target, if it has one. A figure in `x` is relative to
+/// etcd.
 type Row = (&'static str, &'static str, &'static str, Option<f64>);
 
 const PUTS: [Row; 2] = [
-    ("zones_put", "10 ms between zones, one client in the worst zone: p50 of a put", "round trips", Some(1.35)),
-    ("zones_put_p99", "the same: p99, relative to etcd", "x", None),
+    (
+        "zones_put",
+        "10 ms between zones, one client in the worst zone: p50 of a put",
+        "round trips",
+        Some(1.35),
+    ),
+    (
+        "zones_put_p99",
+        "the same: p99, relative to etcd",
+        "x",
+        None,
+    ),
 ];
 const GETS: [Row; 3] = [
     (
@@ -32,8 +44,18 @@ const GETS: [Row; 3] = [
         "round trips",
         Some(1.35),
     ),
-    ("zones_get_p99_leader", "the same in the leader's zone: p99, relative to etcd", "x", Some(1.0)),
-    ("zones_get_p99_follower", "the same in the worse of the other zones: p99, relative to etcd", "x", Some(1.0)),
+    (
+        "zones_get_p99_leader",
+        "the same in the leader's zone: p99, relative to etcd",
+        "x",
+        Some(1.0),
+    ),
+    (
+        "zones_get_p99_follower",
+        "the same in the worse of the other zones: p99, relative to etcd",
+        "x",
+        Some(1.0),
+    ),
 ];
 const BUSY: [Row; 2] = [
     (
@@ -42,7 +64,12 @@ const BUSY: [Row; 2] = [
         "x",
         Some(0.7),
     ),
-    ("zones_txn_p99", "the same: p99, relative to etcd", "x", None),
+    (
+        "zones_txn_p99",
+        "the same: p99, relative to etcd",
+        "x",
+        None,
+    ),
 ];
 const KUBERNETES: [Row; 3] = [
     (
@@ -51,8 +78,18 @@ const KUBERNETES: [Row; 3] = [
         "x",
         Some(0.7),
     ),
-    ("zones_kubernetes_get", "the same: p50 of a get, relative to etcd", "x", Some(0.7)),
-    ("zones_kubernetes_jobs", "the same: the job controller's time for 500 jobs, relative to etcd", "x", None),
+    (
+        "zones_kubernetes_get",
+        "the same: p50 of a get, relative to etcd",
+        "x",
+        Some(0.7),
+    ),
+    (
+        "zones_kubernetes_jobs",
+        "the same: the job controller's time for 500 jobs, relative to etcd",
+        "x",
+        None,
+    ),
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
@@ -72,9 +109,15 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = checkpoint(plan, table).await;
         table.record_part("a checkpoint in zones", result);
     }
-    let result = compare(plan, table, &BUSY, NEAR, async |scene| busy(plan, scene).await).await;
+    let result = compare(plan, table, &BUSY, NEAR, async |scene| {
+        busy(plan, scene).await
+    })
+    .await;
     table.record_part("many clients in zones", result);
-    let result = compare(plan, table, &KUBERNETES, FAR, async |scene| kubernetes(&plan.repository, scene).await).await;
+    let result = compare(plan, table, &KUBERNETES, FAR, async |scene| {
+        kubernetes(&plan.repository, scene).await
+    })
+    .await;
     table.record_part("Kubernetes in zones", result);
 }
 
@@ -96,10 +139,24 @@ async fn compare(
     for number in 1..=plan.pairs {
         for (program, values) in [(None, &mut ours), (Some(&etcd), &mut theirs)] {
             let side = program.map_or("adapters", |_| "etcd");
-            print_step(format!("pair {number} of {}: {} on {side}", plan.pairs, names.join(", ")));
+            print_step(format!(
+                "pair {number} of {}: {} on {side}",
+                plan.pairs,
+                names.join(", ")
+            ));
             let scene = match program {
-                None => scene::adapter_setup(plan, 3).zones(round_trip).start().await?,
-                Some(program) => scene::etcd_setup(plan, program).zones(round_trip).start_as(Program::Stock).await?,
+                None => {
+                    scene::adapter_setup(plan, 3)
+                        .zones(round_trip)
+                        .start()
+                        .await?
+                }
+                Some(program) => {
+                    scene::etcd_setup(plan, program)
+                        .zones(round_trip)
+                        .start_as(Program::Stock)
+                        .await?
+                }
             };
             let measured = load(&scene).await?;
             eprintln!("    {}", list(&measured, 2));
@@ -108,51 +165,96 @@ async fn compare(
         }
     }
     for (column, &(name, what, unit, target)) in rows.iter().enumerate() {
-        let [ours, theirs] = [&ours, &theirs].map(|runs| runs.iter().map(|run| run[column]).collect::<Vec<f64>>());
-        let ratios = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
+        let [ours, theirs] =
+            [&ours, &theirs].map(|runs| runs.iter().map(|run| run[column]).collect::<Vec<f64>>());
+        let ratios = ours
+            .iter()
+            .zip(&theirs)
+            .map(|(ours, theirs)| ours / theirs)
+            .collect();
         let note = format!("{}; etcd {}", range(&ours, 2), range(&theirs, 2));
         let value = Some(median(if unit == "x" { ratios } else { ours }));
         let name = name.into();
         let what = what.into();
-        let (comparison, target) = target.map_or((Comparison::NoTarget, 0.0), |target| (Comparison::AtMost, target));
-        table.push(Figure { name, what, unit, comparison, target, value, note });
+        let (comparison, target) = target.map_or((Comparison::NoTarget, 0.0), |target| {
+            (Comparison::AtMost, target)
+        });
+        table.push(Figure {
+            name,
+            what,
+            unit,
+            comparison,
+            target,
+            value,
+            note,
+        });
     }
     Ok(())
 }
 
-/// The round trips of one client's calls. Returns the p50 in the worst zone, and the p99 in the leader's zone and in
-/// the worse of the other two.
-async fn alone(plan: &Plan, scene: &Deployment, profile: Profile) -> anyhow::Result<(f64, [f64; 2])> {
+/// The round trips of one client's calls. Returns the p50 in the worst zone, and the p99 in the
+/// leader's zone and in the worse of the other two.
+async fn alone(
+    plan: &Plan,
+    scene: &Deployment,
+    profile: Profile,
+) -> anyhow::Result<(f64, [f64; 2])> {
     let leader = scene::leaders_endpoint(scene).await?;
     let mut worst_p50 = 0.0_f64;
     let mut worst_p99 = [0.0_f64; 2];
     for endpoint in scene.endpoints() {
         let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
-        let outcome = scene::load(scene, "one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
+        let outcome = scene::load(
+            scene,
+            "one client",
+            LoadPlan {
+                endpoints: vec![endpoint.clone()],
+                ..load
+            },
+        )
+        .await?;
         let zone = usize::from(endpoint != leader);
-        eprintln!("    a {}'s zone: {}", ["leader", "follower"][zone], outcome.all.line());
-        let [p50, p99] = [outcome.all.p50_us, outcome.all.p99_us].map(|us| us as f64 / FAR.as_micros() as f64);
+        eprintln!(
+            "    a {}'s zone: {}",
+            ["leader", "follower"][zone],
+            outcome.all.line()
+        );
+        let [p50, p99] =
+            [outcome.all.p50_us, outcome.all.p99_us].map(|us| us as f64 / FAR.as_micros() as f64);
         (worst_p50, worst_p99[zone]) = (worst_p50.max(p50), worst_p99[zone].max(p99));
     }
-    ensure!(scene::leaders_endpoint(scene).await? == leader, "the leader has changed");
+    ensure!(
+        scene::leaders_endpoint(scene).await? == leader,
+        "the leader has changed"
+    );
     Ok((worst_p50, worst_p99))
 }
 
 /// The p50 and the p99 in milliseconds.
 async fn busy(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
-    let load = LoadPlan { connections: 6, ..closed_loop(Profile::Txn, 96, 10_000, 256, plan.adapter_duration_s) };
+    let load = LoadPlan {
+        connections: 6,
+        ..closed_loop(Profile::Txn, 96, 10_000, 256, plan.adapter_duration_s)
+    };
     let all = scene::load(scene, "transactions", load).await?.all;
     Ok(vec![all.p50_us as f64 / 1e3, all.p99_us as f64 / 1e3])
 }
 
-/// The rate of a checkpoint, from its beginning to its registration. Its writer was restarted, and so belongs to no
-/// zone any more: all nodes are far from it.
+/// The rate of a checkpoint, from its beginning to its registration. Its writer was restarted, and
+/// so belongs to no zone any more: all nodes are far from it.
 async fn checkpoint(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut rates = Vec::new();
     let mut megabytes = 0.0;
     for number in 1..=plan.pairs {
-        print_step(format!("run {number} of {}: a checkpoint of {CHECKPOINT_OBJECTS} objects in zones", plan.pairs));
-        let scene = scene::adapter_setup(plan, 3).zones(FAR).flags(["--checkpoint-tail-bytes=0"]).start().await?;
+        print_step(format!(
+            "run {number} of {}: a checkpoint of {CHECKPOINT_OBJECTS} objects in zones",
+            plan.pairs
+        ));
+        let scene = scene::adapter_setup(plan, 3)
+            .zones(FAR)
+            .flags(["--checkpoint-tail-bytes=0"])
+            .start()
+            .await?;
         scene::fill_in_random_order(&scene, CHECKPOINT_OBJECTS, 1024, 128).await?;
         scene::checkpoint_after(&scene, 1).await?;
         let (begun_ms, checkpoint) = scene::first_checkpoint(&scene).await?;
@@ -176,23 +278,49 @@ async fn checkpoint(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Milliseconds of an update and of a get, and seconds for the jobs. Two of three API servers stand in a follower's
-/// zone. Only one of them runs here, because the others would only take CPU time from it.
+/// Milliseconds of an update and of a get, and seconds for the jobs. Two of three API servers stand
+/// in a follower's zone. Only one of them runs here, because the others would only take CPU time
+/// from it.
 async fn kubernetes(repository: &Path, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
     let plane = ControlPlane::prepare(Programs::built(repository)?)?;
     let leader = scene::leaders_endpoint(scene).await?;
-    let storage = Storage::at(scene.endpoints().into_iter().find(|at| *at != leader).context("no follower")?);
-    let intervals = Intervals { compaction: Duration::from_secs(300), comparison: Duration::from_secs(300) };
+    let storage = Storage::at(
+        scene
+            .endpoints()
+            .into_iter()
+            .find(|at| *at != leader)
+            .context("no follower")?,
+    );
+    let intervals = Intervals {
+        compaction: Duration::from_secs(300),
+        comparison: Duration::from_secs(300),
+    };
     let server = plane.api_server(0, &storage, &intervals)?;
     plane.ready(&server).await?;
-    // With its default limit of 20 requests a second, the controller would wait for that limit and not for the storage.
-    let flags = ["--controllers=job", "--leader-elect=false", "--kube-api-qps=5000", "--kube-api-burst=5000"];
+    // With its default limit of 20 requests a second, the controller would wait for that limit and
+    // not for the storage.
+    let flags = [
+        "--controllers=job",
+        "--leader-elect=false",
+        "--kube-api-qps=5000",
+        "--kube-api-burst=5000",
+    ];
     let controller = plane.controller_manager_with(&server, &flags)?;
     let output = plane.drive(&[&server], "latency", &[]).await?;
     controller.stop(GRACE).await;
     server.stop(GRACE).await;
-    ensure!(scene::leaders_endpoint(scene).await? == leader, "the leader has changed");
-    let value = |prefix| output.lines().find_map(|line| line.strip_prefix(prefix)?.parse().ok());
-    let values = ["update, ms: ", "get, ms: ", "jobs, s: "].into_iter().map(value).collect::<Option<_>>();
+    ensure!(
+        scene::leaders_endpoint(scene).await? == leader,
+        "the leader has changed"
+    );
+    let value = |prefix| {
+        output
+            .lines()
+            .find_map(|line| line.strip_prefix(prefix)?.parse().ok())
+    };
+    let values = ["update, ms: ", "get, ms: ", "jobs, s: "]
+        .into_iter()
+        .map(value)
+        .collect::<Option<_>>();
     values.with_context(|| format!("no figures in the driver's output: {output}"))
 }

@@ -1,5 +1,6 @@
-//! One adapter with the largest stores that it is made for: ten million objects under the lease renewals of 130,000
-//! nodes, 32 GB of objects, and a start from a checkpoint of 8 GB. The values compress three to four times.
+//! One adapter with the largest stores that it is made for: ten million objects under the lease
+//! renewals of 130,000 nodes, 32 GB of objects, and a start from a checkpoint of 8 GB. The values
+//! compress three to four times.
 
 mod store;
 
@@ -50,16 +51,39 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 }
 
 fn objects(plan: &Plan, count: u64, value_bytes: u64, scattered: bool) -> Objects {
-    let objects = Objects { count: count * u64::from(plan.large_percent) / 100, value_bytes, scattered };
-    print_step(format!("{} objects of {value_bytes} bytes: {:.1} GB", objects.count, gb(objects.bytes())));
+    let objects = Objects {
+        count: count * u64::from(plan.large_percent) / 100,
+        value_bytes,
+        scattered,
+    };
+    print_step(format!(
+        "{} objects of {value_bytes} bytes: {:.1} GB",
+        objects.count,
+        gb(objects.bytes())
+    ));
     objects
 }
 
 /// Adds a figure, and prints its note too, because the note has the times of the run.
-fn push(table: &mut Table, name: &'static str, what: String, value: f64, target: Target, note: String) {
+fn push(
+    table: &mut Table,
+    name: &'static str,
+    what: String,
+    value: f64,
+    target: Target,
+    note: String,
+) {
     let (comparison, target, unit) = target;
     print_step(format!("{what}: {note}"));
-    table.push(Figure { name: name.into(), what: what.into(), unit, comparison, target, value: Some(value), note });
+    table.push(Figure {
+        name: name.into(),
+        what: what.into(),
+        unit,
+        comparison,
+        target,
+        value: Some(value),
+        note,
+    });
 }
 
 /// How a value must compare with which number, and the unit of both.
@@ -68,14 +92,21 @@ type Target = (Comparison, f64, &'static str);
 async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 8_000_000_000 / 1024, 1024, false);
     // The disk holds all entries and one checkpoint, and keeps room for the next.
-    let needs = Needs { memory: objects.bytes() * 3 / 4, disk: [objects.bytes() * 7 / 4; 2] };
+    let needs = Needs {
+        memory: objects.bytes() * 3 / 4,
+        disk: [objects.bytes() * 7 / 4; 2],
+    };
     // No checkpoint is written during the fill, so that the first one holds all objects.
     let store = LargeStore::start(plan, "large_start", needs, 0).await?;
     store.adapter.set_flag("checkpoint-tail-bytes", "1");
     let run = async {
-        store.phase("fill", store.fill(objects, 0..objects.count)).await?;
+        store
+            .phase("fill", store.fill(objects, 0..objects.count))
+            .await?;
         let warm = store.restart(objects, true).await?.as_secs_f64();
-        let (checkpoint, _) = store.phase("checkpoint", store.checkpoint_after(None)).await?;
+        let (checkpoint, _) = store
+            .phase("checkpoint", store.checkpoint_after(None))
+            .await?;
         let mut times = Vec::new();
         for _ in 0..plan.pairs {
             times.push(store.restart(objects, false).await?.as_secs_f64());
@@ -92,7 +123,14 @@ async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             store.peaks().1
         );
         let rate = objects.bytes() as f64 / 1e6 / median(times);
-        push(table, "large_start", what, rate, (Comparison::AtLeast, 270.0, "MB/s"), note);
+        push(
+            table,
+            "large_start",
+            what,
+            rate,
+            (Comparison::AtLeast, 270.0, "MB/s"),
+            note,
+        );
         anyhow::Ok(())
     };
     let result = run.await;
@@ -100,11 +138,16 @@ async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     result
 }
 
-/// Starts an adapter with its store, in turns on all cores and on one. On one core it reads the store with one thread.
+/// Starts an adapter with its store, in turns on all cores and on one. On one core it reads the
+/// store with one thread.
 async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 4_000_000_000 / 4096, 4096, true);
-    // With a need this large, the disk of a small machine gets one node. The nodes take no part in this figure.
-    let needs = Needs { memory: objects.bytes() * 3 / 4, disk: [objects.bytes() * 5 / 4, objects.bytes() * 5] };
+    // With a need this large, the disk of a small machine gets one node. The nodes take no part in
+    // this figure.
+    let needs = Needs {
+        memory: objects.bytes() * 3 / 4,
+        disk: [objects.bytes() * 5 / 4, objects.bytes() * 5],
+    };
     let store = LargeStore::start(plan, "large_reopen", needs, 0).await?;
     let run = async {
         let program = sibling_program("etcd-adapter")?;
@@ -113,10 +156,15 @@ async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         let first_core = "$(taskset -pc $$ | sed 's/.*: //; s/[,-].*//')";
         std::fs::write(
             &on_one_core,
-            format!("#!/bin/sh\nexec taskset -c {first_core} '{}' \"$@\"\n", program.display()),
+            format!(
+                "#!/bin/sh\nexec taskset -c {first_core} '{}' \"$@\"\n",
+                program.display()
+            ),
         )?;
         std::fs::set_permissions(&on_one_core, std::fs::Permissions::from_mode(0o755))?;
-        store.phase("fill", store.fill(objects, 0..objects.count)).await?;
+        store
+            .phase("fill", store.fill(objects, 0..objects.count))
+            .await?;
         // Not measured, because the store may still have compactions to do after the fill.
         store.restart(objects, true).await?;
         let mut one = Vec::new();
@@ -133,8 +181,20 @@ async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             gb(objects.bytes())
         );
         let ratios: Vec<f64> = one.iter().zip(&all).map(|(one, all)| one / all).collect();
-        let note = format!("{}; {} s, on one core {} s", range(&ratios, 2), range(&all, 1), range(&one, 1));
-        push(table, "large_reopen", what, median(ratios), (Comparison::AtLeast, 1.5, "x"), note);
+        let note = format!(
+            "{}; {} s, on one core {} s",
+            range(&ratios, 2),
+            range(&all, 1),
+            range(&one, 1)
+        );
+        push(
+            table,
+            "large_reopen",
+            what,
+            median(ratios),
+            (Comparison::AtLeast, 1.5, "x"),
+            note,
+        );
         anyhow::Ok(())
     };
     let result = run.await;
@@ -145,7 +205,10 @@ async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 async fn count(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 10_000_000, 1024, false);
     // The renewals write almost twice as many bytes as the fill.
-    let needs = Needs { memory: objects.bytes(), disk: [objects.bytes() * 3, objects.bytes() * 4] };
+    let needs = Needs {
+        memory: objects.bytes(),
+        disk: [objects.bytes() * 3, objects.bytes() * 4],
+    };
     let store = LargeStore::start(plan, "large_count", needs, CHECKPOINT_TAIL_BYTES).await?;
     let result = renew(plan, &store, objects, table).await;
     store.stop().await;
@@ -153,10 +216,25 @@ async fn count(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 }
 
 /// Fills the store, and renews the nodes' leases while it is compacted.
-async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Table) -> anyhow::Result<()> {
+async fn renew(
+    plan: &Plan,
+    store: &LargeStore,
+    objects: Objects,
+    table: &mut Table,
+) -> anyhow::Result<()> {
     // This key puts the built-in partitions in force.
-    store.adapter.client().kv.put(PutRequest { key: KUBERNETES_KEY.into(), ..Default::default() }).await?;
-    let ((), filled) = store.phase("fill", store.fill(objects, 0..objects.count)).await?;
+    store
+        .adapter
+        .client()
+        .kv
+        .put(PutRequest {
+            key: KUBERNETES_KEY.into(),
+            ..Default::default()
+        })
+        .await?;
+    let ((), filled) = store
+        .phase("fill", store.fill(objects, 0..objects.count))
+        .await?;
     let length = RENEWALS_FOR * plan.large_percent / 100;
     let stop = Arc::new(AtomicBool::new(false));
     let renewals = LoadPlan {
@@ -170,8 +248,11 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
     let began = Instant::now();
     let start = store.journal.check_tail().await?.start;
     let renewing = async { tokio::task::spawn_blocking(move || etcd_load::run(&renewals)).await? };
-    let both =
-        store.phase("renewals", async { tokio::try_join!(renewing, compact(store, length / COMPACTIONS)) }).await;
+    let both = store
+        .phase("renewals", async {
+            tokio::try_join!(renewing, compact(store, length / COMPACTIONS))
+        })
+        .await;
     stop.store(true, Ordering::Relaxed);
     let ((outcome, sweeps), _) = both?;
 
@@ -181,89 +262,207 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
         objects.count,
         length.as_secs()
     );
-    let first = outcome.first_failure.map_or(String::new(), |why| format!("; first failure: {why}"));
-    let note = format!("filled in {:.0} s; {}{first}", filled.as_secs_f64(), outcome.all.line());
-    push(table, "large_count_failed", what, outcome.failed as f64, (Comparison::AtMost, 0.0, ""), note);
-    let mut add =
-        |name, what: &str, value, target, note| push(table, name, format!("the same: {what}"), value, target, note);
+    let first = outcome
+        .first_failure
+        .map_or(String::new(), |why| format!("; first failure: {why}"));
+    let note = format!(
+        "filled in {:.0} s; {}{first}",
+        filled.as_secs_f64(),
+        outcome.all.line()
+    );
+    push(
+        table,
+        "large_count_failed",
+        what,
+        outcome.failed as f64,
+        (Comparison::AtMost, 0.0, ""),
+        note,
+    );
+    let mut add = |name, what: &str, value, target, note| {
+        push(
+            table,
+            name,
+            format!("the same: {what}"),
+            value,
+            target,
+            note,
+        )
+    };
     let target = (Comparison::AtLeast, RENEWALS_PER_SECOND as f64 * 0.99, "/s");
-    add("large_count_rate", "renewals answered", outcome.per_second, target, format!("{} in all", outcome.answers));
+    add(
+        "large_count_rate",
+        "renewals answered",
+        outcome.per_second,
+        target,
+        format!("{} in all", outcome.answers),
+    );
     let (memory, peaks) = store.peaks();
-    add("large_count_memory", "peak of heap and tmpfs", gb(memory), (Comparison::Below, 9.0, "GB"), peaks);
+    add(
+        "large_count_memory",
+        "peak of heap and tmpfs",
+        gb(memory),
+        (Comparison::Below, 9.0, "GB"),
+        peaks,
+    );
     // Compare the lows, because a peak depends on whether a checkpoint happens to be under way.
     let lows = [0, 1, 2].map(|third| {
         let from = began + length * third / 3;
         let samples = store.samples.borrow();
-        let within = samples.iter().filter(|it| (from..from + length / 3).contains(&it.at));
+        let within = samples
+            .iter()
+            .filter(|it| (from..from + length / 3).contains(&it.at));
         within.map(|it| gb(it.memory())).fold(f64::NAN, f64::min)
     });
     let what = "lowest memory in the last third, relative to the second";
     let note = format!("{} GB", list(&lows, 2));
-    add("large_count_growth", what, lows[2] / lows[1], (Comparison::AtMost, 1.1, "x"), note);
+    add(
+        "large_count_growth",
+        what,
+        lows[2] / lows[1],
+        (Comparison::AtMost, 1.1, "x"),
+        note,
+    );
     let longest = sweeps.iter().copied().fold(0.0, f64::max);
     let note = format!("{} s", range(&sweeps, 1));
-    add("large_count_sweep", "longest sweep, with forgetting", longest, (Comparison::Below, 60.0, "s"), note);
+    add(
+        "large_count_sweep",
+        "longest sweep, with forgetting",
+        longest,
+        (Comparison::Below, 60.0, "s"),
+        note,
+    );
 
-    let checkpoint = store.newest_checkpoint().await?.context("no checkpoint was registered")?;
+    let checkpoint = store
+        .newest_checkpoint()
+        .await?
+        .context("no checkpoint was registered")?;
     let what = "entries after the newest checkpoint at the end, relative to its size (above 4, an alert fires)";
-    let registered = sum_of(&store.metrics().await, "adapter_checkpoints_registered_total");
-    let note = format!("{registered} checkpoints, the newest of {:.2} GB", gb(checkpoint.bytes));
+    let registered = sum_of(
+        &store.metrics().await,
+        "adapter_checkpoints_registered_total",
+    );
+    let note = format!(
+        "{registered} checkpoints, the newest of {:.2} GB",
+        gb(checkpoint.bytes)
+    );
     let tail = checkpoint.tail_bytes as f64 / checkpoint.bytes as f64;
-    add("large_count_tail", what, tail, (Comparison::AtMost, 4.0, "x"), note);
+    add(
+        "large_count_tail",
+        what,
+        tail,
+        (Comparison::AtMost, 4.0, "x"),
+        note,
+    );
     let trimmed = store.journal.check_tail().await?.start.0 - start.0;
     let what = "entries trimmed during the renewals";
     let note = format!("from position {start} on");
-    add("large_count_trimmed", what, trimmed as f64, (Comparison::AtLeast, 1.0, ""), note);
+    add(
+        "large_count_trimmed",
+        what,
+        trimmed as f64,
+        (Comparison::AtLeast, 1.0, ""),
+        note,
+    );
     Ok(())
 }
 
-/// Compacts in the middle of each interval. Returns the seconds from the beginning of forgetting to the end of each
-/// sweep.
+/// Compacts in the middle of each interval. Returns the seconds from the beginning of forgetting to
+/// the end of each sweep.
 async fn compact(store: &LargeStore, every: Duration) -> anyhow::Result<Vec<f64>> {
     let mut kv = store.adapter.client().kv;
     let began = Instant::now();
     let mut sweeps = Vec::new();
     for number in 0..COMPACTIONS {
         sleep_until(began + every * number + every / 2).await;
-        let header = kv.range(RangeRequest { key: "x".into(), ..Default::default() }).await?.into_inner().header;
+        let header = kv
+            .range(RangeRequest {
+                key: "x".into(),
+                ..Default::default()
+            })
+            .await?
+            .into_inner()
+            .header;
         let revision = header.map_or(0, |header| header.revision);
         // A short run may end its load before its last compactions.
         if sum_of(&store.metrics().await, "adapter_swept_revision") >= revision as f64 {
             break;
         }
-        kv.compact(CompactionRequest { revision, physical: false }).await.context("a compaction failed")?;
+        kv.compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
+        .context("a compaction failed")?;
         let compacted = Instant::now();
         while sum_of(&store.metrics().await, "adapter_swept_revision") < revision as f64 {
-            ensure!(compacted.elapsed() < SWEEP_MAX, "a sweep has not ended after {SWEEP_MAX:?}");
+            ensure!(
+                compacted.elapsed() < SWEEP_MAX,
+                "a sweep has not ended after {SWEEP_MAX:?}"
+            );
             sleep(Duration::from_millis(500)).await;
         }
-        let seconds = compacted.elapsed().saturating_sub(FORGET_AFTER).as_secs_f64();
-        print_step(format!("sweep {} of {COMPACTIONS}: {seconds:.1} s", number + 1));
+        let seconds = compacted
+            .elapsed()
+            .saturating_sub(FORGET_AFTER)
+            .as_secs_f64();
+        print_step(format!(
+            "sweep {} of {COMPACTIONS}: {seconds:.1} s",
+            number + 1
+        ));
         sweeps.push(seconds);
     }
     Ok(sweeps)
 }
 
-/// The disk is too small for all entries and their checkpoint. So the fill waits in its middle for a first checkpoint.
-/// The nodes trim the journal up to that checkpoint when their disks fill up, and refuse writes for that moment.
+/// The disk is too small for all entries and their checkpoint. So the fill waits in its middle for
+/// a first checkpoint. The nodes trim the journal up to that checkpoint when their disks fill up,
+/// and refuse writes for that moment.
 async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 32_000_000_000 / 8192, 8192, true);
     let bytes = objects.bytes();
     let half = objects.count / 2;
-    let needs = Needs { memory: bytes * 45 / 100, disk: [bytes * 95 / 100, bytes * 120 / 100] };
+    let needs = Needs {
+        memory: bytes * 45 / 100,
+        disk: [bytes * 95 / 100, bytes * 120 / 100],
+    };
     let store = LargeStore::start(plan, "large_size", needs, bytes * 495 / 1000).await?;
     let run = async {
-        let ((), first) = store.phase("fill, first half", store.fill(objects, 0..half)).await?;
-        let (older, _) = store.phase("first checkpoint", store.checkpoint_after(None)).await?;
-        let ((), second) = store.phase("fill, second half", store.fill(objects, half..objects.count)).await?;
+        let ((), first) = store
+            .phase("fill, first half", store.fill(objects, 0..half))
+            .await?;
+        let (older, _) = store
+            .phase("first checkpoint", store.checkpoint_after(None))
+            .await?;
+        let ((), second) = store
+            .phase(
+                "fill, second half",
+                store.fill(objects, half..objects.count),
+            )
+            .await?;
         let filled = Instant::now();
-        let ((listed, slowest), took) = store.phase("list", store.list(objects, usize::MAX)).await?;
-        let what = format!("{} objects of 8 KiB in one adapter: bytes listed in pages of 500", objects.count);
+        let ((listed, slowest), took) =
+            store.phase("list", store.list(objects, usize::MAX)).await?;
+        let what = format!(
+            "{} objects of 8 KiB in one adapter: bytes listed in pages of 500",
+            objects.count
+        );
         let [fill, took] = [first + second, took].map(|time| time.as_secs_f64());
-        let note = format!("filled in {fill:.0} s, listed in {took:.0} s, slowest page {} ms", slowest.as_millis());
-        push(table, "large_size_listed", what, gb(listed), (Comparison::AtLeast, gb(bytes), "GB"), note);
+        let note = format!(
+            "filled in {fill:.0} s, listed in {took:.0} s, slowest page {} ms",
+            slowest.as_millis()
+        );
+        push(
+            table,
+            "large_size_listed",
+            what,
+            gb(listed),
+            (Comparison::AtLeast, gb(bytes), "GB"),
+            note,
+        );
 
-        let (checkpoint, _) = store.phase("second checkpoint", store.checkpoint_after(Some(older))).await?;
+        let (checkpoint, _) = store
+            .phase("second checkpoint", store.checkpoint_after(Some(older)))
+            .await?;
         let waited = filled.elapsed().as_secs_f64();
         let warm = store.restart(objects, true).await?.as_secs_f64();
         let cold = store.restart(objects, false).await?.as_secs_f64();

@@ -1,4 +1,5 @@
-//! The adapters of a world that loses disks. Each has a client of its own, which keeps calling it whatever happens.
+//! The adapters of a world that loses disks. Each has a client of its own, which keeps calling it
+//! whatever happens.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -31,7 +32,8 @@ use crate::world::World;
 const CLIENTS: Host = Host(111);
 /// The first host number of the adapters' machines.
 const FIRST_ADAPTER: u8 = 31;
-/// The time limit for a call. It is short, so that a client notices soon when its adapter serves again.
+/// The time limit for a call. It is short, so that a client notices soon when its adapter serves
+/// again.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -59,14 +61,27 @@ struct Held {
 }
 
 /// The adapters of a world, not yet started.
-pub fn all(world: &World, story: Story, endpoints: &[String], ledger: &Ledger, rng: &mut StdRng) -> Vec<Adapter> {
+pub fn all(
+    world: &World,
+    story: Story,
+    endpoints: &[String],
+    ledger: &Ledger,
+    rng: &mut StdRng,
+) -> Vec<Adapter> {
     let net = world.wire.boot(CLIENTS);
     let history = CallHistory::new(world.invariants.clone());
     // All machines have the same time, because revisions may repeat if a clock is set back.
     let trace = world.trace.clone();
     let runs = world.bug != Some(PlantedBug::ClockStopped);
-    let clock = WallClock::new(move || if runs { trace.wall_clock_ms() } else { WALL_CLOCK_MS });
-    // A checkpoint is due after 20,000 bytes. With small values, most worlds end before the first one.
+    let clock = WallClock::new(move || {
+        if runs {
+            trace.wall_clock_ms()
+        } else {
+            WALL_CLOCK_MS
+        }
+    });
+    // A checkpoint is due after 20,000 bytes. With small values, most worlds end before the first
+    // one.
     let value_bytes = if rng.random_bool(0.3) { 4000 } else { 10 };
     let (pause_ms, value_bytes) = match story {
         Story::Disasters => (10..150, 2000),
@@ -84,15 +99,32 @@ pub fn all(world: &World, story: Story, endpoints: &[String], ledger: &Ledger, r
             clock: Some(clock.clone()),
             seed: rng.random(),
         };
-        let Endpoint { machine, channel } =
-            Endpoint::new(&net, &Machine::new(options, &world.wire, &world.trace, &history));
+        let Endpoint { machine, channel } = Endpoint::new(
+            &net,
+            &Machine::new(options, &world.wire, &world.trace, &history),
+        );
         let endpoints = endpoints.to_vec();
         let pause_ms = pause_ms.clone();
         let history = history.clone();
         let ledger = ledger.clone();
-        Adapter { machine, endpoints, channel, pause_ms, value_bytes, held: Held::default(), history, ledger }
+        Adapter {
+            machine,
+            endpoints,
+            channel,
+            pause_ms,
+            value_bytes,
+            held: Held::default(),
+            history,
+            ledger,
+        }
     };
-    (0..world.profile.adapters.as_ref().map_or(0, |profile| profile.adapters as u8)).map(adapter).collect()
+    (0..world
+        .profile
+        .adapters
+        .as_ref()
+        .map_or(0, |profile| profile.adapters as u8))
+        .map(adapter)
+        .collect()
 }
 
 impl Adapter {
@@ -100,21 +132,42 @@ impl Adapter {
     pub async fn work(self, mut rng: StdRng) {
         let mut is_answered = true;
         loop {
-            let backoff_ms = if is_answered { 0 } else { rng.random_range(100..400) };
-            sleep(Duration::from_millis(rng.random_range(self.pause_ms.clone()).max(backoff_ms))).await;
-            is_answered = if rng.random_bool(0.65) { self.put().await } else { self.list().await.is_some() };
+            let backoff_ms = if is_answered {
+                0
+            } else {
+                rng.random_range(100..400)
+            };
+            sleep(Duration::from_millis(
+                rng.random_range(self.pause_ms.clone()).max(backoff_ms),
+            ))
+            .await;
+            is_answered = if rng.random_bool(0.65) {
+                self.put().await
+            } else {
+                self.list().await.is_some()
+            };
         }
     }
 
     /// Writes a new key. Returns whether the write was acknowledged.
     pub async fn put(&self) -> bool {
         let key = self.ledger.new_key();
-        let request = PutRequest { key: key.clone(), value: vec![b'v'; self.value_bytes].into(), ..Default::default() };
+        let request = PutRequest {
+            key: key.clone(),
+            value: vec![b'v'; self.value_bytes].into(),
+            ..Default::default()
+        };
         let mut kv = KvClient::new(self.channel.clone());
         let serving = self.machine.served().pop();
-        let applied = || serving.as_ref().map_or(Position::NONE, |serving| serving.apply_status.lock().applied);
+        let applied = || {
+            serving.as_ref().map_or(Position::NONE, |serving| {
+                serving.apply_status.lock().applied
+            })
+        };
         let from = applied();
-        let Some((call, _)) = self.call(kv.put(request), |answer| answer.header).await else { return false };
+        let Some((call, _)) = self.call(kv.put(request), |answer| answer.header).await else {
+            return false;
+        };
         self.ledger.write(call, key, from..applied());
         true
     }
@@ -122,15 +175,27 @@ impl Adapter {
     /// Lists all keys with a linearizable read.
     pub async fn list(&self) -> Option<BTreeSet<Bytes>> {
         let (key, range_end) = client::all();
-        let request = RangeRequest { key, range_end, keys_only: true, ..Default::default() };
+        let request = RangeRequest {
+            key,
+            range_end,
+            keys_only: true,
+            ..Default::default()
+        };
         let mut kv = KvClient::new(self.channel.clone());
         let (call, answer) = self.call(kv.range(request), |answer| answer.header).await?;
-        self.ledger.read(call, answer.kvs.iter().map(|kv| (kv.key.clone(), kv.mod_revision)).collect());
+        self.ledger.read(
+            call,
+            answer
+                .kvs
+                .iter()
+                .map(|kv| (kv.key.clone(), kv.mod_revision))
+                .collect(),
+        );
         Some(answer.kvs.into_iter().map(|kv| kv.key).collect())
     }
 
-    /// Returns `None` if the call failed, or if another process began to serve meanwhile, because the answer may then
-    /// come from either journal.
+    /// Returns `None` if the call failed, or if another process began to serve meanwhile, because
+    /// the answer may then come from either journal.
     async fn call<T>(
         &self,
         call: impl Future<Output = tonic::Result<tonic::Response<T>>>,
@@ -139,17 +204,32 @@ impl Adapter {
         let before = self.machine.served().pop();
         let called = self.ledger.moment();
         let answer = timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner();
-        let serving = self.machine.served().pop().filter(|after| before.is_some_and(|it| it.start == after.start))?;
+        let serving = self
+            .machine
+            .served()
+            .pop()
+            .filter(|after| before.is_some_and(|it| it.start == after.start))?;
         let opened = self.history.opened(&self.machine.name);
-        let journal = opened.iter().find(|journal| journal.identity().key == serving.journal);
+        let journal = opened
+            .iter()
+            .find(|journal| journal.identity().key == serving.journal);
         let journal = journal.expect("an adapter describes its journal before it serves");
         let header = header_of(&answer).unwrap_or_default();
-        Some((self.ledger.answered(&self.machine.name, journal, called, &header), answer))
+        Some((
+            self.ledger
+                .answered(&self.machine.name, journal, called, &header),
+            answer,
+        ))
     }
 
     /// The journal that the data directory names.
     pub fn recorded(&self) -> Option<JournalIdentity> {
-        self.machine.directory().0.record().ok()?.map(|record| record.identity)
+        self.machine
+            .directory()
+            .0
+            .record()
+            .ok()?
+            .map(|record| record.identity)
     }
 
     /// The keys in its store.
@@ -160,28 +240,53 @@ impl Adapter {
     /// The keys in its store and in its kept stores.
     pub fn all_keys(&self) -> BTreeSet<Bytes> {
         let kept = self.machine.directory().0.kept_directories();
-        kept.iter().flat_map(|kept| keys_in(kept)).chain(self.keys()).collect()
+        kept.iter()
+            .flat_map(|kept| keys_in(kept))
+            .chain(self.keys())
+            .collect()
     }
 
     /// Tells the ledger which keys have vanished from the data directory since the last look.
     fn look(&mut self) {
         let (directory, wipes) = self.machine.directory();
         let mut keys = keys_in(&directory.killed());
-        keys.extend(directory.kept_directories().iter().flat_map(|kept| keys_in(kept)));
+        keys.extend(
+            directory
+                .kept_directories()
+                .iter()
+                .flat_map(|kept| keys_in(kept)),
+        );
         let opened = self.history.opened(&self.machine.name);
         opened.iter().for_each(|journal| self.ledger.saw(journal));
-        let before = std::mem::replace(&mut self.held, Held { wipes, opened: opened.len(), keys });
+        let before = std::mem::replace(
+            &mut self.held,
+            Held {
+                wipes,
+                opened: opened.len(),
+                keys,
+            },
+        );
         let dropped = &before.keys - &self.held.keys;
         if before.wipes == wipes && !dropped.is_empty() {
-            let meanwhile = opened[before.opened.saturating_sub(1)..].iter().map(|it| it.identity().key);
-            self.ledger.dropped(&self.machine.name, dropped, meanwhile.collect());
+            let meanwhile = opened[before.opened.saturating_sub(1)..]
+                .iter()
+                .map(|it| it.identity().key);
+            self.ledger
+                .dropped(&self.machine.name, dropped, meanwhile.collect());
         }
     }
 
-    /// Checks the journals that the adapter has served one after the other, without losing its data directory.
+    /// Checks the journals that the adapter has served one after the other, without losing its data
+    /// directory.
     pub fn check_succession(&self) {
-        for pair in self.machine.served().windows(2).filter(|pair| pair[0].wipes == pair[1].wipes) {
-            self.ledger.check_succession(&self.machine.name, pair[0].journal, pair[1].journal);
+        for pair in self
+            .machine
+            .served()
+            .windows(2)
+            .filter(|pair| pair[0].wipes == pair[1].wipes)
+        {
+            self.ledger
+                .check_succession(&self.machine.name, pair[0].journal, pair[1].journal);
         }
     }
 }
@@ -195,16 +300,22 @@ impl Recovery {
     pub(super) async fn write_through(&self, number: usize, wait: Wait) -> anyhow::Result<()> {
         let adapter = &self.adapters[number];
         let writes = async || {
-            ensure!(adapter.machine.apply_status().is_some(), "it does not serve");
+            ensure!(
+                adapter.machine.apply_status().is_some(),
+                "it does not serve"
+            );
             ensure!(adapter.put().await, "the write fails");
             Ok(())
         };
-        wait.until(&format!("{} takes a write", adapter.machine.name), writes).await
+        wait.until(&format!("{} takes a write", adapter.machine.name), writes)
+            .await
     }
 
     /// The adapters that serve.
     pub(super) fn running_adapters(&self) -> Vec<usize> {
-        (0..self.adapters.len()).filter(|number| self.adapters[*number].machine.apply_status().is_some()).collect()
+        (0..self.adapters.len())
+            .filter(|number| self.adapters[*number].machine.apply_status().is_some())
+            .collect()
     }
 
     /// Ends an adapter's process. The machine starts the next one, if it is enabled.
@@ -221,7 +332,8 @@ impl Recovery {
         self.end_process(number, end);
     }
 
-    /// Ends an adapter's process, and waits until the next one has started, if the machine is enabled.
+    /// Ends an adapter's process, and waits until the next one has started, if the machine is
+    /// enabled.
     pub(super) async fn end_adapter(&mut self, number: usize, end: End) {
         let machine = self.adapters[number].machine.clone();
         let starts = machine.starts();
@@ -236,7 +348,8 @@ impl Recovery {
         }
     }
 
-    /// Gives an adapter the addresses of the site that is in use, and restarts it cleanly if they are new to it.
+    /// Gives an adapter the addresses of the site that is in use, and restarts it cleanly if they
+    /// are new to it.
     pub(super) async fn point_at_site(&mut self, number: usize) {
         let endpoints = self.addresses();
         let adapter = &mut self.adapters[number];
@@ -249,7 +362,16 @@ impl Recovery {
 
 /// The keys in the store of a data directory.
 fn keys_in(directory: &InMemory) -> BTreeSet<Bytes> {
-    let rows =
-        directory.open().and_then(|it| it.scan(At::default(), At::end_of(Revision::MAX), usize::MAX, usize::MAX));
-    rows.expect("the ordered map cannot fail").into_iter().map(|row| Bytes::copy_from_slice(&row.key)).collect()
+    let rows = directory.open().and_then(|it| {
+        it.scan(
+            At::default(),
+            At::end_of(Revision::MAX),
+            usize::MAX,
+            usize::MAX,
+        )
+    });
+    rows.expect("the ordered map cannot fail")
+        .into_iter()
+        .map(|row| Bytes::copy_from_slice(&row.key))
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! The archivers of a world that loses disks. If the world heals, they recover, with a fence that knows the truth.
+//! The archivers of a world that loses disks. If the world heals, they recover, with a fence that
+//! knows the truth.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
@@ -66,7 +67,8 @@ impl Fills {
 }
 
 impl Recovery {
-    /// Gives the archiver the addresses of the site that is in use, and restarts it if they are new to it.
+    /// Gives the archiver the addresses of the site that is in use, and restarts it if they are new
+    /// to it.
     pub(super) fn point_archiver_at_site(&self) {
         if self.surroundings.endpoints.replace(self.addresses()) != self.addresses() {
             self.archivers[0].restart();
@@ -85,7 +87,11 @@ pub struct Archiver {
 
 impl Archiver {
     /// The archiver runs from the first call of [`Archiver::restart`] on.
-    pub fn new(host: Host, surroundings: Rc<Surroundings>, tasks: &mut JoinSet<()>) -> Rc<Archiver> {
+    pub fn new(
+        host: Host,
+        surroundings: Rc<Surroundings>,
+        tasks: &mut JoinSet<()>,
+    ) -> Rc<Archiver> {
         let archiver = Rc::new(Archiver::default());
         let own = archiver.clone();
         tasks.spawn_local(async move {
@@ -119,12 +125,23 @@ impl Archiver {
     }
 
     async fn run_until_killed(&self, host: Host, surroundings: &Rc<Surroundings>) {
-        let Surroundings { world, endpoints, adapters, archive, copy_every, max_loss, .. } = &**surroundings;
+        let Surroundings {
+            world,
+            endpoints,
+            adapters,
+            archive,
+            copy_every,
+            max_loss,
+            ..
+        } = &**surroundings;
         let (cluster, dialer) = connect(world, host, endpoints.borrow().clone());
         let metrics = Arc::<Metrics>::default();
         *self.metrics.lock() = metrics.clone();
         let recoverer = Recoverer {
-            adapters: adapters.iter().map(|adapter| adapter.host.address()).collect(),
+            adapters: adapters
+                .iter()
+                .map(|adapter| adapter.host.address())
+                .collect(),
             archive: Some(archive.clone()),
             wait: HOLD,
             max_loss: Some(*max_loss),
@@ -142,10 +159,17 @@ impl Archiver {
         // One archiver fills the archive. The other only recovers.
         let copying = async {
             if host == HOSTS[0] {
-                let copier =
-                    Copier { metrics: metrics.clone(), ..Copier::new(cluster.clone(), name(), archive.clone()) };
-                let _ =
-                    Copier { every: *copy_every, checkpoint_every: *copy_every, ..copier }.run(pending::<()>()).await;
+                let copier = Copier {
+                    metrics: metrics.clone(),
+                    ..Copier::new(cluster.clone(), name(), archive.clone())
+                };
+                let _ = Copier {
+                    every: *copy_every,
+                    checkpoint_every: *copy_every,
+                    ..copier
+                }
+                .run(pending::<()>())
+                .await;
             }
             pending().await
         };
@@ -162,7 +186,10 @@ impl Archiver {
 impl Site for Surroundings {
     async fn fence(&self, _: Fenced, name: &str, address: &str) -> Result<(), String> {
         let is_twin = self.twins.lock().iter().any(|(twin, _)| twin == name);
-        let is_adapter = self.adapters.iter().any(|it| it.host.address() == address && runs_with_store(it));
+        let is_adapter = self
+            .adapters
+            .iter()
+            .any(|it| it.host.address() == address && runs_with_store(it));
         // The fence is asked only about machines that the archiver cannot reach.
         let trusts_silence = self.world.bug == Some(PlantedBug::SilenceAsEvidence);
         if (is_twin || is_adapter) && !self.ledger.fence_lies() && !trusts_silence {
@@ -173,7 +200,10 @@ impl Site for Surroundings {
 
     fn work(&self) -> anyhow::Result<Work> {
         self.fills.begun.update(|begun| begun + 1);
-        Ok(Work { guard: Box::new(self.fills.guard.clone()), ..Work::in_memory() })
+        Ok(Work {
+            guard: Box::new(self.fills.guard.clone()),
+            ..Work::in_memory()
+        })
     }
 
     fn now_ms(&self) -> u64 {
@@ -183,13 +213,22 @@ impl Site for Surroundings {
     fn on_event(&self, event: Event<'_>) {
         let trace = &self.world.trace;
         match event {
-            Event::Step(step) if step.starts_with("retired the node") => trace.counted("stray", step),
+            Event::Step(step) if step.starts_with("retired the node") => {
+                trace.counted("stray", step)
+            }
             Event::Step(step) => {
-                self.fills.published.update(|published| published + u32::from(step.ends_with("is recovered")));
+                self.fills
+                    .published
+                    .update(|published| published + u32::from(step.ends_with("is recovered")));
                 trace.event(format_args!("archiver: {step}"));
             }
-            Event::Blocked(blocked) if blocked.cause == Cause::Fence => trace.counted("fence-refusal", &blocked.why),
-            Event::Blocked(blocked) => trace.event(format_args!("archiver: {:?}: {}", blocked.cause, blocked.why)),
+            Event::Blocked(blocked) if blocked.cause == Cause::Fence => {
+                trace.counted("fence-refusal", &blocked.why)
+            }
+            Event::Blocked(blocked) => trace.event(format_args!(
+                "archiver: {:?}: {}",
+                blocked.cause, blocked.why
+            )),
             Event::Copies(_) | Event::Plan(_) => {}
             Event::Report(report) => {
                 let source = match report.source {
@@ -203,8 +242,14 @@ impl Site for Surroundings {
                     recover::Verdict::Lost { .. } => "verdict-lost",
                     recover::Verdict::Forked => "verdict-forked",
                 };
-                trace.counted(source, format_args!("{:?} ends at {}", report.source, report.end));
-                trace.counted(verdict, format_args!("{:?}; unheard: {:?}", report.notes, report.unheard));
+                trace.counted(
+                    source,
+                    format_args!("{:?} ends at {}", report.source, report.end),
+                );
+                trace.counted(
+                    verdict,
+                    format_args!("{:?}; unheard: {:?}", report.notes, report.unheard),
+                );
                 self.ledger.record_report(report, false);
             }
         }
@@ -220,9 +265,15 @@ impl Site for Surroundings {
     }
 }
 
-/// An adapter that has restarted without its store is not the earlier machine. It answers no call until it has a
-/// journal.
+/// An adapter that has restarted without its store is not the earlier machine. It answers no call
+/// until it has a journal.
 fn runs_with_store(adapter: &Machine) -> bool {
-    let stored = adapter.directory().0.killed().open().and_then(|store| store.load());
-    adapter.is_enabled() && (adapter.apply_status().is_some() || stored.is_ok_and(|state| state.is_some()))
+    let stored = adapter
+        .directory()
+        .0
+        .killed()
+        .open()
+        .and_then(|store| store.load());
+    adapter.is_enabled()
+        && (adapter.apply_status().is_some() || stored.is_ok_and(|state| state.is_some()))
 }

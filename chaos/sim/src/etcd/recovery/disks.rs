@@ -1,5 +1,6 @@
-//! What an operator does with the nodes' machines and disks. The nodes of a site form a cluster whenever they start
-//! with empty disks. So new nodes may have the old addresses, or those of a second site.
+//! What an operator does with the nodes' machines and disks. The nodes of a site form a cluster
+//! whenever they start with empty disks. So new nodes may have the old addresses, or those of a
+//! second site.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,18 +27,29 @@ impl Recovery {
 
     /// Uses the other of two sites from now on.
     pub(super) fn change_site(&mut self) {
-        let is_other = |node: &&Arc<SimNode>| self.slots.iter().all(|slot| slot.address != node.host);
-        self.slots =
-            self.world.nodes.iter().filter(is_other).zip(0..).map(|(node, zone)| Slot::of(node, zone)).collect();
+        let is_other =
+            |node: &&Arc<SimNode>| self.slots.iter().all(|slot| slot.address != node.host);
+        self.slots = self
+            .world
+            .nodes
+            .iter()
+            .filter(is_other)
+            .zip(0..)
+            .map(|(node, zone)| Slot::of(node, zone))
+            .collect();
     }
 
-    /// Stops a node and puts an empty disk into its machine. The old disk is destroyed, unless `keep` is set.
+    /// Stops a node and puts an empty disk into its machine. The old disk is destroyed, unless
+    /// `keep` is set.
     pub(super) async fn take_disk(&mut self, node: &SimNode, keep: bool) {
         node.halt(End::Power, "its disk is taken out").await;
         let old = node.disk();
         let has_data = cluster_on(&old).is_some();
         node.put_disk(FaultDisk::new(self.rng.random()));
-        self.world.trace.event(format_args!("{} has an empty disk; the old one is kept: {keep}", node.name));
+        self.world.trace.event(format_args!(
+            "{} has an empty disk; the old one is kept: {keep}",
+            node.name
+        ));
         if keep && has_data {
             self.shelf.push((node.host, old));
         }
@@ -48,24 +60,36 @@ impl Recovery {
         for node in self.machines() {
             self.take_disk(&node, keep_disks).await;
         }
-        self.machines().iter().for_each(|node| node.set_enabled(true));
-        let answers = async || self.has_majority().await.then_some(()).context("they do not answer");
+        self.machines()
+            .iter()
+            .for_each(|node| node.set_enabled(true));
+        let answers = async || {
+            self.has_majority()
+                .await
+                .then_some(())
+                .context("they do not answer")
+        };
         RECOVERS.until("empty nodes form a cluster", answers).await
     }
 
     /// Whether the nodes of the site answer as a cluster, as `journal list` shows.
     pub(super) async fn has_majority(&self) -> bool {
         let admin = self.client(OPERATOR).admin();
-        timeout(Duration::from_secs(2), admin.list()).await.is_ok_and(|listed| listed.is_ok())
+        timeout(Duration::from_secs(2), admin.list())
+            .await
+            .is_ok_and(|listed| listed.is_ok())
     }
 
-    /// Starts old nodes again. Each stopped machine, and each disk on the shelf, comes back with this probability.
+    /// Starts old nodes again. Each stopped machine, and each disk on the shelf, comes back with
+    /// this probability.
     pub(super) async fn bring_back(&mut self, probability: f64) {
         for (host, disk) in std::mem::take(&mut self.shelf) {
             if self.rng.random_bool(probability) {
                 let node = self.world.node(host).clone();
                 self.take_disk(&node, true).await;
-                self.world.trace.event(format_args!("{} gets an old disk back", node.name));
+                self.world
+                    .trace
+                    .event(format_args!("{} gets an old disk back", node.name));
                 node.put_disk(disk);
                 node.set_enabled(true);
             } else {
@@ -87,17 +111,26 @@ impl Recovery {
                 members.entry(cluster).or_default().push(node.host);
             }
         }
-        members.into_values().max_by_key(Vec::len).unwrap_or_default()
+        members
+            .into_values()
+            .max_by_key(Vec::len)
+            .unwrap_or_default()
     }
 
     pub(super) fn running_members(&self) -> usize {
-        self.member_hosts().into_iter().filter(|host| self.world.node(*host).server().is_some()).count()
+        self.member_hosts()
+            .into_iter()
+            .filter(|host| self.world.node(*host).server().is_some())
+            .count()
     }
 
     /// The states of all replicas of journals at the site.
     fn replicas(&self) -> impl Iterator<Item = state::Journal> {
-        let groups =
-            self.machines().into_iter().filter_map(|node| node.server()?.groups()).flat_map(|groups| groups.all());
+        let groups = self
+            .machines()
+            .into_iter()
+            .filter_map(|node| node.server()?.groups())
+            .flat_map(|groups| groups.all());
         groups.filter_map(|group| match *group.replica().state() {
             GroupState::Journal(journal) => Some(journal),
             GroupState::Catalogue(_) => None,
@@ -105,7 +138,9 @@ impl Recovery {
     }
 
     pub(super) fn closed_journals(&self) -> usize {
-        self.replicas().filter(|journal| journal.closed_at.is_some()).count()
+        self.replicas()
+            .filter(|journal| journal.closed_at.is_some())
+            .count()
     }
 
     /// Whether a journal that began at position 1 has lost its first entries.
@@ -128,7 +163,11 @@ impl Recovery {
     /// Starts an empty node on each machine of the site that is no member, and keeps its disk.
     pub(super) async fn start_empty_beside_members(&mut self) {
         let members = self.member_hosts();
-        for node in self.machines().into_iter().filter(|node| !members.contains(&node.host)) {
+        for node in self
+            .machines()
+            .into_iter()
+            .filter(|node| !members.contains(&node.host))
+        {
             self.take_disk(&node, true).await;
             node.set_enabled(true);
         }
@@ -136,9 +175,17 @@ impl Recovery {
 
     /// Copies of all disks that a stopped node has left.
     pub(super) fn stopped_disks(&self) -> Vec<FaultDisk> {
-        let stopped = self.world.nodes.iter().filter(|node| node.server().is_none()).map(|node| node.disk());
+        let stopped = self
+            .world
+            .nodes
+            .iter()
+            .filter(|node| node.server().is_none())
+            .map(|node| node.disk());
         let disks = stopped.chain(self.shelf.iter().map(|(_, disk)| disk.clone()));
-        disks.filter(|disk| cluster_on(disk).is_some()).map(|disk| disk.fork()).collect()
+        disks
+            .filter(|disk| cluster_on(disk).is_some())
+            .map(|disk| disk.fork())
+            .collect()
     }
 }
 

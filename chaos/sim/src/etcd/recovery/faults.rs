@@ -1,4 +1,5 @@
-//! Random faults. They overlap, and follow each other both faster and slower than the cluster heals.
+//! Random faults. They overlap, and follow each other both faster and slower than the cluster
+//! heals.
 
 use std::time::Duration;
 
@@ -48,22 +49,33 @@ impl Recovery {
 
     pub(super) async fn random_fault(&mut self, is_possible: fn(Fault) -> bool) {
         let weight = |(fault, weight): &(Fault, u32)| if is_possible(*fault) { *weight } else { 0 };
-        let (fault, _) = *FAULTS.choose_weighted(&mut self.rng, weight).expect("weights are valid");
+        let (fault, _) = *FAULTS
+            .choose_weighted(&mut self.rng, weight)
+            .expect("weights are valid");
         self.inject(fault).await;
         let healing = (REPLACE_AFTER + Duration::from_secs(4)).max(HOLD * 2);
-        let longest = *[Duration::from_millis(500), healing, healing].choose(&mut self.rng).expect("not empty");
+        let longest = *[Duration::from_millis(500), healing, healing]
+            .choose(&mut self.rng)
+            .expect("not empty");
         self.pause(longest / 3, longest).await;
     }
 
     /// The slots of a random majority of the voters.
     pub(super) fn majority(&mut self) -> Vec<usize> {
-        self.voters().into_iter().choose_multiple(&mut self.rng, self.world.profile.nodes / 2 + 1)
+        self.voters()
+            .into_iter()
+            .choose_multiple(&mut self.rng, self.world.profile.nodes / 2 + 1)
     }
 
     /// Cuts off all nodes except those in `slots`, so that they miss a write.
     pub(super) async fn leave_behind_all_but(&mut self, slots: &[usize]) {
         let others = (0..self.slots.len()).filter(|slot| !slots.contains(slot));
-        self.partition(&others.map(|slot| self.slots[slot].machine.host).collect::<Vec<_>>(), true);
+        self.partition(
+            &others
+                .map(|slot| self.slots[slot].machine.host)
+                .collect::<Vec<_>>(),
+            true,
+        );
         for _ in 0..5 {
             if self.adapters[0].put().await {
                 return;
@@ -73,7 +85,11 @@ impl Recovery {
 
     pub(super) async fn inject(&mut self, fault: Fault) {
         // A write just before the fault is the one that the fewest copies have.
-        self.adapters.choose(&mut self.rng).expect("at least one adapter").put().await;
+        self.adapters
+            .choose(&mut self.rng)
+            .expect("at least one adapter")
+            .put()
+            .await;
         self.world.trace.event(format_args!("FAULT {fault:?}"));
         let slot = self.rng.random_range(0..self.slots.len());
         let either = self.rng.random_bool(0.5);
@@ -98,14 +114,23 @@ impl Recovery {
                     self.reconnect();
                 }
             }
-            Fault::LoseAllDisks => self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), either).await,
-            Fault::Twins if self.slots.iter().all(|slot| slot.machine.host == slot.address) => {
+            Fault::LoseAllDisks => {
+                self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), either)
+                    .await
+            }
+            Fault::Twins
+                if self
+                    .slots
+                    .iter()
+                    .all(|slot| slot.machine.host == slot.address) =>
+            {
                 let slots = self.majority();
                 if either {
                     self.ledger.allow(Excuse::FenceLies);
                 }
                 self.make_twins(&slots);
-                // The silent machines slow every survey down, so a recovery needs about six times `HOLD` here.
+                // The silent machines slow every survey down, so a recovery needs about six times
+                // `HOLD` here.
                 self.pause(HOLD, HOLD * 10).await;
                 if self.rng.random_bool(0.5) {
                     self.reconnect();
@@ -130,7 +155,11 @@ impl Recovery {
     }
 
     pub(super) fn random_partition(&mut self) {
-        let side: Vec<_> = self.hosts().into_iter().filter(|_| self.rng.random_bool(0.4)).collect();
+        let side: Vec<_> = self
+            .hosts()
+            .into_iter()
+            .filter(|_| self.rng.random_bool(0.4))
+            .collect();
         let both_ways = self.rng.random_bool(0.7);
         self.partition(&side, both_ways);
     }

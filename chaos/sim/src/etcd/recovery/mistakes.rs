@@ -20,7 +20,8 @@ impl Recovery {
     }
 
     pub(super) async fn disasters(&mut self) -> anyhow::Result<()> {
-        // A trim needs two checkpoints, which takes several seconds. So only some worlds wait for one.
+        // A trim needs two checkpoints, which takes several seconds. So only some worlds wait for
+        // one.
         if self.rng.random_bool(0.2) {
             eventually("the journal is trimmed", || self.has_trimmed()).await?;
             self.log("sees that the journal is trimmed");
@@ -66,7 +67,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// A long pause lets the adapters follow and serve. A short one lets the next step overtake them.
+    /// A long pause lets the adapters follow and serve. A short one lets the next step overtake
+    /// them.
     pub(super) async fn wait_or_hurry(&mut self) {
         let longest = *[100, 3000].choose(&mut self.rng).expect("not empty");
         self.pause_up_to(longest).await;
@@ -80,11 +82,22 @@ impl Recovery {
     /// Lets the clients work for a while, and may run `etcdctl snapshot save` meanwhile.
     pub(super) async fn work_and_save_snapshot(&mut self) {
         self.pause_up_to(800).await;
-        let Some(&number) = self.running_adapters().choose(&mut self.rng).filter(|_| self.rng.random()) else { return };
+        let Some(&number) = self
+            .running_adapters()
+            .choose(&mut self.rng)
+            .filter(|_| self.rng.random())
+        else {
+            return;
+        };
         let (_, dialer) = connect(&self.world, OPERATOR, self.addresses());
         let address = self.adapters[number].machine.host.address();
         let mut file = Vec::new();
-        if let Ok(Ok(())) = timeout(Duration::from_secs(5), dialer.save(&address, &mut file, &mut |_, _| ())).await {
+        if let Ok(Ok(())) = timeout(
+            Duration::from_secs(5),
+            dialer.save(&address, &mut file, &mut |_, _| ()),
+        )
+        .await
+        {
             self.snapshots.push(file);
         }
         self.pause_up_to(400).await;
@@ -92,7 +105,9 @@ impl Recovery {
 
     /// Takes out any set of nodes and adapters.
     async fn disaster(&mut self) {
-        let share = *[0.0, 0.3, 0.7, 1.0, 1.0].choose(&mut self.rng).expect("not empty");
+        let share = *[0.0, 0.3, 0.7, 1.0, 1.0]
+            .choose(&mut self.rng)
+            .expect("not empty");
         for node in self.machines() {
             if !self.rng.random_bool(share) {
                 continue;
@@ -112,7 +127,8 @@ impl Recovery {
         self.hit_adapters().await;
     }
 
-    /// Ends any set of adapters, with or without their data directories. Some stay down, and others that were down start.
+    /// Ends any set of adapters, with or without their data directories. Some stay down, and others
+    /// that were down start.
     pub(super) async fn hit_adapters(&mut self) {
         for number in 0..self.adapters.len() {
             let machine = self.adapters[number].machine.clone();
@@ -120,7 +136,9 @@ impl Recovery {
                 if self.rng.random() {
                     machine.flush();
                 }
-                let end = *[End::Kill, End::Stop, End::KillEmpty, End::Power].choose(&mut self.rng).expect("not empty");
+                let end = *[End::Kill, End::Stop, End::KillEmpty, End::Power]
+                    .choose(&mut self.rng)
+                    .expect("not empty");
                 machine.set_enabled(self.rng.random_bool(0.8));
                 self.end_adapter(number, end).await;
             } else {
@@ -129,7 +147,8 @@ impl Recovery {
         }
     }
 
-    /// Starts empty nodes, at the old addresses or at the other site. May forget to tell an adapter or the archiver.
+    /// Starts empty nodes, at the old addresses or at the other site. May forget to tell an adapter
+    /// or the archiver.
     pub(super) async fn start_new_nodes(&mut self) -> anyhow::Result<()> {
         if self.world.profile.two_sites && self.rng.random_bool(0.4) {
             self.change_site();
@@ -151,17 +170,24 @@ impl Recovery {
     /// Creates an empty journal, in some cases after `journal delete --force`.
     async fn create_by_mistake(&mut self) {
         if self.rng.random_bool(0.3) {
-            let deleted = timeout(Duration::from_secs(2), self.client(OPERATOR).admin().delete(&name())).await;
+            let deleted = timeout(
+                Duration::from_secs(2),
+                self.client(OPERATOR).admin().delete(&name()),
+            )
+            .await;
             self.log(format_args!("deletes the journal: {deleted:?}"));
         }
         let created = self.create_journal().await;
-        self.log(format_args!("creates the journal: {:?}", created.map(|it| it.id).map_err(|error| error.to_string())));
+        self.log(format_args!(
+            "creates the journal: {:?}",
+            created.map(|it| it.id).map_err(|error| error.to_string())
+        ));
         // The adapters that can be misled are those that restart, so restart some.
         self.hit_adapters().await;
     }
 
-    /// Restores from this source, or else from any, good or stale. May forget `--replace`, kill the command, and run it
-    /// again.
+    /// Restores from this source, or else from any, good or stale. May forget `--replace`, kill the
+    /// command, and run it again.
     pub(super) async fn restore_somehow(&mut self, mut source: Option<Source>) {
         for _ in 0..5 {
             if source.is_none() {
@@ -169,7 +195,11 @@ impl Recovery {
             }
         }
         let Some(source) = source else { return };
-        let kind = if self.rng.random_bool(0.9) { FillingKind::Replacement } else { FillingKind::Copy };
+        let kind = if self.rng.random_bool(0.9) {
+            FillingKind::Replacement
+        } else {
+            FillingKind::Copy
+        };
         loop {
             let kill = match self.rng.random_range(0..10) {
                 0..2 => Kill::AfterSteps(self.rng.random_range(1..50)),

@@ -1,17 +1,20 @@
 //! Worlds in which disks are lost, and the cluster has to recover.
 //!
-//! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep calling
-//! every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A [`Story`] says what happens. Four
-//! stories are random, and differ in who repairs the cluster:
+//! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep
+//! calling every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A
+//! [`Story`] says what happens. Four stories are random, and differ in who repairs the cluster:
 //!
-//! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation ([`procedure`]).
-//! - **`healing`**: only the cluster and the archiver's recovery. Disks, machines and zones are lost ([`faults`]). At
-//!   the end all machines return, and the cluster must heal, or page because the recovery lacks a good source.
+//! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation
+//!   ([`procedure`]).
+//! - **`healing`**: only the cluster and the archiver's recovery. Disks, machines and zones are
+//!   lost ([`faults`]). At the end all machines return, and the cluster must heal, or page because
+//!   the recovery lacks a good source.
 //! - **`mixed`**: both, so that the operator's restore races the recovery ([`race`]).
-//! - **`images`**: an operator who restarts nodes by readiness, returns them to old [`images`], and ends the fork.
+//! - **`images`**: an operator who restarts nodes by readiness, returns them to old [`images`], and
+//!   ends the fork.
 //!
-//! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of CPU time. That also
-//! makes the cluster react to faults that it would otherwise sit out.
+//! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of
+//! CPU time. That also makes the cluster react to faults that it would otherwise sit out.
 
 mod adapters;
 mod archive;
@@ -61,16 +64,25 @@ pub use stories::Story;
 
 /// `replace-after`, which is 30 s in production.
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
-/// The time for which the evidence of a lost majority must hold, which is two minutes in production.
+/// The time for which the evidence of a lost majority must hold, which is two minutes in
+/// production.
 const HOLD: Duration = Duration::from_secs(3);
 /// A page ends the world if it lasts for this time.
 const PAGE_LASTS: Duration = Duration::from_secs(10);
-/// The wait for a cluster that heals itself. It covers two recoveries, and the backoff of several admissions.
-const HEALS: Wait = Wait { within: Duration::from_secs(90), every: Duration::from_millis(500) };
+/// The wait for a cluster that heals itself. It covers two recoveries, and the backoff of several
+/// admissions.
+const HEALS: Wait = Wait {
+    within: Duration::from_secs(90),
+    every: Duration::from_millis(500),
+};
 /// The wait for the effect of an operator's step.
-const RECOVERS: Wait = Wait { within: RECOVERY, every: Duration::from_millis(100) };
+const RECOVERS: Wait = Wait {
+    within: RECOVERY,
+    every: Duration::from_millis(100),
+};
 
-/// The machine that installs the cluster, looks at it, and runs the operator's commands, one at a time.
+/// The machine that installs the cluster, looks at it, and runs the operator's commands, one at a
+/// time.
 const OPERATOR: Host = Host(100);
 
 struct Recovery {
@@ -100,12 +112,19 @@ pub async fn simulate(world: &Arc<World>, rng: StdRng, story: Story) -> anyhow::
         recovery.install(story).await?;
         let ended = recovery.run(story).await;
         recovery.members.look();
-        recovery.members.violations().into_iter().for_each(|why| world.invariants.violated(why));
+        recovery
+            .members
+            .violations()
+            .into_iter()
+            .for_each(|why| world.invariants.violated(why));
         recovery.look_at_adapters();
         recovery.adapters.iter().for_each(Adapter::check_succession);
         let verdict = recovery.ledger.check();
         for kind in ended? {
-            ensure!(recovery.count(kind) == 0, "this story must not cause: {kind}");
+            ensure!(
+                recovery.count(kind) == 0,
+                "this story must not cause: {kind}"
+            );
         }
         Ok(verdict)
     };
@@ -124,7 +143,11 @@ struct Wait {
 
 impl Wait {
     /// Repeats a step until it succeeds.
-    async fn until<T>(&self, what: &str, mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    async fn until<T>(
+        &self,
+        what: &str,
+        mut step: impl AsyncFnMut() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         let deadline = Instant::now() + self.within;
         loop {
             match step().await {
@@ -138,40 +161,64 @@ impl Wait {
 /// `replace-after` in the worlds of a story.
 fn replace_after(world: &World, story: Story) -> Duration {
     let has_default = matches!(story, Story::VoterKilled | Story::Disasters);
-    if has_default { world.nodes[0].config().replace_after } else { REPLACE_AFTER }
+    if has_default {
+        world.nodes[0].config().replace_after
+    } else {
+        REPLACE_AFTER
+    }
 }
 
 impl Recovery {
     /// Configures all machines, and starts none.
     fn new(world: Arc<World>, mut rng: StdRng, story: Story) -> anyhow::Result<Recovery> {
-        let names_zones = story != Story::Disasters && (story.zones().is_some() || rng.random_bool(0.7));
-        let zones = story.zones().unwrap_or_else(|| site::draw_zones(world.profile.nodes, &mut rng));
-        world.trace.event(format_args!("zones: {zones:?}; the nodes know them: {names_zones}"));
+        let names_zones =
+            story != Story::Disasters && (story.zones().is_some() || rng.random_bool(0.7));
+        let zones = story
+            .zones()
+            .unwrap_or_else(|| site::draw_zones(world.profile.nodes, &mut rng));
+        world.trace.event(format_args!(
+            "zones: {zones:?}; the nodes know them: {names_zones}"
+        ));
         let slots = site::slots(&world, &zones, names_zones, replace_after(&world, story));
         let endpoints: Vec<String> = slots.iter().map(|slot| slot.address.address()).collect();
         let ledger = Ledger::new(&world, story.has_operator());
-        let zones = slots.iter().filter(|_| names_zones).map(|slot| (slot.name.clone(), slot.zone)).collect();
+        let zones = slots
+            .iter()
+            .filter(|_| names_zones)
+            .map(|slot| (slot.name.clone(), slot.zone))
+            .collect();
         let adapters = adapters::all(&world, story, &endpoints, &ledger, &mut rng);
         let twins = Twins::default();
         let surroundings = Rc::new(Surroundings {
             world: world.clone(),
             endpoints: endpoints.into(),
-            adapters: adapters.iter().map(|adapter| adapter.machine.clone()).collect(),
+            adapters: adapters
+                .iter()
+                .map(|adapter| adapter.machine.clone())
+                .collect(),
             archive: Archive::open_with("memory:///archive", [])?,
             // Under the load of `disasters`, the journal is trimmed every few seconds.
-            copy_every: Duration::from_millis(if matches!(story, Story::Disasters | Story::Images) {
-                300
+            copy_every: Duration::from_millis(
+                if matches!(story, Story::Disasters | Story::Images) {
+                    300
+                } else {
+                    2000
+                },
+            ),
+            // A restarted archiver counts the outage from its own start, and would page in the
+            // story that kills it.
+            max_loss: if story == Story::RecoverersKilled {
+                HEALS.within
             } else {
-                2000
-            }),
-            // A restarted archiver counts the outage from its own start, and would page in the story that kills it.
-            max_loss: if story == Story::RecoverersKilled { HEALS.within } else { HOLD * 5 },
+                HOLD * 5
+            },
             twins: twins.clone(),
             ledger: ledger.clone(),
             fills: Default::default(),
         });
         let mut archiver_tasks = JoinSet::new();
-        let archivers = archiver::HOSTS.map(|host| Archiver::new(host, surroundings.clone(), &mut archiver_tasks));
+        let archivers = archiver::HOSTS
+            .map(|host| Archiver::new(host, surroundings.clone(), &mut archiver_tasks));
         Ok(Recovery {
             members: Members::watch(world.clone(), zones, ledger.clone()),
             joins_existing: story.has_operator() && rng.random_bool(0.3),
@@ -192,18 +239,32 @@ impl Recovery {
     /// Starts nodes, spares, adapters and one archiver.
     async fn install(&mut self, story: Story) -> anyhow::Result<()> {
         (0..self.slots.len()).for_each(|slot| self.power_on(slot));
-        self.ledger.saw(&HEALS.until("the journal exists", async || self.create_journal().await).await?);
+        self.ledger.saw(
+            &HEALS
+                .until("the journal exists", async || self.create_journal().await)
+                .await?,
+        );
         let admin = self.client(OPERATOR).admin();
         for spare in &self.slots[self.world.profile.nodes..] {
-            let add = Change::AddLearner { address: spare.address.address() };
-            HEALS.until("a spare is added", async || Ok(admin.change_members(add.clone()).await?)).await?;
+            let add = Change::AddLearner {
+                address: spare.address.address(),
+            };
+            HEALS
+                .until("a spare is added", async || {
+                    Ok(admin.change_members(add.clone()).await?)
+                })
+                .await?;
         }
         let fit_at = Instant::now() + 2 * replace_after(&self.world, story) + HEALS.every;
         self.restart_all();
         self.archivers[0].restart();
         if story.has_operator() {
             self.all_serve().await?;
-            self.adapters.iter().for_each(|adapter| adapter.machine.configure(&adapter.endpoints, self.joins_existing));
+            self.adapters.iter().for_each(|adapter| {
+                adapter
+                    .machine
+                    .configure(&adapter.endpoints, self.joins_existing)
+            });
         }
         if story == Story::Disasters {
             self.ledger.allow(Excuse::OldNodes);
@@ -213,7 +274,13 @@ impl Recovery {
             return Ok(());
         }
         let archive = &self.surroundings.archive;
-        let end = async || choose(archive, Some(name().as_str()), Moment::Newest).await?.1.end().context("it is empty");
+        let end = async || {
+            choose(archive, Some(name().as_str()), Moment::Newest)
+                .await?
+                .1
+                .end()
+                .context("it is empty")
+        };
         HEALS.until("the archive has a copy", end).await?;
         // Other worlds may meet their first fault before any node is fit.
         if story.zones().is_some() {
@@ -226,7 +293,10 @@ impl Recovery {
     async fn create_journal(&self) -> anyhow::Result<Description> {
         let cluster = self.client(OPERATOR);
         let creating = async {
-            let (created, _) = cluster.admin().create(&name(), TrimPolicy::Checkpointed, 0).await?;
+            let (created, _) = cluster
+                .admin()
+                .create(&name(), TrimPolicy::Checkpointed, 0)
+                .await?;
             let journal = cluster.journal_with_id(created.id);
             journal.check_tail().await?;
             Ok(journal.describe().await?)
@@ -270,19 +340,38 @@ impl Recovery {
         self.world.trace.happened().get(kind).copied().unwrap_or(0)
     }
 
-    /// Waits until the nodes are one healthy cluster, and every adapter takes a write and answers a read.
+    /// Waits until the nodes are one healthy cluster, and every adapter takes a write and answers a
+    /// read.
     async fn heals(&self) -> anyhow::Result<()> {
         let is_healed = async || {
-            let pages: Vec<Cause> = self.archivers.iter().filter_map(|archiver| archiver.page()).collect();
+            let pages: Vec<Cause> = self
+                .archivers
+                .iter()
+                .filter_map(|archiver| archiver.page())
+                .collect();
             ensure!(pages.is_empty(), "an archiver pages: {pages:?}");
             // Look into the processes first, because that costs far less than asking them.
             for Slot { name, machine, .. } in &self.slots {
-                ensure!(self.members.has_newest_journal(machine), "{name} lacks the newest journal");
-                let groups = machine.server().and_then(|server| server.groups()).context("it has just ended")?;
+                ensure!(
+                    self.members.has_newest_journal(machine),
+                    "{name} lacks the newest journal"
+                );
+                let groups = machine
+                    .server()
+                    .and_then(|server| server.groups())
+                    .context("it has just ended")?;
                 let members = groups.system().status().nodes;
-                ensure!(members.len() == self.slots.len(), "the members of {name} are {members:?}");
+                ensure!(
+                    members.len() == self.slots.len(),
+                    "the members of {name} are {members:?}"
+                );
             }
-            health::check(&self.client(OPERATOR).admin(), &self.addresses(), self.world.profile.nodes).await?;
+            health::check(
+                &self.client(OPERATOR).admin(),
+                &self.addresses(),
+                self.world.profile.nodes,
+            )
+            .await?;
             for adapter in &self.adapters {
                 ensure!(
                     adapter.put().await && adapter.list().await.is_some(),
@@ -295,10 +384,11 @@ impl Recovery {
         HEALS.until("the cluster heals", is_healed).await
     }
 
-    /// Returns when an archiver keeps paging for a cause that may remain after all machines have returned.
+    /// Returns when an archiver keeps paging for a cause that may remain after all machines have
+    /// returned.
     async fn pages(&self) -> Cause {
-        // A recovered journal may be lost before any adapter has loaded it. The adapters have restarted for it, so they
-        // cannot say any more what they have acknowledged.
+        // A recovered journal may be lost before any adapter has loaded it. The adapters have
+        // restarted for it, so they cannot say any more what they have acknowledged.
         let is_unloaded = || !self.ledger.has_answers_of(self.members.generation());
         let may_remain = |cause: &Cause| match cause {
             // Otherwise, a recovery loses nothing unless an adapter has failed.
@@ -309,7 +399,12 @@ impl Recovery {
         let mut since = Instant::now();
         loop {
             sleep(HEALS.every).await;
-            match self.archivers.iter().filter_map(|archiver| archiver.page()).find(may_remain) {
+            match self
+                .archivers
+                .iter()
+                .filter_map(|archiver| archiver.page())
+                .find(may_remain)
+            {
                 Some(cause) if since.elapsed() >= PAGE_LASTS => return cause,
                 Some(_) => {}
                 None => since = Instant::now(),

@@ -24,14 +24,16 @@ use crate::wire::EndOf;
 /// What the operator adds to `etcd-adapter recover --yes`.
 #[derive(Debug, Default)]
 pub struct Flags {
-    /// The probability with which each snapshot, stopped node and stopped adapter is named as a PLACE.
+    /// The probability with which each snapshot, stopped node and stopped adapter is named as a
+    /// PLACE.
     pub places: f64,
     pub gone: Vec<String>,
     pub continues: Option<String>,
 }
 
 impl Recovery {
-    /// Runs the command with the archive and the addresses of all adapters. A killed command counts as failed.
+    /// Runs the command with the archive and the addresses of all adapters. A killed command counts
+    /// as failed.
     pub(super) async fn recover(&mut self, flags: &Flags, kill: Kill) -> Result<Outcome, Blocked> {
         sleep(Duration::from_millis(1)).await;
         self.log(format_args!("recovers with {flags:?}, killed: {kill:?}"));
@@ -39,7 +41,11 @@ impl Recovery {
         let in_flight = Duration::from_millis(self.rng.random_range(0..4));
         let (cluster, dialer) = connect(&self.world, OPERATOR, self.addresses());
         let recoverer = Recoverer {
-            adapters: self.adapters.iter().map(|adapter| adapter.machine.host.address()).collect(),
+            adapters: self
+                .adapters
+                .iter()
+                .map(|adapter| adapter.machine.host.address())
+                .collect(),
             archive: Some(self.surroundings.archive.clone()),
             given,
             gone: flags.gone.clone(),
@@ -47,9 +53,18 @@ impl Recovery {
             wait: Duration::from_secs(1),
             poll: Duration::from_millis(300),
             timeout: Duration::from_secs(1),
-            ..Recoverer::new(cluster, name(), dialer, Rc::new(Shell(self.surroundings.clone())))
+            ..Recoverer::new(
+                cluster,
+                name(),
+                dialer,
+                Rc::new(Shell(self.surroundings.clone())),
+            )
         };
-        let running = run_until(self.killer(kill, || true), in_flight, recoverer.run(Mode::Act));
+        let running = run_until(
+            self.killer(kill, || true),
+            in_flight,
+            recoverer.run(Mode::Act),
+        );
         let ended = timeout(HEALS.within, running).await.ok().flatten();
         self.world.wire.end(OPERATOR, EndOf::Process);
         self.look_at_journal().await;
@@ -72,26 +87,44 @@ impl Recovery {
         for number in 0..self.snapshots.len() {
             if self.rng.random_bool(share) {
                 let (cluster, dialer) = connect(&self.world, OPERATOR, self.addresses());
-                let content = self.read(&Source::Snapshot(number), &cluster, &dialer, &drop).await;
-                given.extend(content.and_then(|it| Given::snapshot(&format!("snapshot-{number}"), it)));
+                let content = self
+                    .read(&Source::Snapshot(number), &cluster, &dialer, &drop)
+                    .await;
+                given.extend(
+                    content.and_then(|it| Given::snapshot(&format!("snapshot-{number}"), it)),
+                );
             }
         }
-        for machine in self.adapters.iter().map(|it| &it.machine).filter(|it| !it.is_enabled()) {
+        for machine in self
+            .adapters
+            .iter()
+            .map(|it| &it.machine)
+            .filter(|it| !it.is_enabled())
+        {
             let open = || {
                 let directory = machine.directory().0.killed();
                 let record = directory.record()?.context("it has no record")?;
                 let store = directory.open()?;
                 let (_, state) = store.load()?.context("the store is empty")?;
-                Given::store(&format!("store-{}", machine.name), record, (store, state), None)
+                Given::store(
+                    &format!("store-{}", machine.name),
+                    record,
+                    (store, state),
+                    None,
+                )
             };
             given.extend(self.rng.random_bool(share).then(open).and_then(Result::ok));
         }
         given
     }
 
-    /// Any name that `--continue` might get. With `prefers_adapters`, that of an adapter with keys, if there is one.
+    /// Any name that `--continue` might get. With `prefers_adapters`, that of an adapter with keys,
+    /// if there is one.
     pub(super) fn draw_copy(&mut self, prefers_adapters: bool) -> Option<String> {
-        let stores = self.adapters.iter().filter(|adapter| !adapter.keys().is_empty());
+        let stores = self
+            .adapters
+            .iter()
+            .filter(|adapter| !adapter.keys().is_empty());
         let mut names: Vec<String> = stores.map(|adapter| adapter.machine.name.clone()).collect();
         if names.is_empty() || !prefers_adapters {
             names.extend(["archive".to_owned(), self.slots[0].name.clone()]);
@@ -99,10 +132,19 @@ impl Recovery {
         names.choose(&mut self.rng).cloned()
     }
 
-    /// Gives up every adapter without a look, names any copy, and may kill the command and run it again.
+    /// Gives up every adapter without a look, names any copy, and may kill the command and run it
+    /// again.
     pub(super) async fn recover_somehow(&mut self) {
-        let gone = self.adapters.iter().map(|adapter| adapter.machine.host.address()).collect();
-        let flags = Flags { places: 0.5, gone, continues: self.draw_copy(false) };
+        let gone = self
+            .adapters
+            .iter()
+            .map(|adapter| adapter.machine.host.address())
+            .collect();
+        let flags = Flags {
+            places: 0.5,
+            gone,
+            continues: self.draw_copy(false),
+        };
         loop {
             let kill = match self.rng.random_range(0..10) {
                 0..3 => Kill::AfterSteps(self.rng.random_range(1..300)),
@@ -122,7 +164,11 @@ struct Shell(Rc<Surroundings>);
 #[async_trait(?Send)]
 impl Site for Shell {
     async fn fence(&self, kind: Fenced, _: &str, _: &str) -> Result<(), String> {
-        if kind == Fenced::Node { Ok(()) } else { Err("there is no --fence".into()) }
+        if kind == Fenced::Node {
+            Ok(())
+        } else {
+            Err("there is no --fence".into())
+        }
     }
 
     fn work(&self) -> anyhow::Result<Work> {
@@ -136,7 +182,9 @@ impl Site for Shell {
     fn on_event(&self, event: Event<'_>) {
         let trace = &self.0.world.trace;
         match event {
-            Event::Step(text) | Event::Plan(text) => trace.event(format_args!("the command prints: {text}")),
+            Event::Step(text) | Event::Plan(text) => {
+                trace.event(format_args!("the command prints: {text}"))
+            }
             Event::Copies(lines) => trace.event(format_args!("the command prints: {lines:?}")),
             Event::Blocked(_) => {}
             Event::Report(report) => {

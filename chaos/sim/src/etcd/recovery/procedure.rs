@@ -1,6 +1,6 @@
-//! The end of a world with an operator, who now follows `lost-majority.md` and `cannot-continue.md`. Whatever went
-//! before, every adapter must then serve the same journal, with all writes that the adapters of the
-//! recovered journal had.
+//! The end of a world with an operator, who now follows `lost-majority.md` and
+//! `cannot-continue.md`. Whatever went before, every adapter must then serve the same journal, with
+//! all writes that the adapters of the recovered journal had.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +26,8 @@ const ATTEMPTS: u32 = 12;
 
 impl Adapter {
     fn may_run_on(&self, journal: &Description) -> bool {
-        self.recorded().is_none_or(|own| own == journal.identity() || journal.is_replacement_of(&own))
+        self.recorded()
+            .is_none_or(|own| own == journal.identity() || journal.is_replacement_of(&own))
     }
 }
 
@@ -43,7 +44,10 @@ impl Recovery {
             self.start_empty_beside_members().await;
         }
         let rescued = self.recover_by_the_page().await?;
-        let journal = self.look_at_journal().await.context("the journal cannot be described")?;
+        let journal = self
+            .look_at_journal()
+            .await
+            .context("the journal cannot be described")?;
         // An empty journal is of no use to adapters that refuse to begin a cluster.
         let is_new = self.is_empty().await && journal.generation == 0;
         if is_new {
@@ -60,24 +64,35 @@ impl Recovery {
         }
         let served = self.all_serve().await?;
         let missing = &(&rescued & &self.ledger.acknowledged()) - &served;
-        ensure!(missing.is_empty(), "the documented procedure lost writes that an adapter held: {missing:?}");
+        ensure!(
+            missing.is_empty(),
+            "the documented procedure lost writes that an adapter held: {missing:?}"
+        );
         Ok(())
     }
 
-    /// Runs `recover` until it succeeds. Returns the keys that the adapters of the recovered journal held.
+    /// Runs `recover` until it succeeds. Returns the keys that the adapters of the recovered
+    /// journal held.
     async fn recover_by_the_page(&mut self) -> anyhow::Result<BTreeSet<Bytes>> {
-        let mut flags = Flags { places: 1.0, ..Flags::default() };
+        let mut flags = Flags {
+            places: 1.0,
+            ..Flags::default()
+        };
         for attempt in 0..ATTEMPTS {
-            let stores: Vec<_> = self.adapters.iter().map(|it| (it.recorded(), it.keys())).collect();
+            let stores: Vec<_> = self
+                .adapters
+                .iter()
+                .map(|it| (it.recorded(), it.keys()))
+                .collect();
             // An adapter without a store is silent until it has a journal.
             let empty = self.adapters.iter().filter(|it| it.keys().is_empty());
             flags.gone = empty.map(|it| it.machine.host.address()).collect();
             let blocked = match self.recover(&flags, Kill::Never).await {
                 Ok(Outcome::Recovered(report)) => {
                     // After a fork, an adapter of the same journal may hold the other history.
-                    let continued = stores
-                        .into_iter()
-                        .filter(|(it, _)| *it == Some(report.old) && report.verdict != Verdict::Forked);
+                    let continued = stores.into_iter().filter(|(it, _)| {
+                        *it == Some(report.old) && report.verdict != Verdict::Forked
+                    });
                     return Ok(continued.flat_map(|(_, keys)| keys).collect());
                 }
                 Ok(_) => return Ok(BTreeSet::new()),
@@ -87,7 +102,9 @@ impl Recovery {
                 Cause::Forked => flags.continues = self.draw_copy(attempt < ATTEMPTS / 2),
                 // The first failure may come from nodes that are still starting.
                 Cause::MayReturn | Cause::HasLeader if attempt == 0 => {}
-                Cause::MayReturn | Cause::HasLeader if !self.has_majority().await => self.start_new(true).await?,
+                Cause::MayReturn | Cause::HasLeader if !self.has_majority().await => {
+                    self.start_new(true).await?
+                }
                 Cause::MayReturn | Cause::NoSource => {
                     if !self.go_back().await? {
                         return Ok(BTreeSet::new());
@@ -102,21 +119,31 @@ impl Recovery {
 
     /// Whether the site's journal has no entry.
     async fn is_empty(&self) -> bool {
-        let is_unused = async { find::is_unused(&self.client(OPERATOR).journal(&name()).await?).await };
-        matches!(timeout(Duration::from_secs(3), is_unused).await, Ok(Ok(true)))
+        let is_unused =
+            async { find::is_unused(&self.client(OPERATOR).journal(&name()).await?).await };
+        matches!(
+            timeout(Duration::from_secs(3), is_unused).await,
+            Ok(Ok(true))
+        )
     }
 
-    /// Restores any earlier state, because the latest journal has no usable copy. If there is none, begins anew, and
-    /// returns `false`.
+    /// Restores any earlier state, because the latest journal has no usable copy. If there is none,
+    /// begins anew, and returns `false`.
     async fn go_back(&mut self) -> anyhow::Result<bool> {
         if !self.has_majority().await {
             self.start_new(true).await?;
         }
         let mut sources: Vec<_> = (0..self.adapters.len()).map(Source::Adapter).collect();
-        sources.extend([Source::Journal(name().to_string(), Moment::Newest), Source::Archive(None, Moment::Newest)]);
+        sources.extend([
+            Source::Journal(name().to_string(), Moment::Newest),
+            Source::Archive(None, Moment::Newest),
+        ]);
         sources.extend((0..self.snapshots.len()).rev().map(Source::Snapshot));
         for source in sources {
-            match self.restore(&source, FillingKind::Replacement, Kill::Never).await {
+            match self
+                .restore(&source, FillingKind::Replacement, Kill::Never)
+                .await
+            {
                 Ok(()) => return Ok(true),
                 Err(error) => self.log(format_args!("gets: {error:#}")),
             }
@@ -138,14 +165,20 @@ impl Recovery {
         for number in 0..self.adapters.len() {
             self.write_through(number, RECOVERS).await?;
         }
-        // Two lists may differ for a moment, because a write without an answer may still be on its way.
+        // Two lists may differ for a moment, because a write without an answer may still be on its
+        // way.
         let agree = async || {
             let mut lists = BTreeSet::new();
             for adapter in &self.adapters {
                 lists.insert(adapter.list().await.context("a read fails")?);
             }
-            lists.pop_first().filter(|_| lists.is_empty()).context("their keys differ")
+            lists
+                .pop_first()
+                .filter(|_| lists.is_empty())
+                .context("their keys differ")
         };
-        RECOVERS.until("the adapters serve the same cluster", agree).await
+        RECOVERS
+            .until("the adapters serve the same cluster", agree)
+            .await
     }
 }

@@ -32,40 +32,74 @@ pub struct Slot {
 
 impl Slot {
     pub fn of(machine: &Arc<SimNode>, zone: usize) -> Slot {
-        Slot { name: machine.name.clone(), address: machine.host, zone, machine: machine.clone(), volume: None }
+        Slot {
+            name: machine.name.clone(),
+            address: machine.host,
+            zone,
+            machine: machine.clone(),
+            volume: None,
+        }
     }
 }
 
-/// The earlier machines that still run behind a partition, each with the name that a new machine has taken.
+/// The earlier machines that still run behind a partition, each with the name that a new machine
+/// has taken.
 pub type Twins = Arc<Mutex<Vec<(String, Arc<SimNode>)>>>;
 
-/// Configures one node for each zone in `zones`. The initial members come first, and then the spares.
-pub fn slots(world: &World, zones: &[usize], names_zones: bool, replace_after: Duration) -> Vec<Slot> {
+/// Configures one node for each zone in `zones`. The initial members come first, and then the
+/// spares.
+pub fn slots(
+    world: &World,
+    zones: &[usize],
+    names_zones: bool,
+    replace_after: Duration,
+) -> Vec<Slot> {
     let slot = |(machine, &zone): (&Arc<SimNode>, &usize)| {
-        let flag = if names_zones { format!("z{zone}") } else { String::new() };
-        machine.configure(Config { zone: flag, replace_after, ..machine.config() });
+        let flag = if names_zones {
+            format!("z{zone}")
+        } else {
+            String::new()
+        };
+        machine.configure(Config {
+            zone: flag,
+            replace_after,
+            ..machine.config()
+        });
         Slot::of(machine, zone)
     };
     world.nodes.iter().zip(zones).map(slot).collect()
 }
 
-/// Draws the zones of the voters and of up to two spares. No zone has a majority of the voters. The fourth zone can
-/// have only spares.
+/// Draws the zones of the voters and of up to two spares. No zone has a majority of the voters. The
+/// fourth zone can have only spares.
 pub fn draw_zones(voters: usize, rng: &mut StdRng) -> Vec<usize> {
     let spares = [0, 1, 1, 1, 2][rng.random_range(0..5)];
-    (0..voters).map(|voter| voter % 3).chain((0..spares).map(|_| rng.random_range(0..4))).collect()
+    (0..voters)
+        .map(|voter| voter % 3)
+        .chain((0..spares).map(|_| rng.random_range(0..4)))
+        .collect()
 }
 
 /// Starts a program on this host. Returns how it reaches the nodes and the adapters.
 pub fn connect(world: &World, host: Host, endpoints: Vec<String>) -> (Cluster, Dialer) {
     let net = Arc::new(world.wire.boot(host));
-    let cluster = Cluster::new(endpoints, net.clone(), Settings::default()).expect("simulated addresses are valid");
-    (cluster, Dialer { connector: net, user: None })
+    let cluster = Cluster::new(endpoints, net.clone(), Settings::default())
+        .expect("simulated addresses are valid");
+    (
+        cluster,
+        Dialer {
+            connector: net,
+            user: None,
+        },
+    )
 }
 
 impl Recovery {
     pub(super) fn addresses(&self) -> Vec<String> {
-        self.slots.iter().map(|slot| slot.address.address()).collect()
+        self.slots
+            .iter()
+            .map(|slot| slot.address.address())
+            .collect()
     }
 
     /// The client of a program that has just started on this host.
@@ -76,48 +110,65 @@ impl Recovery {
     /// The slots of the voters, by the catalogue that was seen last.
     pub(super) fn voters(&self) -> Vec<usize> {
         let names = self.members.voters();
-        (0..self.slots.len()).filter(|slot| names.contains(&self.slots[*slot].name)).collect()
+        (0..self.slots.len())
+            .filter(|slot| names.contains(&self.slots[*slot].name))
+            .collect()
     }
 
     /// The slot of the node that leads the catalogue, or the adapters' journal.
     pub(super) fn leader(&self, of_catalogue: bool) -> Option<usize> {
-        let host = self.world.leader(if of_catalogue { 0 } else { self.members.journal() })?;
+        let host = self.world.leader(if of_catalogue {
+            0
+        } else {
+            self.members.journal()
+        })?;
         self.slots.iter().position(|slot| slot.machine.host == host)
     }
 
     pub(super) async fn power_off(&mut self, slot: usize) {
-        self.slots[slot].machine.halt(End::Power, "the machine is lost").await;
+        self.slots[slot]
+            .machine
+            .halt(End::Power, "the machine is lost")
+            .await;
     }
 
     pub(super) fn power_on(&self, slot: usize) {
         self.slots[slot].machine.set_enabled(true);
     }
 
-    /// Stops the nodes at the same moment, and restarts them with empty disks. With `may_return`, their volumes are only
-    /// missing, and [`Recovery::return_volumes`] brings them back.
+    /// Stops the nodes at the same moment, and restarts them with empty disks. With `may_return`,
+    /// their volumes are only missing, and [`Recovery::return_volumes`] brings them back.
     pub(super) async fn lose_disks(&mut self, slots: &[usize], may_return: bool) {
         for &slot in slots {
             self.power_off(slot).await;
         }
         for &slot in slots {
-            let Slot { name, machine, volume, .. } = &mut self.slots[slot];
-            self.world.trace.counted("lost-disk", format_args!("{name}, may return: {may_return}"));
+            let Slot {
+                name,
+                machine,
+                volume,
+                ..
+            } = &mut self.slots[slot];
+            self.world.trace.counted(
+                "lost-disk",
+                format_args!("{name}, may return: {may_return}"),
+            );
             if may_return {
                 volume.get_or_insert(machine.disk());
             }
             machine.put_disk(FaultDisk::new(self.rng.random()));
             machine.set_enabled(true);
         }
-        // The next start resets the old connections. Until then, a link that is restored would deliver the entries that
-        // it has held back, and a stale survivor would catch up.
+        // The next start resets the old connections. Until then, a link that is restored would
+        // deliver the entries that it has held back, and a stale survivor would catch up.
         sleep(Duration::from_millis(100)).await;
     }
 
     /// Mounts the missing volumes again. The data that their nodes have written meanwhile is lost.
     ///
-    /// After a recovery, one node of the new cluster keeps its disk, and can be reached. Without it, nothing could tell
-    /// the old nodes that they are superseded, and no design could keep them from serving an adapter that knows no
-    /// better.
+    /// After a recovery, one node of the new cluster keeps its disk, and can be reached. Without
+    /// it, nothing could tell the old nodes that they are superseded, and no design could keep them
+    /// from serving an adapter that knows no better.
     pub(super) async fn return_volumes(&mut self) {
         self.members.look();
         let mut witness = None;
@@ -130,8 +181,19 @@ impl Recovery {
             }
             self.reconnect();
         }
-        for (slot, Slot { name, machine, volume, .. }) in self.slots.iter_mut().enumerate() {
-            let Some(volume) = volume.take_if(|_| witness != Some(slot)) else { continue };
+        for (
+            slot,
+            Slot {
+                name,
+                machine,
+                volume,
+                ..
+            },
+        ) in self.slots.iter_mut().enumerate()
+        {
+            let Some(volume) = volume.take_if(|_| witness != Some(slot)) else {
+                continue;
+            };
             self.world.trace.counted("returned-volume", &name);
             machine.halt(End::Power, "its volume returns").await;
             machine.put_disk(volume);
@@ -145,7 +207,9 @@ impl Recovery {
         if zone < self.adapters.len() {
             self.stop_adapter(zone, machine::End::Power);
         }
-        let slots: Vec<usize> = (0..self.slots.len()).filter(|slot| self.slots[*slot].zone == zone).collect();
+        let slots: Vec<usize> = (0..self.slots.len())
+            .filter(|slot| self.slots[*slot].zone == zone)
+            .collect();
         for &slot in &slots {
             self.power_off(slot).await;
         }
@@ -155,19 +219,28 @@ impl Recovery {
     /// Starts every node and adapter that is down.
     pub(super) fn restart_all(&self) {
         (0..self.slots.len()).for_each(|slot| self.power_on(slot));
-        self.adapters.iter().for_each(|adapter| adapter.machine.set_enabled(true));
+        self.adapters
+            .iter()
+            .for_each(|adapter| adapter.machine.set_enabled(true));
     }
 
-    /// All machines of nodes, adapters and archivers. The adapters' clients are not among them, so no partition keeps
-    /// them from an adapter.
+    /// All machines of nodes, adapters and archivers. The adapters' clients are not among them, so
+    /// no partition keeps them from an adapter.
     pub(super) fn hosts(&self) -> BTreeSet<Host> {
         let nodes = self.world.nodes.iter().map(|node| node.host);
-        nodes.chain(self.adapters.iter().map(|adapter| adapter.machine.host)).chain(archiver::HOSTS).collect()
+        nodes
+            .chain(self.adapters.iter().map(|adapter| adapter.machine.host))
+            .chain(archiver::HOSTS)
+            .collect()
     }
 
-    /// Cuts the links from the hosts in `side` to all others, and with `both_ways` also the links back.
+    /// Cuts the links from the hosts in `side` to all others, and with `both_ways` also the links
+    /// back.
     pub(super) fn partition(&self, side: &[Host], both_ways: bool) {
-        self.world.trace.counted("partition", format_args!("{side:?}, both ways: {both_ways}"));
+        self.world.trace.counted(
+            "partition",
+            format_args!("{side:?}, both ways: {both_ways}"),
+        );
         for other in self.hosts().into_iter().filter(|host| !side.contains(host)) {
             for &host in side {
                 self.world.wire.cut(host, other);
@@ -178,19 +251,33 @@ impl Recovery {
         }
     }
 
-    /// Cuts off the nodes in `slots`, together with the first adapter. New, empty machines take the nodes' names and
-    /// addresses, as when pods are deleted by force. The old machines run on. A world has machines for one call only.
+    /// Cuts off the nodes in `slots`, together with the first adapter. New, empty machines take the
+    /// nodes' names and addresses, as when pods are deleted by force. The old machines run on. A
+    /// world has machines for one call only.
     pub(super) fn make_twins(&mut self, slots: &[usize]) {
-        let mut side: Vec<Host> = slots.iter().map(|slot| self.slots[*slot].machine.host).collect();
+        let mut side: Vec<Host> = slots
+            .iter()
+            .map(|slot| self.slots[*slot].machine.host)
+            .collect();
         side.push(self.adapters[0].machine.host);
         self.partition(&side, true);
         for (&slot, new) in slots.iter().zip(&self.world.nodes[self.slots.len()..]) {
-            let Slot { name, address, machine, .. } = &mut self.slots[slot];
-            self.world.trace.counted("twin", format_args!("the machine {} is the new {name}", new.name));
+            let Slot {
+                name,
+                address,
+                machine,
+                ..
+            } = &mut self.slots[slot];
+            self.world.trace.counted(
+                "twin",
+                format_args!("the machine {} is the new {name}", new.name),
+            );
             new.configure(machine.config());
             new.set_enabled(true);
             self.world.wire.move_address(*address, new.host, &side);
-            self.twins.lock().push((name.clone(), std::mem::replace(machine, new.clone())));
+            self.twins
+                .lock()
+                .push((name.clone(), std::mem::replace(machine, new.clone())));
         }
     }
 
@@ -199,7 +286,9 @@ impl Recovery {
         self.world.trace.event("all links work");
         self.world.wire.restore_all_links();
         for slot in &self.slots {
-            self.world.wire.move_address(slot.address, slot.machine.host, &[]);
+            self.world
+                .wire
+                .move_address(slot.address, slot.machine.host, &[]);
         }
     }
 

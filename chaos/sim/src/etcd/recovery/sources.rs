@@ -56,18 +56,22 @@ impl std::fmt::Display for Source {
             Source::Directory(_) => write!(f, "a data directory"),
             Source::Snapshot(number) => write!(f, "the snapshot {number}"),
             Source::Archive(None, moment) => write!(f, "the archive at {moment}"),
-            Source::Archive(Some(timeline), moment) => write!(f, "the archive's timeline {timeline} at {moment}"),
+            Source::Archive(Some(timeline), moment) => {
+                write!(f, "the archive's timeline {timeline} at {moment}")
+            }
             Source::Journal(name, moment) => write!(f, "the journal {name} at {moment}"),
         }
     }
 }
 
-/// When a command is killed. A step is one wait of the command after it has read its source, usually for an answer.
+/// When a command is killed. A step is one wait of the command after it has read its source,
+/// usually for an answer.
 #[derive(Debug, Clone, Copy)]
 pub enum Kill {
     Never,
     AfterSteps(u32),
-    /// This many steps after a node has closed the old journal. These last steps are few, but matter most.
+    /// This many steps after a node has closed the old journal. These last steps are few, but
+    /// matter most.
     AfterClosing(u32),
 }
 
@@ -83,12 +87,30 @@ impl Recovery {
                 let mut directories = directory.kept_directories();
                 directories.push(directory);
                 let stopped = directories.choose(&mut self.rng)?.killed();
-                stopped.open().ok()?.origin().ok()?.map(|_| Source::Directory(Arc::new(stopped)))
+                stopped
+                    .open()
+                    .ok()?
+                    .origin()
+                    .ok()?
+                    .map(|_| Source::Directory(Arc::new(stopped)))
             }
-            2 => (!self.snapshots.is_empty()).then(|| Source::Snapshot(self.rng.random_range(0..self.snapshots.len()))),
+            2 => (!self.snapshots.is_empty())
+                .then(|| Source::Snapshot(self.rng.random_range(0..self.snapshots.len()))),
             3 => {
-                let (timeline, _) = *self.surroundings.archive.timelines().await.ok()?.choose(&mut self.rng)?;
-                let end = self.surroundings.archive.contents(timeline).await.ok()?.end()?;
+                let (timeline, _) = *self
+                    .surroundings
+                    .archive
+                    .timelines()
+                    .await
+                    .ok()?
+                    .choose(&mut self.rng)?;
+                let end = self
+                    .surroundings
+                    .archive
+                    .contents(timeline)
+                    .await
+                    .ok()?
+                    .end()?;
                 let is_default = self.rng.random_bool(0.5);
                 Some(if is_default {
                     Source::Archive(None, Moment::Newest)
@@ -98,13 +120,26 @@ impl Recovery {
             }
             _ => {
                 let cluster = self.client(OPERATOR);
-                let mut journals = timeout(PATIENCE / 3, cluster.admin().list()).await.ok()?.ok()?;
+                let mut journals = timeout(PATIENCE / 3, cluster.admin().list())
+                    .await
+                    .ok()?
+                    .ok()?;
                 journals.retain(|it| {
-                    it.name.starts_with("kubernetes") && it.parent.is_none() && it.stage != Stage::Filling
+                    it.name.starts_with("kubernetes")
+                        && it.parent.is_none()
+                        && it.stage != Stage::Filling
                 });
                 let journal = journals.choose(&mut self.rng)?;
-                let end = cluster.journal_with_id(journal.id).describe().await.ok()?.tail;
-                Some(Source::Journal(journal.name.clone(), self.moment_before(end)))
+                let end = cluster
+                    .journal_with_id(journal.id)
+                    .describe()
+                    .await
+                    .ok()?
+                    .tail;
+                Some(Source::Journal(
+                    journal.name.clone(),
+                    self.moment_before(end),
+                ))
             }
         }
     }
@@ -124,12 +159,20 @@ impl Recovery {
     }
 
     /// Runs a restore.
-    pub(super) async fn restore(&mut self, source: &Source, kind: FillingKind, kill: Kill) -> anyhow::Result<()> {
+    pub(super) async fn restore(
+        &mut self,
+        source: &Source,
+        kind: FillingKind,
+        kill: Kill,
+    ) -> anyhow::Result<()> {
         // The last request of a killed command may or may not have arrived.
         let in_flight = Duration::from_millis(self.rng.random_range(0..4));
-        // Each run gets a time of its own, by which the ledger finds the run that published a journal.
+        // Each run gets a time of its own, by which the ledger finds the run that published a
+        // journal.
         sleep(Duration::from_millis(1)).await;
-        self.log(format_args!("restores from {source} as {kind:?}, killed: {kill:?}"));
+        self.log(format_args!(
+            "restores from {source} as {kind:?}, killed: {kill:?}"
+        ));
         self.ledger.restore_begins();
         let trace = &self.world.trace;
         let (cluster, dialer) = connect(&self.world, OPERATOR, self.addresses());
@@ -143,15 +186,25 @@ impl Recovery {
         };
         let read = async {
             start.set(Some(self.start_of_restore()));
-            let content = timeout(PATIENCE * 2, self.read(source, &cluster, &dialer, &print)).await??;
+            let content =
+                timeout(PATIENCE * 2, self.read(source, &cluster, &dialer, &print)).await??;
             has_read.set(true);
             Ok(((), content))
         };
         let publish = async |destination: &Destination, content: &mut Content| {
-            destination.publish(content, trace.wall_clock_ms(), &mut |_, _| ()).await
+            destination
+                .publish(content, trace.wall_clock_ms(), &mut |_, _| ())
+                .await
         };
         let command = async {
-            restore::run(&Destination::new(cluster.clone(), name(), kind), read, publish, &print).await.map(drop)
+            restore::run(
+                &Destination::new(cluster.clone(), name(), kind),
+                read,
+                publish,
+                &print,
+            )
+            .await
+            .map(drop)
         };
         let is_killed = self.killer(kill, || has_read.get());
         let ended = timeout(PATIENCE * 4, run_until(is_killed, in_flight, command)).await;
@@ -159,8 +212,13 @@ impl Recovery {
         if let Some(start) = start.get().filter(|_| kind == FillingKind::Replacement) {
             self.count_race(start).await;
         }
-        let journal = self.look_at_journal().await.map(|it| (it.id, it.generation, it.closed));
-        self.log(format_args!("sees the journal, its generation, and whether it is closed: {journal:?}"));
+        let journal = self
+            .look_at_journal()
+            .await
+            .map(|it| (it.id, it.generation, it.closed));
+        self.log(format_args!(
+            "sees the journal, its generation, and whether it is closed: {journal:?}"
+        ));
         ended.ok().flatten().context("the command is killed")?
     }
 
@@ -213,15 +271,23 @@ impl Recovery {
                     .await?
             }
             Source::Journal(name, moment) => {
-                Past::of_journal(cluster, &name.parse()?, *moment).await?.replay(&env).await?
+                Past::of_journal(cluster, &name.parse()?, *moment)
+                    .await?
+                    .replay(&env)
+                    .await?
             }
         };
         let Some(claim) = content.source else {
-            self.world.invariants.violated(format!("{source} does not name its journal"));
+            self.world
+                .invariants
+                .violated(format!("{source} does not name its journal"));
             return Ok(content);
         };
-        let state =
-            State { cluster: claim.journal.lineage.0, revision: content.state().revision(), keys: keys_of(&content)? };
+        let state = State {
+            cluster: claim.journal.lineage.0,
+            revision: content.state().revision(),
+            keys: keys_of(&content)?,
+        };
         self.ledger.copy(source.to_string(), claim, state);
         Ok(content)
     }
@@ -238,19 +304,28 @@ fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
         if rows.is_empty() {
             return Ok(keys);
         }
-        keys.extend(rows.into_iter().map(|row| (Bytes::copy_from_slice(&row.key), row.at.main)));
+        keys.extend(
+            rows.into_iter()
+                .map(|row| (Bytes::copy_from_slice(&row.key), row.at.main)),
+        );
     }
 }
 
-/// Runs a command, and asks `is_killed` before each of its steps. Drops a killed command after `delay`.
+/// Runs a command, and asks `is_killed` before each of its steps. Drops a killed command after
+/// `delay`.
 pub async fn run_until<T>(
     mut is_killed: impl FnMut() -> bool,
     delay: Duration,
     command: impl Future<Output = T>,
 ) -> Option<T> {
     let mut command = pin!(command);
-    let ended =
-        poll_fn(|context| if is_killed() { Poll::Ready(None) } else { command.as_mut().poll(context).map(Some) });
+    let ended = poll_fn(|context| {
+        if is_killed() {
+            Poll::Ready(None)
+        } else {
+            command.as_mut().poll(context).map(Some)
+        }
+    });
     let ended = ended.await;
     if ended.is_none() {
         sleep(delay).await;

@@ -1,5 +1,6 @@
-//! What happens in a world. A scripted story has no operator. It injects one kind of fault, and checks what the cluster
-//! does about it, and what it leaves alone. It then ends like a random world, with all invariants.
+//! What happens in a world. A scripted story has no operator. It injects one kind of fault, and
+//! checks what the cluster does about it, and what it leaves alone. It then ends like a random
+//! world, with all invariants.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::profile::Profile;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Story {
-    /// Random disasters, and an operator who makes mistakes. The world has two sites, no spares and no recovery.
+    /// Random disasters, and an operator who makes mistakes. The world has two sites, no spares and
+    /// no recovery.
     Disasters,
     /// Random faults, and no operator.
     Healing,
@@ -24,8 +26,8 @@ pub enum Story {
     Mixed,
     /// An operator returns one node, a majority or all nodes to old images of their disks.
     Images,
-    /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This story alone runs
-    /// with the default of `replace-after`.
+    /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This
+    /// story alone runs with the default of `replace-after`.
     VoterKilled,
     /// Each node in turn is down for longer than `replace-after`. No node gets its data anew.
     RollingReboot,
@@ -39,7 +41,8 @@ pub enum Story {
     AlwaysEmpty,
     /// The volumes of one or two nodes are missing for a random time.
     MissingVolumes,
-    /// Two disks are lost. The survivor is current or stale, and the adapters keep or lose their stores.
+    /// Two disks are lost. The survivor is current or stale, and the adapters keep or lose their
+    /// stores.
     TwoDisksLost,
     /// The survivor is a deposed leader, whose log ends in entries that were never committed.
     DeposedSurvivor,
@@ -49,8 +52,8 @@ pub enum Story {
     OnlyArchive,
     /// The old majority runs on behind a partition, and the fence says so. No node retires.
     TwinsFenced,
-    /// The old majority runs on behind a partition, and the fence denies it. The old side is superseded, and the loss
-    /// is reported.
+    /// The old majority runs on behind a partition, and the fence denies it. The old side is
+    /// superseded, and the loss is reported.
     TwinsDenied,
     /// Two archivers recover, and are killed at random steps. An adapter starts in the middle.
     RecoverersKilled,
@@ -59,11 +62,17 @@ pub enum Story {
 /// The checks that a cluster needs to judge a node: twice `replace-after`.
 const WINDOW: Duration = REPLACE_AFTER.saturating_mul(2);
 /// The wait for an event that a story expects.
-const EXPECTED: Wait = Wait { within: Duration::from_secs(60), every: Duration::from_millis(50) };
+const EXPECTED: Wait = Wait {
+    within: Duration::from_secs(60),
+    every: Duration::from_millis(50),
+};
 
 impl Story {
     pub fn is_random(self) -> bool {
-        matches!(self, Story::Disasters | Story::Healing | Story::Mixed | Story::Images)
+        matches!(
+            self,
+            Story::Disasters | Story::Healing | Story::Mixed | Story::Images
+        )
     }
 
     pub(super) fn has_operator(self) -> bool {
@@ -80,16 +89,18 @@ impl Story {
         }
         // Two machines for spares, and enough for the twins of a majority.
         (profile.extra_nodes, profile.heals) = (2 + profile.nodes / 2 + 1, true);
-        // The smallest sizes that adapters accept, because filling new segments with zeros costs CPU time.
+        // The smallest sizes that adapters accept, because filling new segments with zeros costs
+        // CPU time.
         (profile.sizes.entry_bytes_max, profile.sizes.segment_bytes) = (192 << 10, 384 << 10);
     }
 
     /// The zones of the voters and the spares, if the story needs certain ones.
     pub(super) fn zones(self) -> Option<Vec<usize>> {
         match self {
-            Story::VoterKilled | Story::RollingReboot | Story::BrokenExchange | Story::AlwaysEmpty => {
-                Some(vec![0, 1, 2, 3])
-            }
+            Story::VoterKilled
+            | Story::RollingReboot
+            | Story::BrokenExchange
+            | Story::AlwaysEmpty => Some(vec![0, 1, 2, 3]),
             Story::ZoneFails => Some(vec![0, 1, 2, 1]),
             Story::Disasters | Story::Images => Some(vec![0, 1, 2]),
             _ => None,
@@ -98,12 +109,23 @@ impl Story {
 }
 
 impl Recovery {
-    /// Injects the faults of a story. Returns the kinds of events that must never have happened when the world ends.
+    /// Injects the faults of a story. Returns the kinds of events that must never have happened
+    /// when the world ends.
     pub(super) async fn tell(&mut self, story: Story) -> anyhow::Result<&'static [&'static str]> {
-        const NOTHING_COPIED: &[&str] = &["admit", "remove", "retirement", "recovery", "page", "lost-write"];
+        const NOTHING_COPIED: &[&str] = &[
+            "admit",
+            "remove",
+            "retirement",
+            "recovery",
+            "page",
+            "lost-write",
+        ];
         const NOTHING_LOST: &[&str] = &["page", "lost-write"];
         self.members.look();
-        let voter = *self.voters().choose(&mut self.rng).context("the cluster has no voters")?;
+        let voter = *self
+            .voters()
+            .choose(&mut self.rng)
+            .context("the cluster has no voters")?;
         Ok(match story {
             Story::Disasters => {
                 self.disasters().await?;
@@ -152,7 +174,10 @@ impl Recovery {
             Story::ZoneFails => {
                 self.lose_zone(0).await;
                 sleep(WINDOW * 4).await;
-                ensure!(self.count("exchange") == 0, "the spare in the zone of another voter was given a vote");
+                ensure!(
+                    self.count("exchange") == 0,
+                    "the spare in the zone of another voter was given a vote"
+                );
                 NOTHING_COPIED
             }
             Story::AlwaysEmpty => {
@@ -160,7 +185,11 @@ impl Recovery {
                 NOTHING_LOST
             }
             Story::MissingVolumes => {
-                let slots = if self.rng.random_bool(0.5) { vec![voter] } else { self.majority() };
+                let slots = if self.rng.random_bool(0.5) {
+                    vec![voter]
+                } else {
+                    self.majority()
+                };
                 self.lose_disks(&slots, true).await;
                 self.pause(Duration::ZERO, HOLD * 4).await;
                 self.return_volumes().await;
@@ -176,14 +205,16 @@ impl Recovery {
             }
             Story::OnlyAdapters => {
                 self.adapters[0].put().await;
-                self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false).await;
+                self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false)
+                    .await;
                 self.expect("recovery", 1).await?;
                 NOTHING_LOST
             }
             Story::OnlyArchive => {
                 self.adapters[0].put().await;
                 (0..self.adapters.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
-                self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false).await;
+                self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false)
+                    .await;
                 self.restart_all();
                 self.expect("recovery", 1).await?;
                 &["page"]
@@ -194,7 +225,10 @@ impl Recovery {
                 // In this time a recovery would be complete, and both sides would take writes.
                 sleep(HOLD * 14).await;
                 ensure!(self.count("fence-refusal") > 0, "the fence has not refused");
-                ensure!(self.count("retirement") == 0, "a node retired although the fence refused");
+                ensure!(
+                    self.count("retirement") == 0,
+                    "a node retired although the fence refused"
+                );
                 NOTHING_LOST
             }
             Story::TwinsDenied => {
@@ -212,9 +246,13 @@ impl Recovery {
     async fn expect(&self, kind: &str, times: u64) -> anyhow::Result<()> {
         let has_happened = async || {
             self.members.look();
-            (self.count(kind) >= times).then_some(()).context("it has not")
+            (self.count(kind) >= times)
+                .then_some(())
+                .context("it has not")
         };
-        EXPECTED.until(&format!("this happens: {kind}"), has_happened).await
+        EXPECTED
+            .until(&format!("this happens: {kind}"), has_happened)
+            .await
     }
 
     async fn voter_killed(&mut self, voter: usize) -> anyhow::Result<()> {
@@ -223,12 +261,19 @@ impl Recovery {
         self.expect("exchange", 1).await?;
         // The cluster now survives the loss of a second voter, which proves that the spare votes.
         sleep(Duration::from_secs(2)).await;
-        ensure!(killed.elapsed() <= Duration::from_secs(40), "the exchange took {:?}", killed.elapsed());
+        ensure!(
+            killed.elapsed() <= Duration::from_secs(40),
+            "the exchange took {:?}",
+            killed.elapsed()
+        );
         self.power_off((voter + 1) % 3).await;
         self.write_through(0, EXPECTED).await?;
         self.restart_all();
         self.heals().await?;
-        ensure!(!self.voters().contains(&voter), "the old voter did not return as a spare");
+        ensure!(
+            !self.voters().contains(&voter),
+            "the old voter did not return as a spare"
+        );
         Ok(())
     }
 
@@ -236,7 +281,11 @@ impl Recovery {
         self.power_off(voter).await;
         self.expect("exchange", 1).await?;
         self.pause(Duration::ZERO, Duration::from_millis(400)).await;
-        let victim = if self.rng.random_bool(0.5) { self.leader(true) } else { None };
+        let victim = if self.rng.random_bool(0.5) {
+            self.leader(true)
+        } else {
+            None
+        };
         self.power_off(victim.unwrap_or(3)).await;
         self.pause(Duration::ZERO, WINDOW * 2).await;
         if self.rng.random_bool(0.5) {
@@ -256,7 +305,10 @@ impl Recovery {
         for (pair, doublings) in times.windows(2).zip(0..) {
             let gap = Duration::from_millis(pair[1] - pair[0]);
             let backoff = WINDOW * (1 << doublings);
-            ensure!(gap >= backoff.mul_f64(0.9), "admissions follow each other without a backoff: {times:?}");
+            ensure!(
+                gap >= backoff.mul_f64(0.9),
+                "admissions follow each other without a backoff: {times:?}"
+            );
         }
         Ok(())
     }
@@ -288,7 +340,9 @@ impl Recovery {
         }
         tokio::join!(self.adapters[0].put(), self.adapters[1].put());
         self.write_through(0, EXPECTED).await?;
-        let others: Vec<usize> = (0..self.slots.len()).filter(|slot| *slot != leader).collect();
+        let others: Vec<usize> = (0..self.slots.len())
+            .filter(|slot| *slot != leader)
+            .collect();
         self.lose_disks(&others, false).await;
         self.reconnect();
         self.expect("recovery", 1).await
@@ -304,7 +358,8 @@ impl Recovery {
         self.write_through(0, EXPECTED).await?;
         let retired = self.count("retirement");
         self.reconnect();
-        self.expect("retirement", retired + slots.len() as u64).await?;
+        self.expect("retirement", retired + slots.len() as u64)
+            .await?;
         self.heals().await
     }
 

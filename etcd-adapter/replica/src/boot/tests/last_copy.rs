@@ -11,7 +11,9 @@ async fn served(journal: &MemoryJournal) -> (tempfile::TempDir, Arc<Directory>) 
     let dir = tempfile::tempdir().unwrap();
     let directory = Arc::new(Directory::below(dir.path()));
     fill(directory.clone(), journal).await.flush().unwrap();
-    directory.keep_record(&Record::of(&journal.describe().await.unwrap())).unwrap();
+    directory
+        .keep_record(&Record::of(&journal.describe().await.unwrap()))
+        .unwrap();
     (dir, directory)
 }
 
@@ -21,13 +23,30 @@ fn applied_in(dir: &Path) -> u64 {
 
 /// A replacement of `old` that holds everything below `position`.
 fn replacement(old: &Description, position: u64) -> Description {
-    let filled_from = Some(FilledFrom { key: journal_key(old), position: Position(position) });
-    Description { id: JournalId(2), generation: 7, filled_from, ..old.clone() }
+    let filled_from = Some(FilledFrom {
+        key: journal_key(old),
+        position: Position(position),
+    });
+    Description {
+        id: JournalId(2),
+        generation: 7,
+        filled_from,
+        ..old.clone()
+    }
 }
 
-async fn refusal(directory: Arc<dyn DataDirectory>, journal: &MemoryJournal, description: &Description) -> String {
-    let error = begin(directory, journal, description).await.map(drop).unwrap_err();
-    let End::CannotContinue(why) = error else { panic!("the start was not refused: {error:#}") };
+async fn refusal(
+    directory: Arc<dyn DataDirectory>,
+    journal: &MemoryJournal,
+    description: &Description,
+) -> String {
+    let error = begin(directory, journal, description)
+        .await
+        .map(drop)
+        .unwrap_err();
+    let End::CannotContinue(why) = error else {
+        panic!("the start was not refused: {error:#}")
+    };
     why.0
 }
 
@@ -35,17 +54,44 @@ async fn refusal(directory: Arc<dyn DataDirectory>, journal: &MemoryJournal, des
 async fn a_store_is_set_aside_only_if_it_holds_more_than_the_replacement() {
     let journal = journal("a", 9).await;
     let old = journal.describe().await.unwrap();
-    let of_another = Some(FilledFrom { key: 1, position: Position(100) });
+    let of_another = Some(FilledFrom {
+        key: 1,
+        position: Position(100),
+    });
     for (new, is_kept) in [
         (replacement(&old, 10), false),
         (replacement(&old, 9), true),
-        (Description { filled_from: None, ..replacement(&old, 10) }, true),
-        (Description { filled_from: of_another, ..replacement(&old, 10) }, true),
+        (
+            Description {
+                filled_from: None,
+                ..replacement(&old, 10)
+            },
+            true,
+        ),
+        (
+            Description {
+                filled_from: of_another,
+                ..replacement(&old, 10)
+            },
+            true,
+        ),
     ] {
         let (_dir, directory) = served(&journal).await;
-        assert_eq!(begin(directory.clone(), &journal, &new).await.unwrap().1.applied(), Position(1));
+        assert_eq!(
+            begin(directory.clone(), &journal, &new)
+                .await
+                .unwrap()
+                .1
+                .applied(),
+            Position(1)
+        );
         assert_eq!(directory.record().unwrap(), Some(Record::of(&new)));
-        assert_eq!(directory.kept().len(), usize::from(is_kept), "{:?}", new.filled_from);
+        assert_eq!(
+            directory.kept().len(),
+            usize::from(is_kept),
+            "{:?}",
+            new.filled_from
+        );
         for kept in directory.kept() {
             let (identity, _, state) = read_stopped(Path::new(&kept)).unwrap();
             assert_eq!((identity, state.applied()), (old.identity(), Position(10)));
@@ -56,18 +102,47 @@ async fn a_store_is_set_aside_only_if_it_holds_more_than_the_replacement() {
 #[tokio::test]
 async fn no_created_journal_copy_or_older_generation_is_followed() {
     let journal = journal("a", 3).await;
-    let own = Description { generation: 5, ..journal.describe().await.unwrap() };
+    let own = Description {
+        generation: 5,
+        ..journal.describe().await.unwrap()
+    };
     let (dir, directory) = served(&journal).await;
     directory.keep_record(&Record::of(&own)).unwrap();
-    let other = Description { id: JournalId(2), ..own.clone() };
+    let other = Description {
+        id: JournalId(2),
+        ..own.clone()
+    };
     for (description, reason) in [
-        (Description { lineage: Lineage(1), generation: 0, ..other.clone() }, "is not a replacement"),
-        (Description { lineage: Lineage(1), generation: 9, ..other.clone() }, "is not a replacement"),
-        (Description { generation: 4, ..other }, "is older than"),
+        (
+            Description {
+                lineage: Lineage(1),
+                generation: 0,
+                ..other.clone()
+            },
+            "is not a replacement",
+        ),
+        (
+            Description {
+                lineage: Lineage(1),
+                generation: 9,
+                ..other.clone()
+            },
+            "is not a replacement",
+        ),
+        (
+            Description {
+                generation: 4,
+                ..other
+            },
+            "is older than",
+        ),
     ] {
         let refused = refusal(directory.clone(), &journal, &description).await;
         assert!(refused.contains(reason), "{refused}");
-        assert_eq!((applied_in(dir.path()), directory.record().unwrap()), (4, Some(Record::of(&own))));
+        assert_eq!(
+            (applied_in(dir.path()), directory.record().unwrap()),
+            (4, Some(Record::of(&own)))
+        );
     }
 }
 
@@ -77,33 +152,67 @@ async fn a_store_without_a_record_is_kept_on_another_journal() {
     let directory = filled(&journal).await;
     let empty = MemoryJournal::new("empty");
     let description = empty.describe().await.unwrap();
-    assert!(refusal(directory.clone(), &empty, &description).await.contains("it belongs to another journal"));
+    assert!(
+        refusal(directory.clone(), &empty, &description)
+            .await
+            .contains("it belongs to another journal")
+    );
     *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
-    assert!(refusal(directory.clone(), &empty, &description).await.contains("may hold more than the journal"));
+    assert!(
+        refusal(directory.clone(), &empty, &description)
+            .await
+            .contains("may hold more than the journal")
+    );
     assert_eq!(begins(directory, &journal).await, Ok(4));
 }
 
-/// The journal lost entries, and then grew again. Its positions no longer tell whether it has what the store holds.
+/// The journal lost entries, and then grew again. Its positions no longer tell whether it has what
+/// the store holds.
 #[tokio::test]
 async fn a_store_that_was_ahead_is_kept_after_the_journal_has_overtaken_it() {
     let (dir, directory) = served(&journal("a", 9).await).await;
     let shorter = journal("a", 3).await;
     let description = shorter.describe().await.unwrap();
-    assert!(refusal(directory.clone(), &shorter, &description).await.contains("the journal ends at 4"));
+    assert!(
+        refusal(directory.clone(), &shorter, &description)
+            .await
+            .contains("the journal ends at 4")
+    );
     append(&shorter, "b", 20).await;
     shorter.trim(Position(15)).await.unwrap();
-    assert!(refusal(directory.clone(), &shorter, &description).await.contains("that the journal has lost"));
+    assert!(
+        refusal(directory.clone(), &shorter, &description)
+            .await
+            .contains("that the journal has lost")
+    );
     assert_eq!(applied_in(dir.path()), 10);
-    begin(directory.clone(), &journal("a", 3).await, &replacement(&description, 24)).await.unwrap();
-    assert_eq!(directory.kept().iter().map(|kept| applied_in(Path::new(kept))).collect::<Vec<_>>(), [10]);
+    begin(
+        directory.clone(),
+        &journal("a", 3).await,
+        &replacement(&description, 24),
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        directory
+            .kept()
+            .iter()
+            .map(|kept| applied_in(Path::new(kept)))
+            .collect::<Vec<_>>(),
+        [10]
+    );
 }
 
 #[tokio::test]
 async fn reading_a_stopped_store_changes_nothing() {
     let (dir, _) = served(&journal("a", 3).await).await;
     let files = || {
-        let files = std::fs::read_dir(dir.path().join("store")).unwrap().map(|file| file.unwrap().path());
-        files.map(|file| (std::fs::read(&file).unwrap(), file)).collect::<std::collections::BTreeSet<_>>()
+        let files = std::fs::read_dir(dir.path().join("store"))
+            .unwrap()
+            .map(|file| file.unwrap().path());
+        files
+            .map(|file| (std::fs::read(&file).unwrap(), file))
+            .collect::<std::collections::BTreeSet<_>>()
     };
     let before = files();
     assert!(is_data_directory(dir.path()));
@@ -138,18 +247,34 @@ impl ReadJournal for Beside {
 
 #[tokio::test]
 async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
-    let full: Measure = |_| Ok(Space { total: 1 << 30, free: 0 });
-    let roomy: Measure = |_| Ok(Space { total: 1 << 30, free: 1 << 30 });
-    for (measure, entries, is_closed, is_kept) in
-        [(full, 9, true, false), (roomy, 9, true, true), (full, 8, true, true), (full, 9, false, true)]
-    {
+    let full: Measure = |_| {
+        Ok(Space {
+            total: 1 << 30,
+            free: 0,
+        })
+    };
+    let roomy: Measure = |_| {
+        Ok(Space {
+            total: 1 << 30,
+            free: 1 << 30,
+        })
+    };
+    for (measure, entries, is_closed, is_kept) in [
+        (full, 9, true, false),
+        (roomy, 9, true, true),
+        (full, 8, true, true),
+        (full, 9, false, true),
+    ] {
         let (dir, directory) = served(&journal("a", 9).await).await;
         let old = journal("a", entries).await;
         let description = &replacement(&old.describe().await.unwrap(), 4);
         if is_closed {
             old.close();
         }
-        let new: Arc<dyn ReadJournal> = Arc::new(Beside { journal: journal("a", 3).await, other: old });
+        let new: Arc<dyn ReadJournal> = Arc::new(Beside {
+            journal: journal("a", 3).await,
+            other: old,
+        });
         let store_space = StoreSpace::begin(dir.path(), measure).unwrap();
         let sources = Sources {
             journal: &new,
@@ -161,7 +286,11 @@ async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
             store_space: Some(&store_space),
         };
         sources.begin().await.unwrap();
-        assert_eq!(directory.kept().len(), usize::from(is_kept), "{entries} entries, closed: {is_closed}");
+        assert_eq!(
+            directory.kept().len(),
+            usize::from(is_kept),
+            "{entries} entries, closed: {is_closed}"
+        );
     }
 }
 
@@ -176,9 +305,19 @@ async fn a_damaged_store_is_kept_if_clients_saw_more_than_the_journal_has() {
         *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
         let data_directory = directory.clone();
         let drive = Drive::Tasks;
-        let sources =
-            Sources { journal: &journal, description, data_directory, drive, progress, served, store_space: None };
+        let sources = Sources {
+            journal: &journal,
+            description,
+            data_directory,
+            drive,
+            progress,
+            served,
+            store_space: None,
+        };
         assert_eq!(sources.begin().await.is_ok(), is_rebuilt);
-        assert_eq!(directory.open().unwrap().load().unwrap().is_none(), is_rebuilt);
+        assert_eq!(
+            directory.open().unwrap().load().unwrap().is_none(),
+            is_rebuilt
+        );
     }
 }

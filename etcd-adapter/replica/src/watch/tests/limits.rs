@@ -5,17 +5,27 @@ use super::*;
 /// The events of these items, each with its watcher.
 fn events_of(items: &[Item]) -> impl Iterator<Item = (i64, At)> {
     let of_item = |item: &Item| match item {
-        Item::Events { watcher, events, .. } => events.iter().map(|event| (*watcher, event.row.at)).collect(),
+        Item::Events {
+            watcher, events, ..
+        } => events
+            .iter()
+            .map(|event| (*watcher, event.row.at))
+            .collect(),
         _ => Vec::new(),
     };
     items.iter().flat_map(of_item)
 }
 
 fn delete(key: &'static str, range_end: &'static str) -> Command {
-    Command::DeleteRange(DeleteRange { key: key.into(), range_end: range_end.into(), prev_kv: false })
+    Command::DeleteRange(DeleteRange {
+        key: key.into(),
+        range_end: range_end.into(),
+        prev_kv: false,
+    })
 }
 
-/// The watchers get the delete from the ring with the larger budget, and from the store with the smaller one.
+/// The watchers get the delete from the ring with the larger budget, and from the store with the
+/// smaller one.
 #[test]
 fn a_delete_for_many_watchers_stays_within_the_budget() {
     const KEYS: u32 = 400;
@@ -37,9 +47,20 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
             let (items, _charged) = greedy.take_charged();
             let events: Vec<_> = events_of(&items).collect();
             let held = memory.held();
-            assert!(events.len() * size_of::<usize>() <= held && held <= 2 * budget, "{held} for {}", events.len());
-            events.into_iter().for_each(|(watcher, at)| received[watcher as usize].push(at.sub));
-            assert!(received.iter().all(|got| got.is_empty() || got.iter().copied().eq(0..KEYS)), "half a revision");
+            assert!(
+                events.len() * size_of::<usize>() <= held && held <= 2 * budget,
+                "{held} for {}",
+                events.len()
+            );
+            events
+                .into_iter()
+                .for_each(|(watcher, at)| received[watcher as usize].push(at.sub));
+            assert!(
+                received
+                    .iter()
+                    .all(|got| got.is_empty() || got.iter().copied().eq(0..KEYS)),
+                "half a revision"
+            );
             drop((items, _charged));
             if world.reader.turn().unwrap() == ReadRound::Idle {
                 break;
@@ -49,7 +70,8 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
     }
 }
 
-/// Watchers that want none of the events take no memory, but apply must still look at each for each event.
+/// Watchers that want none of the events take no memory, but apply must still look at each for each
+/// event.
 #[test]
 fn watchers_that_only_cost_work_fall_behind_too() {
     let mut world = World::new(Pool::new(usize::MAX));
@@ -58,8 +80,20 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     let all = WatchOptions::plain(keys("a/", "a0"));
     let later = world.view.revision() + 3;
     for _ in 0..200 {
-        session.create(0, WatchOptions { no_delete: true, ..all.clone() });
-        session.create(0, WatchOptions { from: later, ..all.clone() });
+        session.create(
+            0,
+            WatchOptions {
+                no_delete: true,
+                ..all.clone()
+            },
+        );
+        session.create(
+            0,
+            WatchOptions {
+                from: later,
+                ..all.clone()
+            },
+        );
     }
     world.run(delete("a/", "a0"));
     assert_eq!(world.hub.counts(), (400, 400));
@@ -69,7 +103,8 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     assert!(events_of(&session.take()).eq((0..400).map(|id| (id, At::start_of(later)))));
 }
 
-/// Each small delete makes an event with a large previous version, for a stream of its own that does not read.
+/// Each small delete makes an event with a large previous version, for a stream of its own that
+/// does not read.
 #[test]
 fn a_tenants_streams_share_one_limit_for_events() {
     const BYTES: usize = 100 << 10;
@@ -82,7 +117,13 @@ fn a_tenants_streams_share_one_limit_for_events() {
         let key = format!("a/{number}");
         world.put(&key, vec![0; BYTES].into());
         session.set_tenant(tenant.clone());
-        session.create(0, WatchOptions { prev_kv: true, ..WatchOptions::plain(keys(&key, "")) });
+        session.create(
+            0,
+            WatchOptions {
+                prev_kv: true,
+                ..WatchOptions::plain(keys(&key, ""))
+            },
+        );
         session
     });
     let sessions: Vec<_> = sessions.collect();
@@ -107,13 +148,26 @@ fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
     let mut sessions = [(); 30].map(|()| Session::open(&world.hub));
     for session in &mut sessions {
         session.set_tenant(tenant.clone());
-        session.create(0, WatchOptions { from, ..WatchOptions::plain(keys("a", "")) });
+        session.create(
+            0,
+            WatchOptions {
+                from,
+                ..WatchOptions::plain(keys("a", ""))
+            },
+        );
     }
     let mut received = 0;
     while received < sessions.len() {
         while world.reader.turn().unwrap() != ReadRound::Idle {}
-        assert!((BYTES..7 * BYTES).contains(&tenant.held()), "{}", tenant.held());
-        received += sessions.iter_mut().map(|session| events_of(&session.take()).count()).sum::<usize>();
+        assert!(
+            (BYTES..7 * BYTES).contains(&tenant.held()),
+            "{}",
+            tenant.held()
+        );
+        received += sessions
+            .iter_mut()
+            .map(|session| events_of(&session.take()).count())
+            .sum::<usize>();
     }
     assert_eq!(received, sessions.len());
 }

@@ -1,9 +1,10 @@
 //! Logins without a journal, so that root can save a snapshot when the journal is lost.
 //!
-//! An ordinary login needs the journal twice: to read the current password, and to replicate the token. Without a
-//! journal, the password is checked against this adapter's store, and the token is local: it is signed with a key that
-//! only this adapter has. The store may lack a later change of the password. So the token expires soon, and is good
-//! only for Status and Snapshot. Every other call refuses it as invalid, which makes a client log in again.
+//! An ordinary login needs the journal twice: to read the current password, and to replicate the
+//! token. Without a journal, the password is checked against this adapter's store, and the token is
+//! local: it is signed with a key that only this adapter has. The store may lack a later change of
+//! the password. So the token expires soon, and is good only for Status and Snapshot. Every other
+//! call refuses it as invalid, which makes a client log in again.
 
 use std::time::Duration;
 
@@ -31,7 +32,10 @@ pub struct LocalTokens {
 impl LocalTokens {
     pub fn new(random: &Random) -> LocalTokens {
         let secret: Vec<u8> = (0..4).flat_map(|_| random.next().to_le_bytes()).collect();
-        LocalTokens { key: hmac::Key::new(hmac::HMAC_SHA256, &secret), began: Instant::now() }
+        LocalTokens {
+            key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
+            began: Instant::now(),
+        }
     }
 
     /// A token that is valid as long as users and roles stay at `revision`.
@@ -42,11 +46,17 @@ impl LocalTokens {
     }
 
     fn is_valid(&self, token: &str, revision: u64) -> bool {
-        let Some((until, signature)) = token.strip_prefix(PREFIX).and_then(|rest| rest.split_once('.')) else {
+        let Some((until, signature)) = token
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split_once('.'))
+        else {
             return false;
         };
-        let (Ok(until), Ok(signature)) = (until.parse::<u64>(), BASE64.decode(signature)) else { return false };
-        self.began.elapsed().as_secs() < until && hmac::verify(&self.key, &signed(until, revision), &signature).is_ok()
+        let (Ok(until), Ok(signature)) = (until.parse::<u64>(), BASE64.decode(signature)) else {
+            return false;
+        };
+        self.began.elapsed().as_secs() < until
+            && hmac::verify(&self.key, &signed(until, revision), &signature).is_ok()
     }
 }
 
@@ -55,8 +65,8 @@ fn signed(until: u64, revision: u64) -> Vec<u8> {
 }
 
 impl Shared {
-    /// Logs in a user with the role `root` while there is no journal. Returns `None` if the login must take the
-    /// ordinary way.
+    /// Logs in a user with the role `root` while there is no journal. Returns `None` if the login
+    /// must take the ordinary way.
     pub(super) async fn log_in_locally(
         &self,
         address: &str,
@@ -69,16 +79,28 @@ impl Shared {
         let (is_enabled, revision, hash) = self.replica.view.with_state(|state| {
             let auth = state.auth();
             let is_root = auth.check_root(&Caller::new(name, auth.revision())).is_ok();
-            let hash = auth.users().get(name).filter(|_| is_root).and_then(|user| user.password.clone());
+            let hash = auth
+                .users()
+                .get(name)
+                .filter(|_| is_root)
+                .and_then(|user| user.password.clone());
             (auth.is_enabled(), auth.revision(), hash)
         });
         if !is_enabled {
             return Err(status::AUTH_NOT_ENABLED.into());
         }
         let Some(hash) = hash else {
-            return if self.replica.is_offline { Err(status::NO_LEADER.into()) } else { Ok(None) };
+            return if self.replica.is_offline {
+                Err(status::NO_LEADER.into())
+            } else {
+                Ok(None)
+            };
         };
-        if !self.passwords.matches_in_turn(address, name, password.to_owned(), hash).await {
+        if !self
+            .passwords
+            .matches_in_turn(address, name, password.to_owned(), hash)
+            .await
+        {
             return Err(self.refuse_login(address, name, status::AUTH_FAILED));
         }
         Ok(Some(self.local_tokens.issue(revision)))
@@ -86,18 +108,28 @@ impl Shared {
 
     /// Whether the client presents a valid local token.
     pub(in crate::api) fn is_local_root(&self, client: &Credentials) -> bool {
-        let revision = || self.replica.view.with_state(|state| state.auth().revision());
-        client.token.as_ref().is_some_and(|token| self.local_tokens.is_valid(token, revision()))
+        let revision = || {
+            self.replica
+                .view
+                .with_state(|state| state.auth().revision())
+        };
+        client
+            .token
+            .as_ref()
+            .is_some_and(|token| self.local_tokens.is_valid(token, revision()))
     }
 
-    /// Like [`Shared::check_root`], but also accepts a local token, and does not wait for a journal that is lost.
+    /// Like [`Shared::check_root`], but also accepts a local token, and does not wait for a journal
+    /// that is lost.
     pub(crate) async fn check_root_locally(&self, client: &Credentials) -> Result<(), Status> {
         if self.is_local_root(client) {
             Ok(())
         } else if self.replica.has_leader() {
             self.check_root(client).await
         } else {
-            self.permitted(client, |state, caller| state.auth().check_root(caller)).await.map(drop)
+            self.permitted(client, |state, caller| state.auth().check_root(caller))
+                .await
+                .map(drop)
         }
     }
 }

@@ -17,7 +17,9 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Shared, answer_of, status, status_of_refusal};
-use etcd_state::command::{Access, AuthCommand, Caller, Command, PasswordHash, Permission, convert};
+use etcd_state::command::{
+    Access, AuthCommand, Caller, Command, PasswordHash, Permission, convert,
+};
 use etcd_state::mvcc::{self, AuthRefusal};
 use passwords::TooLong;
 
@@ -29,11 +31,13 @@ pub use tokens::Tokens;
 const ROOT: &str = "root";
 /// The key and range end that etcd shows as the permission of the role `root`. They cover all keys.
 const EVERYTHING: (&[u8], &[u8]) = (b"", b"\0");
-/// Limit on the total size of users, roles and logins, in bytes. Above it, commands that may add to users or roles are
-/// refused; deleting and revoking still work. The limit exists because no quota covers this data, each adapter keeps
-/// the data in memory, and a change to one user rewrites all users in the store.
+/// Limit on the total size of users, roles and logins, in bytes. Above it, commands that may add to
+/// users or roles are refused; deleting and revoking still work. The limit exists because no quota
+/// covers this data, each adapter keeps the data in memory, and a change to one user rewrites all
+/// users in the store.
 const BYTES_MAX: u64 = 16 << 20;
-/// Bytes of a user name that the log shows for a failed login. Limited, because the client chooses the name.
+/// Bytes of a user name that the log shows for a failed login. Limited, because the client chooses
+/// the name.
 const LOGGED_NAME_BYTES: usize = 128;
 
 #[derive(Clone)]
@@ -46,7 +50,8 @@ impl From<TooLong> for Status {
 }
 
 impl Shared {
-    /// Logs a failed login, and returns its error. `others` counts the failed logins that the rate limit left out.
+    /// Logs a failed login, and returns its error. `others` counts the failed logins that the rate
+    /// limit left out.
     fn refuse_login(&self, address: &str, name: &str, error: status::Known) -> Status {
         if let Some(others) = self.failed_logins.lock().due(Instant::now()) {
             let user = name.as_bytes()[..name.len().min(LOGGED_NAME_BYTES)].escape_ascii();
@@ -72,13 +77,25 @@ impl AuthService {
         );
         let command = Command::Auth(command);
         let caller = self.0.may_propose(client, &command, false).await?;
-        if may_grow && self.0.replica.view.with_state(|state| state.auth().record_bytes()) > BYTES_MAX {
+        if may_grow
+            && self
+                .0
+                .replica
+                .view
+                .with_state(|state| state.auth().record_bytes())
+                > BYTES_MAX
+        {
             return Err(status::NO_SPACE.into());
         }
         let what = format!("{command:?}");
         let by = client.name(&caller.user).to_owned();
         answer_of(self.0.submit(command, Some(caller)).await?)?;
-        tracing::info!(what, by, address = client.source(), "users or roles were changed");
+        tracing::info!(
+            what,
+            by,
+            address = client.source(),
+            "users or roles were changed"
+        );
         Ok(())
     }
 
@@ -90,23 +107,39 @@ impl AuthService {
     ) -> Result<T, Status> {
         self.0.confirm().await?;
         let caller = self.0.caller(client).await?;
-        let read = self.0.replica.view.published(|state| read(state.auth(), &caller)).await;
+        let read = self
+            .0
+            .replica
+            .view
+            .published(|state| read(state.auth(), &caller))
+            .await;
         read.map_err(|refusal| status_of_refusal(refusal.into()))
     }
 
-    /// Verifies the password and issues a token. Retries if users or roles change meanwhile, because the password may
-    /// have changed, too.
+    /// Verifies the password and issues a token. Retries if users or roles change meanwhile,
+    /// because the password may have changed, too.
     async fn log_in(&self, address: &str, name: &str, password: &str) -> Result<String, Status> {
         let shared = &self.0;
         let refuse = |error| shared.refuse_login(address, name, error);
         loop {
             let (revision, user) = shared.replica.view.with_state(|state| {
                 let auth = state.auth();
-                (auth.revision(), auth.is_enabled().then(|| auth.users().get(name).cloned()))
+                (
+                    auth.revision(),
+                    auth.is_enabled().then(|| auth.users().get(name).cloned()),
+                )
             });
-            let user = user.ok_or(status::AUTH_NOT_ENABLED)?.ok_or_else(|| refuse(status::AUTH_FAILED))?;
-            let hash = user.password.ok_or_else(|| refuse(status::NO_PASSWORD_USER))?;
-            if !shared.passwords.matches_in_turn(address, name, password.to_owned(), hash).await {
+            let user = user
+                .ok_or(status::AUTH_NOT_ENABLED)?
+                .ok_or_else(|| refuse(status::AUTH_FAILED))?;
+            let hash = user
+                .password
+                .ok_or_else(|| refuse(status::NO_PASSWORD_USER))?;
+            if !shared
+                .passwords
+                .matches_in_turn(address, name, password.to_owned(), hash)
+                .await
+            {
                 return Err(refuse(status::AUTH_FAILED));
             }
             if let Some(token) = shared.tokens.issue(shared, name, revision).await? {
@@ -120,8 +153,8 @@ fn permission(permission: authpb::Permission) -> Result<Permission, Status> {
     convert::permission_of(permission).ok_or_else(|| status::INVALID_AUTH_MANAGEMENT.into())
 }
 
-/// Implements the Auth service. The macro's input has two parts: a block of hand-written methods, and a list of methods
-/// that only propose a command, whose bodies the macro generates.
+/// Implements the Auth service. The macro's input has two parts: a block of hand-written methods,
+/// and a list of methods that only propose a command, whose bodies the macro generates.
 macro_rules! service {
     ({ $($written:tt)* }
      $($method:ident($request:ident { $($field:ident),* }) -> $answer:ident = $command:expr;)*) => {
@@ -140,7 +173,8 @@ macro_rules! service {
 
 service! {
     {
-        /// As in etcd, a client may call this method without a token, but an invalid token is refused.
+        /// As in etcd, a client may call this method without a token, but an invalid token is
+        /// refused.
         async fn auth_status(
             &self,
             request: Request<AuthStatusRequest>,
@@ -150,9 +184,9 @@ service! {
             Ok(Response::new(AuthStatusResponse { header: self.header(), enabled, auth_revision }))
         }
 
-        /// A client that is configured with a user name calls this method before it opens each stream. If
-        /// authentication is disabled, the error must be "authentication is not enabled", because only that error makes
-        /// the client continue without a token.
+        /// A client that is configured with a user name calls this method before it opens each
+        /// stream. If authentication is disabled, the error must be "authentication is not
+        /// enabled", because only that error makes the client continue without a token.
         async fn authenticate(
             &self,
             request: Request<AuthenticateRequest>,

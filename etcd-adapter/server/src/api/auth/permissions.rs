@@ -1,12 +1,13 @@
 //! Authorization: identifies the caller and checks its permissions.
 //!
-//! A client is identified again for each request, at the current auth revision. Writes are checked when they are
-//! applied. They are checked here, too, so that a client without permission cannot fill the journal. Reads are checked
-//! only here: once before the read, and again after it by [`Shared::check_unchanged`]. A watch is checked only when it
-//! is created.
+//! A client is identified again for each request, at the current auth revision. Writes are checked
+//! when they are applied. They are checked here, too, so that a client without permission cannot
+//! fill the journal. Reads are checked only here: once before the read, and again after it by
+//! [`Shared::check_unchanged`]. A watch is checked only when it is created.
 //!
-//! A method must check the permission before it computes anything from stored keys, because a refusal or a limit that
-//! depends on them reveals them. `tests/front/strangers.rs` checks this for all methods.
+//! A method must check the permission before it computes anything from stored keys, because a
+//! refusal or a limit that depends on them reveals them. `tests/front/strangers.rs` checks this for
+//! all methods.
 
 use etcd_http2::memory::Rank;
 use etcd_replica::auth::Credentials;
@@ -17,20 +18,32 @@ use tonic::Status;
 use crate::api::{Shared, status, status_of_refusal};
 
 impl Shared {
-    /// Identifies the client of a call: by its token, or else by its certificate. Returns a `Caller` with an empty user
-    /// name if the client presents neither, or if authentication is disabled.
+    /// Identifies the client of a call: by its token, or else by its certificate. Returns a
+    /// `Caller` with an empty user name if the client presents neither, or if authentication is
+    /// disabled.
     pub async fn caller(&self, client: &Credentials) -> Result<Caller, Status> {
         if !self.replica.view.has_auth() {
             return Ok(Caller::default());
         }
         let caller = match (&client.token, &client.common_name.0) {
-            (Some(token), _) => self.tokens.caller(self, token).await?.ok_or(status::INVALID_AUTH_TOKEN)?,
-            (None, Some(name)) if self.config.auth.by_certificate => {
-                Caller::new(name.to_string(), self.replica.view.with_state(|state| state.auth().revision()))
-            }
+            (Some(token), _) => self
+                .tokens
+                .caller(self, token)
+                .await?
+                .ok_or(status::INVALID_AUTH_TOKEN)?,
+            (None, Some(name)) if self.config.auth.by_certificate => Caller::new(
+                name.to_string(),
+                self.replica
+                    .view
+                    .with_state(|state| state.auth().revision()),
+            ),
             _ => return Ok(Caller::default()),
         };
-        if let Some(charges) = client.charges.as_ref().filter(|charges| !charges.has_rank()) {
+        if let Some(charges) = client
+            .charges
+            .as_ref()
+            .filter(|charges| !charges.has_rank())
+        {
             self.replica.view.with_state(|state| {
                 if state.auth().check_root(&caller).is_ok() {
                     charges.set_rank(Rank::Root);
@@ -48,8 +61,8 @@ impl Shared {
         view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err())
     }
 
-    /// Identifies the client, and checks a permission against the replicated state. If the call reads data afterwards,
-    /// pass the returned caller to [`Shared::check_unchanged`].
+    /// Identifies the client, and checks a permission against the replicated state. If the call
+    /// reads data afterwards, pass the returned caller to [`Shared::check_unchanged`].
     pub async fn permitted<E: Into<Refusal>>(
         &self,
         client: &Credentials,
@@ -65,9 +78,10 @@ impl Shared {
         Ok(caller)
     }
 
-    /// Like `permitted`, for calls that go through the journal. If the check fails, waits until this adapter has
-    /// applied all acknowledged entries, and checks once more. The second check is needed because the entry that grants
-    /// the permission may be committed but not yet applied here.
+    /// Like `permitted`, for calls that go through the journal. If the check fails, waits until
+    /// this adapter has applied all acknowledged entries, and checks once more. The second check is
+    /// needed because the entry that grants the permission may be committed but not yet applied
+    /// here.
     pub(in crate::api) async fn permitted_after_catch_up<E: Into<Refusal>>(
         &self,
         client: &Credentials,
@@ -84,25 +98,39 @@ impl Shared {
 
     /// Refuses an unauthenticated client.
     pub async fn check_known(&self, client: &Credentials) -> Result<(), Status> {
-        self.permitted(client, |state, caller| state.auth().check_known(caller)).await.map(drop)
+        self.permitted(client, |state, caller| state.auth().check_known(caller))
+            .await
+            .map(drop)
     }
 
     /// Refuses a client without the role `root`.
     pub async fn check_root(&self, client: &Credentials) -> Result<(), Status> {
-        self.permitted_after_catch_up(client, |state, caller| state.auth().check_root(caller)).await.map(drop)
+        self.permitted_after_catch_up(client, |state, caller| state.auth().check_root(caller))
+            .await
+            .map(drop)
     }
 
-    /// Checks after a read that users and roles have not changed since the read began. Otherwise the client might see
-    /// data that was written after it lost its permission.
+    /// Checks after a read that users and roles have not changed since the read began. Otherwise
+    /// the client might see data that was written after it lost its permission.
     pub fn check_unchanged(&self, caller: &Caller) -> Result<(), Status> {
-        let is_same = || self.replica.view.with_state(|state| state.auth().revision()) == caller.revision;
-        if caller.revision == 0 || is_same() { Ok(()) } else { Err(status::OLD_AUTH_REVISION.into()) }
+        let is_same = || {
+            self.replica
+                .view
+                .with_state(|state| state.auth().revision())
+                == caller.revision
+        };
+        if caller.revision == 0 || is_same() {
+            Ok(())
+        } else {
+            Err(status::OLD_AUTH_REVISION.into())
+        }
     }
 
-    /// Refuses a command early if an alarm or a missing permission would make apply refuse it. Returns the caller on
-    /// whose behalf the command is to be proposed.
+    /// Refuses a command early if an alarm or a missing permission would make apply refuse it.
+    /// Returns the caller on whose behalf the command is to be proposed.
     ///
-    /// The caller must also be a user, because some commands name no key and would let any client fill the journal.
+    /// The caller must also be a user, because some commands name no key and would let any client
+    /// fill the journal.
     pub(in crate::api) async fn may_propose(
         &self,
         client: &Credentials,
@@ -110,9 +138,18 @@ impl Shared {
         is_essential: bool,
     ) -> Result<Caller, Status> {
         let check = |state: &State, caller: &Caller| {
-            state.check_command(Some(&Caller { is_essential, ..caller.clone() }), command)?;
+            state.check_command(
+                Some(&Caller {
+                    is_essential,
+                    ..caller.clone()
+                }),
+                command,
+            )?;
             state.auth().check_exists(caller).map_err(Refusal::from)
         };
-        Ok(Caller { is_essential, ..self.permitted_after_catch_up(client, check).await? })
+        Ok(Caller {
+            is_essential,
+            ..self.permitted_after_catch_up(client, check).await?
+        })
     }
 }

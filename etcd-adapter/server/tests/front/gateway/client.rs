@@ -30,11 +30,23 @@ impl Client {
         let (requests, connection) = handshake(TokioIo::new(socket)).await.unwrap();
         let mut task = JoinSet::new();
         task.spawn(async move { drop(connection.await) });
-        Client { requests, _connection: task }
+        Client {
+            requests,
+            _connection: task,
+        }
     }
 
-    pub async fn send(&mut self, headers: &[(&str, &str)], path: &str, body: &str) -> Response<Incoming> {
-        let mut request = if body.is_empty() { Request::get(path) } else { Request::post(path) };
+    pub async fn send(
+        &mut self,
+        headers: &[(&str, &str)],
+        path: &str,
+        body: &str,
+    ) -> Response<Incoming> {
+        let mut request = if body.is_empty() {
+            Request::get(path)
+        } else {
+            Request::post(path)
+        };
         if headers.iter().all(|(name, _)| *name != "host") {
             request = request.header("host", "adapter");
         }
@@ -43,32 +55,47 @@ impl Client {
         }
         self.requests.ready().await.unwrap();
         let request = request.body(Full::from(body.to_owned())).unwrap();
-        timeout(PATIENCE, self.requests.send_request(request)).await.expect("an answer").unwrap()
+        timeout(PATIENCE, self.requests.send_request(request))
+            .await
+            .expect("an answer")
+            .unwrap()
     }
 
-    /// Sends a request, and returns the HTTP status and the response body. If `body` is empty, the request is a GET.
+    /// Sends a request, and returns the HTTP status and the response body. If `body` is empty, the
+    /// request is a GET.
     pub async fn ask(&mut self, path: &str, body: &str) -> (u16, Value) {
         self.ask_with(&[], path, body).await
     }
 
-    pub async fn ask_with(&mut self, headers: &[(&str, &str)], path: &str, body: &str) -> (u16, Value) {
+    pub async fn ask_with(
+        &mut self,
+        headers: &[(&str, &str)],
+        path: &str,
+        body: &str,
+    ) -> (u16, Value) {
         read(self.send(headers, path, body).await).await
     }
 
-    /// Sends a request and returns its stream of responses. The stream ends when the connection closes.
+    /// Sends a request and returns its stream of responses. The stream ends when the connection
+    /// closes.
     pub async fn open(mut self, path: &str, body: &str) -> Lines {
         let response = self.send(&[], path, body).await;
         assert_eq!(response.status(), 200);
-        Lines { body: response.into_body(), _client: self }
+        Lines {
+            body: response.into_body(),
+            _client: self,
+        }
     }
 }
 
-/// Returns the HTTP status and the body. A body of several JSON lines becomes an array. A body that is not JSON becomes
-/// a string.
+/// Returns the HTTP status and the body. A body of several JSON lines becomes an array. A body that
+/// is not JSON becomes a string.
 pub async fn read(response: Response<Incoming>) -> (u16, Value) {
     let status = response.status().as_u16();
     let text = response.into_body().collect().await.unwrap().to_bytes();
-    let values = serde_json::Deserializer::from_slice(&text).into_iter().collect::<Result<Vec<Value>, _>>();
+    let values = serde_json::Deserializer::from_slice(&text)
+        .into_iter()
+        .collect::<Result<Vec<Value>, _>>();
     let value = match values {
         Ok(mut values) if values.len() <= 1 => values.pop().unwrap_or_default(),
         Ok(values) => values.into(),
@@ -84,13 +111,21 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Returns the next line. Like real clients, this method reads chunks until one ends with a line feed, and then
-    /// parses all that it has read.
+    /// Returns the next line. Like real clients, this method reads chunks until one ends with a
+    /// line feed, and then parses all that it has read.
     pub async fn next(&mut self) -> Value {
         let mut line = Vec::new();
         while !line.ends_with(b"\n") {
-            let frame = timeout(PATIENCE, self.body.frame()).await.expect("one more line");
-            line.extend(frame.expect("the stream must stay open").unwrap().into_data().unwrap());
+            let frame = timeout(PATIENCE, self.body.frame())
+                .await
+                .expect("one more line");
+            line.extend(
+                frame
+                    .expect("the stream must stay open")
+                    .unwrap()
+                    .into_data()
+                    .unwrap(),
+            );
         }
         serde_json::from_slice(&line).unwrap()
     }

@@ -1,4 +1,5 @@
-//! Requests whose answers were recorded from etcd 3.7.3. To record them again, run this against a fresh etcd:
+//! Requests whose answers were recorded from etcd 3.7.3. To record them again, run this against a
+//! fresh etcd:
 //!
 //!     GATEWAY_RECORD=127.0.0.1:2379 cargo test --workspace --test front gw_1_2_3
 
@@ -10,16 +11,25 @@ use serde_json::Value;
 use super::client::{self, Client};
 use crate::world::World;
 
-/// Each request is a path below `/v3/` and a body. An empty body makes the request a GET. The answers are in
-/// `recorded.txt`, a line each: the HTTP status, and the JSON.
+/// Each request is a path below `/v3/` and a body. An empty body makes the request a GET. The
+/// answers are in `recorded.txt`, a line each: the HTTP status, and the JSON.
 const REQUESTS: &[(&str, &str)] = &[
     // Names, numbers, bytes, enum values and unknown fields.
     ("kv/put", r#"{"key":"YQ==","value":"YjxiPg=="}"#),
     ("kv/put", r#"{"key":"YQ==","prevKv":true}"#),
     ("kv/range", r#"{"key":"YQ"}"#),
-    ("kv/range", r#"{"key":"AA==","range_end":"AA==","limit":"5","revision":2e0,"serializable":true}"#),
-    ("kv/range", r#"{"key":"AA==","rangeEnd":"AA==","keysOnly":true,"sort_order":"ASCEND","sortTarget":1,"x":[{}]}"#),
-    ("kv/range", r#"{"key":"YQ==","sort_order":"NO_SUCH_ORDER","limit":null}"#),
+    (
+        "kv/range",
+        r#"{"key":"AA==","range_end":"AA==","limit":"5","revision":2e0,"serializable":true}"#,
+    ),
+    (
+        "kv/range",
+        r#"{"key":"AA==","rangeEnd":"AA==","keysOnly":true,"sort_order":"ASCEND","sortTarget":1,"x":[{}]}"#,
+    ),
+    (
+        "kv/range",
+        r#"{"key":"YQ==","sort_order":"NO_SUCH_ORDER","limit":null}"#,
+    ),
     ("kv/range", r#"{"key":"_-8="}"#),
     ("kv/range", r#"{"\u006bey":"YQ=="} and more"#),
     // Errors.
@@ -38,11 +48,20 @@ const REQUESTS: &[(&str, &str)] = &[
     ("kv/range", r#"{"key":5}"#),
     ("kv/range", r#"{"key":"YQ==="}"#),
     ("kv/range", r#"{"key":"YQ==","key":"YQ=="}"#),
-    ("kv/range", r#"{"key":"YQ==","range_end":"","rangeEnd":"Yg=="}"#),
+    (
+        "kv/range",
+        r#"{"key":"YQ==","range_end":"","rangeEnd":"Yg=="}"#,
+    ),
     ("kv/range", r#"{"key":"YQ==","limit":1.5}"#),
-    ("kv/range", r#"{"key":"YQ==","limit":"9223372036854775808"}"#),
+    (
+        "kv/range",
+        r#"{"key":"YQ==","limit":"9223372036854775808"}"#,
+    ),
     ("kv/range", r#"{"key":"YQ==","serializable":"true"}"#),
-    ("kv/txn", r#"{"success":[{"requestRange":{"key":"YQ=="},"request_put":{}}]}"#),
+    (
+        "kv/txn",
+        r#"{"success":[{"requestRange":{"key":"YQ=="},"request_put":{}}]}"#,
+    ),
     ("kv/txn", r#"{"success":[null]}"#),
     ("kv/txn", r#"{"success":{}}"#),
     // Nested messages.
@@ -52,7 +71,10 @@ const REQUESTS: &[(&str, &str)] = &[
             "success":[{"requestRange":{"key":"YQ=="}},{"request_put":{"key":"Yg==","value":"Yg==","prev_kv":true}},
                 {"request_delete_range":{"key":"Yw=="}},{"request_txn":{}}],"failure":null}"#,
     ),
-    ("kv/txn", r#"{"compare":[{"key":"YQ==","target":"CREATE","createRevision":9}]}"#),
+    (
+        "kv/txn",
+        r#"{"compare":[{"key":"YQ==","target":"CREATE","createRevision":9}]}"#,
+    ),
     ("kv/txn", r#"{"success":[{}]}"#),
     ("kv/deleterange", r#"{"key":"Yg==","prev_kv":true}"#),
     ("kv/compaction", r#"{"revision":"3","physical":true}"#),
@@ -72,28 +94,49 @@ const REQUESTS: &[(&str, &str)] = &[
     ("lock/lock", r#"{"name":"bG9jaw==","lease":"5"}"#),
     ("lock/unlock", r#"{"key":"bG9jay80ZA=="}"#),
     ("election/leader", r#"{"name":"ZQ=="}"#),
-    ("election/campaign", r#"{"name":"ZQ==","value":"dg==","lease":77}"#),
+    (
+        "election/campaign",
+        r#"{"name":"ZQ==","value":"dg==","lease":77}"#,
+    ),
     ("election/leader", r#"{"name":"ZQ=="}"#),
     ("election/proclaim", "{}"),
-    ("election/resign", r#"{"leader":{"name":"ZQ==","key":"ZS80ZA==","rev":"8","lease":"77"}}"#),
+    (
+        "election/resign",
+        r#"{"leader":{"name":"ZQ==","key":"ZS80ZA==","rev":"8","lease":"77"}}"#,
+    ),
     ("lease/revoke", r#"{"ID":"77"}"#),
     ("kv/lease/revoke", r#"{"ID":"77"}"#),
     // Members and maintenance.
     ("cluster/member/list", r#"{"linearizable":true}"#),
     ("cluster/member/add", r#"{"peerURLs":["nonsense"]}"#),
     ("cluster/member/remove", r#"{"ID":"5"}"#),
-    ("cluster/member/update", r#"{"ID":"5","peerURLs":["http://127.0.0.1:1"]}"#),
+    (
+        "cluster/member/update",
+        r#"{"ID":"5","peerURLs":["http://127.0.0.1:1"]}"#,
+    ),
     ("cluster/member/promote", r#"{"ID":"5"}"#),
     ("maintenance/status", "{}"),
-    ("maintenance/alarm", r#"{"action":"ACTIVATE","memberID":5,"alarm":"NOSPACE"}"#),
-    ("maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":"5","alarm":1}"#),
+    (
+        "maintenance/alarm",
+        r#"{"action":"ACTIVATE","memberID":5,"alarm":"NOSPACE"}"#,
+    ),
+    (
+        "maintenance/alarm",
+        r#"{"action":"DEACTIVATE","memberID":"5","alarm":1}"#,
+    ),
     ("maintenance/hashkv", "{}"),
     ("maintenance/defragment", "{}"),
     ("maintenance/transfer-leadership", r#"{"targetID":"5"}"#),
-    ("maintenance/downgrade", r#"{"action":"VALIDATE","version":"3.6"}"#),
+    (
+        "maintenance/downgrade",
+        r#"{"action":"VALIDATE","version":"3.6"}"#,
+    ),
     // Authentication, which is off because there are no users.
     ("auth/status", "{}"),
-    ("auth/authenticate", r#"{"name":"root","password":"secret"}"#),
+    (
+        "auth/authenticate",
+        r#"{"name":"root","password":"secret"}"#,
+    ),
 ];
 
 /// Fields whose values differ between clusters, or have a different meaning in an adapter.
@@ -137,14 +180,23 @@ async fn play(address: &str) -> String {
     for (path, body) in REQUESTS {
         let response = client.send(&[], &format!("/v3/{path}"), body).await;
         let headers = response.headers();
-        assert!(headers.get("content-type").is_none_or(|kind| kind == "application/json"), "{path}: {headers:?}");
+        assert!(
+            headers
+                .get("content-type")
+                .is_none_or(|kind| kind == "application/json"),
+            "{path}: {headers:?}"
+        );
         assert_eq!(headers["access-control-allow-origin"], "*", "{path}");
         let (status, mut value) = client::read(response).await;
         blank(&mut value);
-        // Replace error messages about malformed JSON with a fixed text, because etcd's parser and ours word them
-        // differently.
+        // Replace error messages about malformed JSON with a fixed text, because etcd's parser and
+        // ours word them differently.
         let message = value["message"].as_str().unwrap_or_default();
-        if status == 400 && value["code"] == 3 && !message.starts_with("etcdserver: ") && message != "unexpected EOF" {
+        if status == 400
+            && value["code"] == 3
+            && !message.starts_with("etcdserver: ")
+            && message != "unexpected EOF"
+        {
             value["message"] = "malformed".into();
         }
         writeln!(answers, "{status} {value}").unwrap();
@@ -161,8 +213,13 @@ async fn gw_1_2_3_answers_match_those_recorded_from_etcd() {
     let world = World::new().await;
     let answers = play(&world.adapter.addresses[0]).await;
     let expected = std::fs::read_to_string(path).unwrap();
-    assert_eq!(answers.lines().count(), expected.lines().count(), "record again: see the module doc");
-    for ((request, answer), expected) in REQUESTS.iter().zip(answers.lines()).zip(expected.lines()) {
+    assert_eq!(
+        answers.lines().count(),
+        expected.lines().count(),
+        "record again: see the module doc"
+    );
+    for ((request, answer), expected) in REQUESTS.iter().zip(answers.lines()).zip(expected.lines())
+    {
         assert_eq!(answer, expected, "{request:?}");
     }
 }

@@ -32,7 +32,9 @@ pub(super) fn caller(reader: &mut FieldReader) -> Result<Caller, Malformed> {
 pub(super) fn put_command(out: &mut Vec<u8>, command: &AuthCommand) {
     let mut texts = |tag: u8, texts: &[&str]| {
         out.push(tag);
-        texts.iter().for_each(|text| put_bytes(out, text.as_bytes()));
+        texts
+            .iter()
+            .for_each(|text| put_bytes(out, text.as_bytes()));
     };
     match command {
         AuthCommand::Enable => texts(ENABLE, &[]),
@@ -45,7 +47,9 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &AuthCommand) {
             }
         }
         AuthCommand::UserDelete { name } => texts(USER_DELETE, &[name]),
-        AuthCommand::UserChangePassword { name, password } => texts(USER_CHANGE_PASSWORD, &[name, &password.0]),
+        AuthCommand::UserChangePassword { name, password } => {
+            texts(USER_CHANGE_PASSWORD, &[name, &password.0])
+        }
         AuthCommand::UserGrantRole { user, role } => texts(USER_GRANT_ROLE, &[user, role]),
         AuthCommand::UserRevokeRole { user, role } => texts(USER_REVOKE_ROLE, &[user, role]),
         AuthCommand::RoleAdd { name } => texts(ROLE_ADD, &[name]),
@@ -54,12 +58,22 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &AuthCommand) {
             texts(ROLE_GRANT, &[role]);
             put_permission(out, permission);
         }
-        AuthCommand::RoleRevoke { role, key, range_end } => {
+        AuthCommand::RoleRevoke {
+            role,
+            key,
+            range_end,
+        } => {
             texts(ROLE_REVOKE, &[role]);
             put_bytes(out, key);
             put_bytes(out, range_end);
         }
-        AuthCommand::Login { user, revision, token, now, until } => {
+        AuthCommand::Login {
+            user,
+            revision,
+            token,
+            now,
+            until,
+        } => {
             texts(LOGIN, &[user]);
             put_uint(out, *revision);
             out.extend_from_slice(&token.to_be_bytes());
@@ -80,21 +94,43 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<AuthCommand, 
         DISABLE => AuthCommand::Disable,
         USER_ADD => {
             let name = reader.text()?;
-            let password = if reader.bool()? { Some(PasswordHash(reader.text()?)) } else { None };
+            let password = if reader.bool()? {
+                Some(PasswordHash(reader.text()?))
+            } else {
+                None
+            };
             AuthCommand::UserAdd { name, password }
         }
-        USER_DELETE => AuthCommand::UserDelete { name: reader.text()? },
-        USER_CHANGE_PASSWORD => {
-            AuthCommand::UserChangePassword { name: reader.text()?, password: PasswordHash(reader.text()?) }
-        }
-        USER_GRANT_ROLE => AuthCommand::UserGrantRole { user: reader.text()?, role: reader.text()? },
-        USER_REVOKE_ROLE => AuthCommand::UserRevokeRole { user: reader.text()?, role: reader.text()? },
-        ROLE_ADD => AuthCommand::RoleAdd { name: reader.text()? },
-        ROLE_DELETE => AuthCommand::RoleDelete { name: reader.text()? },
-        ROLE_GRANT => AuthCommand::RoleGrant { role: reader.text()?, permission: permission(reader)? },
-        ROLE_REVOKE => {
-            AuthCommand::RoleRevoke { role: reader.text()?, key: reader.bytes()?, range_end: reader.bytes()? }
-        }
+        USER_DELETE => AuthCommand::UserDelete {
+            name: reader.text()?,
+        },
+        USER_CHANGE_PASSWORD => AuthCommand::UserChangePassword {
+            name: reader.text()?,
+            password: PasswordHash(reader.text()?),
+        },
+        USER_GRANT_ROLE => AuthCommand::UserGrantRole {
+            user: reader.text()?,
+            role: reader.text()?,
+        },
+        USER_REVOKE_ROLE => AuthCommand::UserRevokeRole {
+            user: reader.text()?,
+            role: reader.text()?,
+        },
+        ROLE_ADD => AuthCommand::RoleAdd {
+            name: reader.text()?,
+        },
+        ROLE_DELETE => AuthCommand::RoleDelete {
+            name: reader.text()?,
+        },
+        ROLE_GRANT => AuthCommand::RoleGrant {
+            role: reader.text()?,
+            permission: permission(reader)?,
+        },
+        ROLE_REVOKE => AuthCommand::RoleRevoke {
+            role: reader.text()?,
+            key: reader.bytes()?,
+            range_end: reader.bytes()?,
+        },
         LOGIN => AuthCommand::Login {
             user: reader.text()?,
             revision: reader.uint()?,
@@ -102,7 +138,10 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<AuthCommand, 
             now: reader.uint()?,
             until: reader.uint()?,
         },
-        RENEW => AuthCommand::Renew { token: reader.u128()?, until: reader.uint()? },
+        RENEW => AuthCommand::Renew {
+            token: reader.u128()?,
+            until: reader.uint()?,
+        },
         _ => return Err(Malformed::Unknown("command")),
     })
 }

@@ -62,13 +62,21 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_int(out, *lease);
             put_uint(out, renewed_at.0);
         }
-        Command::Alarm { action, member, kind } => {
+        Command::Alarm {
+            action,
+            member,
+            kind,
+        } => {
             out.push(tag::ALARM);
             out.push(matches!(action, AlarmAction::Activate).into());
             put_uint(out, *member);
             out.push(alarm_byte(*kind));
         }
-        Command::MemberAdd { peer_urls, learner, learners_max } => {
+        Command::MemberAdd {
+            peer_urls,
+            learner,
+            learners_max,
+        } => {
             out.push(tag::MEMBER_ADD);
             put_texts(out, peer_urls);
             out.push((*learner).into());
@@ -79,7 +87,11 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_uint(out, *id);
         }
         Command::MemberRemove { id, node } => {
-            out.push(if node.is_some() { tag::MEMBER_REMOVE_WITH_NODE } else { tag::MEMBER_REMOVE });
+            out.push(if node.is_some() {
+                tag::MEMBER_REMOVE_WITH_NODE
+            } else {
+                tag::MEMBER_REMOVE
+            });
             put_uint(out, *id);
             if let Some(node) = node {
                 put_uint(out, node.0);
@@ -96,7 +108,10 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_uint(out, *term);
         }
         Command::Hello(hello) => put_hello(out, hello),
-        Command::Gone { producer, last_entry } => {
+        Command::Gone {
+            producer,
+            last_entry,
+        } => {
             out.push(tag::GONE);
             put_uint(out, producer.0);
             put_uint(out, last_entry.0);
@@ -131,37 +146,86 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, Malf
         tag::PUT => Command::Put(put(reader)?),
         tag::DELETE_RANGE => Command::DeleteRange(delete(reader)?),
         tag::TXN => Command::Txn(txn(reader, 1)?),
-        tag::COMPACT => Command::Compact { revision: reader.int()? },
-        tag::LEASE_GRANT => Command::LeaseGrant { id: reader.int()?, ttl: reader.int()? },
+        tag::COMPACT => Command::Compact {
+            revision: reader.int()?,
+        },
+        tag::LEASE_GRANT => Command::LeaseGrant {
+            id: reader.int()?,
+            ttl: reader.int()?,
+        },
         tag::LEASE_REVOKE => Command::LeaseRevoke { id: reader.int()? },
         tag::KEEP_ALIVE => Command::KeepAlive { id: reader.int()? },
-        tag::EXPIRE => Command::Expire { lease: reader.int()?, renewed_at: Position(reader.uint()?) },
+        tag::EXPIRE => Command::Expire {
+            lease: reader.int()?,
+            renewed_at: Position(reader.uint()?),
+        },
         tag::ALARM => Command::Alarm {
-            action: if reader.bool()? { AlarmAction::Activate } else { AlarmAction::Deactivate },
+            action: if reader.bool()? {
+                AlarmAction::Activate
+            } else {
+                AlarmAction::Deactivate
+            },
             member: reader.uint()?,
             kind: alarm(reader.byte()?)?,
         },
-        tag::MEMBER_ADD => {
-            Command::MemberAdd { peer_urls: reader.texts()?, learner: reader.bool()?, learners_max: reader.u32()? }
-        }
+        tag::MEMBER_ADD => Command::MemberAdd {
+            peer_urls: reader.texts()?,
+            learner: reader.bool()?,
+            learners_max: reader.u32()?,
+        },
         tag::MEMBER_PROMOTE => Command::MemberPromote { id: reader.uint()? },
-        tag::MEMBER_REMOVE => Command::MemberRemove { id: reader.uint()?, node: None },
-        tag::MEMBER_REMOVE_WITH_NODE => Command::MemberRemove { id: reader.uint()?, node: Some(node_id(reader)?) },
-        tag::MEMBER_UPDATE => Command::MemberUpdate { id: reader.uint()?, peer_urls: reader.texts()? },
-        tag::MOVE_LEADER => Command::MoveLeader { target: reader.uint()?, term: reader.uint()? },
-        tag::HELLO | tag::HELLO_WITH_NODE => Command::Hello(hello(reader, tag == tag::HELLO_WITH_NODE)?),
-        tag::GONE => Command::Gone { producer: Position(reader.uint()?), last_entry: Position(reader.uint()?) },
-        tag::RAISE_LEVEL => Command::RaiseLevel { level: reader.u32()? },
-        tag::DOWNGRADE => Command::Downgrade { target: if reader.bool()? { Some(reader.text()?) } else { None } },
-        tag::RESTORED => Command::Restored { generation: reader.uint()?, raise: reader.uint()? },
+        tag::MEMBER_REMOVE => Command::MemberRemove {
+            id: reader.uint()?,
+            node: None,
+        },
+        tag::MEMBER_REMOVE_WITH_NODE => Command::MemberRemove {
+            id: reader.uint()?,
+            node: Some(node_id(reader)?),
+        },
+        tag::MEMBER_UPDATE => Command::MemberUpdate {
+            id: reader.uint()?,
+            peer_urls: reader.texts()?,
+        },
+        tag::MOVE_LEADER => Command::MoveLeader {
+            target: reader.uint()?,
+            term: reader.uint()?,
+        },
+        tag::HELLO | tag::HELLO_WITH_NODE => {
+            Command::Hello(hello(reader, tag == tag::HELLO_WITH_NODE)?)
+        }
+        tag::GONE => Command::Gone {
+            producer: Position(reader.uint()?),
+            last_entry: Position(reader.uint()?),
+        },
+        tag::RAISE_LEVEL => Command::RaiseLevel {
+            level: reader.u32()?,
+        },
+        tag::DOWNGRADE => Command::Downgrade {
+            target: if reader.bool()? {
+                Some(reader.text()?)
+            } else {
+                None
+            },
+        },
+        tag::RESTORED => Command::Restored {
+            generation: reader.uint()?,
+            raise: reader.uint()?,
+        },
         tag if auth::TAGS.contains(&tag) => Command::Auth(auth::command(tag, reader)?),
-        tag if NOTES.contains(&tag) => Command::Note { tag, body: reader.bytes()? },
+        tag if NOTES.contains(&tag) => Command::Note {
+            tag,
+            body: reader.bytes()?,
+        },
         _ => return Err(Malformed::Unknown("command")),
     })
 }
 
 fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
-    out.push(if hello.node.is_some() { tag::HELLO_WITH_NODE } else { tag::HELLO });
+    out.push(if hello.node.is_some() {
+        tag::HELLO_WITH_NODE
+    } else {
+        tag::HELLO
+    });
     put_bytes(out, hello.name.as_bytes());
     put_texts(out, &hello.peer_urls);
     put_texts(out, &hello.client_urls);
@@ -186,19 +250,28 @@ fn hello(reader: &mut FieldReader, has_node: bool) -> Result<Hello, Malformed> {
         nonce: reader.uint()?,
         replaces: Position(reader.uint()?),
         level: reader.u32()?,
-        node: if has_node { Some(hello_node(reader)?) } else { None },
+        node: if has_node {
+            Some(hello_node(reader)?)
+        } else {
+            None
+        },
     })
 }
 
 fn hello_node(reader: &mut FieldReader) -> Result<HelloNode, Malformed> {
     let id = node_id(reader)?;
     let founders = (0..reader.count()?).map(|_| Ok((node_id(reader)?, reader.text()?)));
-    Ok(HelloNode { id, founders: founders.collect::<Result<_, Malformed>>()? })
+    Ok(HelloNode {
+        id,
+        founders: founders.collect::<Result<_, Malformed>>()?,
+    })
 }
 
 /// No node has the id 0, which stands for "no node" in a member's record.
 fn node_id(reader: &mut FieldReader) -> Result<NodeId, Malformed> {
-    Some(NodeId(reader.uint()?)).filter(|id| id.0 != 0).ok_or(Malformed::Unknown("node"))
+    Some(NodeId(reader.uint()?))
+        .filter(|id| id.0 != 0)
+        .ok_or(Malformed::Unknown("node"))
 }
 
 pub(crate) fn alarm_byte(kind: AlarmKind) -> u8 {
@@ -256,7 +329,11 @@ fn put_delete(out: &mut Vec<u8>, delete: &DeleteRange) {
 }
 
 fn delete(reader: &mut FieldReader) -> Result<DeleteRange, Malformed> {
-    Ok(DeleteRange { prev_kv: reader.bool()?, key: reader.bytes()?, range_end: reader.bytes()? })
+    Ok(DeleteRange {
+        prev_kv: reader.bool()?,
+        key: reader.bytes()?,
+        range_end: reader.bytes()?,
+    })
 }
 
 fn put_txn(out: &mut Vec<u8>, txn: &Txn) {
@@ -283,10 +360,20 @@ fn txn(reader: &mut FieldReader, depth: usize) -> Result<Txn, Malformed> {
     if depth > TXN_DEPTH_MAX {
         return Err(Malformed::Deep);
     }
-    let compare = (0..reader.count()?).map(|_| compare(reader)).collect::<Result<_, _>>()?;
-    let success = (0..reader.count()?).map(|_| op(reader, depth)).collect::<Result<_, _>>()?;
-    let failure = (0..reader.count()?).map(|_| op(reader, depth)).collect::<Result<_, _>>()?;
-    Ok(Txn { compare, success, failure })
+    let compare = (0..reader.count()?)
+        .map(|_| compare(reader))
+        .collect::<Result<_, _>>()?;
+    let success = (0..reader.count()?)
+        .map(|_| op(reader, depth))
+        .collect::<Result<_, _>>()?;
+    let failure = (0..reader.count()?)
+        .map(|_| op(reader, depth))
+        .collect::<Result<_, _>>()?;
+    Ok(Txn {
+        compare,
+        success,
+        failure,
+    })
 }
 
 fn op(reader: &mut FieldReader, depth: usize) -> Result<Op, Malformed> {
@@ -356,7 +443,14 @@ const RANGE_COUNT_ONLY: u8 = 2;
 
 fn put_range(out: &mut Vec<u8>, range: &Range) {
     out.push(tag::OP_RANGE);
-    out.push(if range.keys_only { RANGE_KEYS_ONLY } else { 0 } | if range.count_only { RANGE_COUNT_ONLY } else { 0 });
+    out.push(
+        if range.keys_only { RANGE_KEYS_ONLY } else { 0 }
+            | if range.count_only {
+                RANGE_COUNT_ONLY
+            } else {
+                0
+            },
+    );
     out.push(match range.sort_order {
         SortOrder::None => 0,
         SortOrder::Ascend => 1,

@@ -7,16 +7,19 @@
 //! caller  = 128 or 129 (the command is essential), user, revision of users and roles
 //! ```
 //!
-//! `:n` marks a field of exactly n bytes, and `[report]` is present if `flags` is 1. Other numbers are varints (signed
-//! ones are zig-zag encoded). Strings and lists are prefixed with their length.
+//! `:n` marks a field of exactly n bytes, and `[report]` is present if `flags` is 1. Other numbers
+//! are varints (signed ones are zig-zag encoded). Strings and lists are prefixed with their length.
 //!
-//! Tags from 64 to 127 are notes: messages between adapters that do not change the state. A note begins with its
-//! length, so that an adapter can skip an unknown note. A later release may also append fields to a note, because an
-//! older program ignores the bytes after the fields that it knows.
+//! Tags from 64 to 127 are notes: messages between adapters that do not change the state. A note
+//! begins with its length, so that an adapter can skip an unknown note. A later release may also
+//! append fields to a note, because an older program ignores the bytes after the fields that it
+//! knows.
 //!
-//! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have none.
+//! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have
+//! none.
 //!
-//! Decoding never panics, whatever the input, and if it succeeds, encoding the result gives the input bytes again.
+//! Decoding never panics, whatever the input, and if it succeeds, encoding the result gives the
+//! input bytes again.
 
 mod auth;
 mod commands;
@@ -32,8 +35,9 @@ pub(crate) use auth::{permission, put_permission};
 pub(crate) use commands::{alarm, alarm_byte};
 use commands::{command, put_command};
 
-/// Maximum depth of nested Txns. An adapter refuses to propose a deeper Txn, and an entry that contains one is
-/// malformed. The depth is limited because decoding and apply recurse, and a stack overflow cannot be caught.
+/// Maximum depth of nested Txns. An adapter refuses to propose a deeper Txn, and an entry that
+/// contains one is malformed. The depth is limited because decoding and apply recurse, and a stack
+/// overflow cannot be caught.
 pub const TXN_DEPTH_MAX: usize = 128;
 
 /// Maximum number of commands in one entry.
@@ -49,8 +53,11 @@ const ESSENTIAL_CALLER: u8 = 129;
 /// Why an entry could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A newer version wrote the entry. The adapter stops applying before this entry, and does not skip it.
-    #[error("the entry needs feature level {level}, but this program supports only levels up to {LEVEL}")]
+    /// A newer version wrote the entry. The adapter stops applying before this entry, and does not
+    /// skip it.
+    #[error(
+        "the entry needs feature level {level}, but this program supports only levels up to {LEVEL}"
+    )]
     AboveLevel { level: u32 },
     /// No adapter can have written these bytes. Every adapter skips the entry.
     #[error("the entry is malformed: {0}")]
@@ -64,14 +71,22 @@ pub fn encode(body: &EntryBody) -> Bytes {
     put_uint(&mut out, body.level.into());
     put_uint(&mut out, body.producer.0);
     put_uint(&mut out, body.seq);
-    out.push(if body.status_report.is_some() { FLAG_REPORT } else { 0 });
+    out.push(if body.status_report.is_some() {
+        FLAG_REPORT
+    } else {
+        0
+    });
     if let Some(status_report) = &body.status_report {
         put_status_report(&mut out, status_report);
     }
     put_uint(&mut out, body.commands.len() as u64);
     for (i, command) in body.commands.iter().enumerate() {
         if let Some(caller) = body.caller(i) {
-            out.push(if caller.is_essential { ESSENTIAL_CALLER } else { CALLER });
+            out.push(if caller.is_essential {
+                ESSENTIAL_CALLER
+            } else {
+                CALLER
+            });
             auth::put_caller(&mut out, caller);
         }
         put_command(&mut out, command);
@@ -113,19 +128,36 @@ pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
         let mut tag = reader.byte()?;
         if matches!(tag, CALLER | ESSENTIAL_CALLER) {
             callers.resize(i, None);
-            callers.push(Some(Caller { is_essential: tag == ESSENTIAL_CALLER, ..auth::caller(&mut reader)? }));
+            callers.push(Some(Caller {
+                is_essential: tag == ESSENTIAL_CALLER,
+                ..auth::caller(&mut reader)?
+            }));
             tag = reader.byte()?;
         }
         commands.push(command(tag, &mut reader)?);
     }
     reader.end()?;
-    Ok(EntryBody { producer, seq, level, status_report, commands, callers })
+    Ok(EntryBody {
+        producer,
+        seq,
+        level,
+        status_report,
+        commands,
+        callers,
+    })
 }
 
 fn size_hint(command: &Command) -> usize {
     match command {
         Command::Put(put) => put.key.len() + put.value.len() + 24,
-        Command::Txn(txn) => 64 + txn.success.iter().chain(&txn.failure).map(op_size_hint).sum::<usize>(),
+        Command::Txn(txn) => {
+            64 + txn
+                .success
+                .iter()
+                .chain(&txn.failure)
+                .map(op_size_hint)
+                .sum::<usize>()
+        }
         _ => 64,
     }
 }
@@ -154,7 +186,9 @@ pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, Ma
     let time_ms = reader.uint()?;
     let flushed = Position(reader.uint()?);
     let level = reader.u32()?;
-    let flags @ 0..4 = reader.byte()? else { return Err(Malformed::Unknown("flag")) };
+    let flags @ 0..4 = reader.byte()? else {
+        return Err(Malformed::Unknown("flag"));
+    };
     Ok(StatusReport {
         applied,
         hash,

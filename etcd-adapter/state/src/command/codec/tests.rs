@@ -13,23 +13,33 @@ fn texts() -> impl Strategy<Value = Vec<String>> {
 }
 
 fn a_put() -> impl Strategy<Value = Put> {
-    (bytes(), bytes(), any::<i64>(), any::<(bool, bool, bool)>()).prop_map(|(key, value, lease, flags)| Put {
-        key,
-        value,
-        lease,
-        prev_kv: flags.0,
-        ignore_value: flags.1,
-        ignore_lease: flags.2,
-    })
+    (bytes(), bytes(), any::<i64>(), any::<(bool, bool, bool)>()).prop_map(
+        |(key, value, lease, flags)| Put {
+            key,
+            value,
+            lease,
+            prev_kv: flags.0,
+            ignore_value: flags.1,
+            ignore_lease: flags.2,
+        },
+    )
 }
 
 fn a_delete() -> impl Strategy<Value = DeleteRange> {
-    (bytes(), bytes(), any::<bool>()).prop_map(|(key, range_end, prev_kv)| DeleteRange { key, range_end, prev_kv })
+    (bytes(), bytes(), any::<bool>()).prop_map(|(key, range_end, prev_kv)| DeleteRange {
+        key,
+        range_end,
+        prev_kv,
+    })
 }
 
 fn a_range() -> impl Strategy<Value = Range> {
-    let order =
-        prop_oneof![Just(SortOrder::None), Just(SortOrder::Ascend), Just(SortOrder::Descend), Just(SortOrder::Unknown)];
+    let order = prop_oneof![
+        Just(SortOrder::None),
+        Just(SortOrder::Ascend),
+        Just(SortOrder::Descend),
+        Just(SortOrder::Unknown)
+    ];
     let target = prop_oneof![
         Just(SortTarget::Key),
         Just(SortTarget::Version),
@@ -38,22 +48,30 @@ fn a_range() -> impl Strategy<Value = Range> {
         Just(SortTarget::Value),
         Just(SortTarget::Unknown)
     ];
-    (bytes(), bytes(), any::<[i64; 6]>(), order, target, any::<(bool, bool)>()).prop_map(
-        |(key, range_end, n, sort_order, sort_target, flags)| Range {
-            key,
-            range_end,
-            limit: n[0],
-            revision: n[1],
-            sort_order,
-            sort_target,
-            keys_only: flags.0,
-            count_only: flags.1,
-            mod_revision_min: n[2],
-            mod_revision_max: n[3],
-            create_revision_min: n[4],
-            create_revision_max: n[5],
-        },
+    (
+        bytes(),
+        bytes(),
+        any::<[i64; 6]>(),
+        order,
+        target,
+        any::<(bool, bool)>(),
     )
+        .prop_map(
+            |(key, range_end, n, sort_order, sort_target, flags)| Range {
+                key,
+                range_end,
+                limit: n[0],
+                revision: n[1],
+                sort_order,
+                sort_target,
+                keys_only: flags.0,
+                count_only: flags.1,
+                mod_revision_min: n[2],
+                mod_revision_max: n[3],
+                create_revision_min: n[4],
+                create_revision_max: n[5],
+            },
+        )
 }
 
 fn a_compare() -> impl Strategy<Value = Compare> {
@@ -88,14 +106,23 @@ fn a_txn() -> impl Strategy<Value = Txn> {
         Just(Op::Empty)
     ];
     let op = leaf.prop_recursive(3, 12, 3, |op| {
-        (vec(a_compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..3))
-            .prop_map(|(compare, success, failure)| Op::Txn(Txn { compare, success, failure }))
+        (vec(a_compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..3)).prop_map(
+            |(compare, success, failure)| {
+                Op::Txn(Txn {
+                    compare,
+                    success,
+                    failure,
+                })
+            },
+        )
     });
-    (vec(a_compare(), 0..3), vec(op.clone(), 0..3), vec(op, 0..3)).prop_map(|(compare, success, failure)| Txn {
-        compare,
-        success,
-        failure,
-    })
+    (vec(a_compare(), 0..3), vec(op.clone(), 0..3), vec(op, 0..3)).prop_map(
+        |(compare, success, failure)| Txn {
+            compare,
+            success,
+            failure,
+        },
+    )
 }
 
 fn a_command() -> impl Strategy<Value = Command> {
@@ -109,23 +136,51 @@ fn a_command() -> impl Strategy<Value = Command> {
         any::<(i64, i64)>().prop_map(|(id, ttl)| Command::LeaseGrant { id, ttl }),
         any::<i64>().prop_map(|id| Command::LeaseRevoke { id }),
         any::<i64>().prop_map(|id| Command::KeepAlive { id }),
-        any::<(i64, u64)>().prop_map(|(lease, at)| Command::Expire { lease, renewed_at: Position(at) }),
-        (action, any::<u64>(), alarm).prop_map(|(action, member, kind)| Command::Alarm { action, member, kind }),
-        (texts(), any::<bool>(), any::<u32>()).prop_map(|(peer_urls, learner, learners_max)| Command::MemberAdd {
-            peer_urls,
-            learner,
-            learners_max
+        any::<(i64, u64)>().prop_map(|(lease, at)| Command::Expire {
+            lease,
+            renewed_at: Position(at)
+        }),
+        (action, any::<u64>(), alarm).prop_map(|(action, member, kind)| Command::Alarm {
+            action,
+            member,
+            kind
+        }),
+        (texts(), any::<bool>(), any::<u32>()).prop_map(|(peer_urls, learner, learners_max)| {
+            Command::MemberAdd {
+                peer_urls,
+                learner,
+                learners_max,
+            }
         }),
         any::<u64>().prop_map(|id| Command::MemberPromote { id }),
-        (any::<u64>(), proptest::option::of(a_node())).prop_map(|(id, node)| Command::MemberRemove { id, node }),
+        (any::<u64>(), proptest::option::of(a_node()))
+            .prop_map(|(id, node)| Command::MemberRemove { id, node }),
         (any::<u64>(), texts()).prop_map(|(id, peer_urls)| Command::MemberUpdate { id, peer_urls }),
         any::<(u64, u64)>().prop_map(|(target, term)| Command::MoveLeader { target, term }),
-        ("[a-z]{0,4}", texts(), texts(), any::<(u64, u64, u32)>(), proptest::option::of(a_hello_node())).prop_map(
-            |(name, peer_urls, client_urls, (nonce, replaces, level), node)| {
-                Command::Hello(Hello { name, peer_urls, client_urls, nonce, replaces: Position(replaces), level, node })
-            }
-        ),
-        any::<(u64, u64)>().prop_map(|(p, e)| Command::Gone { producer: Position(p), last_entry: Position(e) }),
+        (
+            "[a-z]{0,4}",
+            texts(),
+            texts(),
+            any::<(u64, u64, u32)>(),
+            proptest::option::of(a_hello_node())
+        )
+            .prop_map(
+                |(name, peer_urls, client_urls, (nonce, replaces, level), node)| {
+                    Command::Hello(Hello {
+                        name,
+                        peer_urls,
+                        client_urls,
+                        nonce,
+                        replaces: Position(replaces),
+                        level,
+                        node,
+                    })
+                }
+            ),
+        any::<(u64, u64)>().prop_map(|(p, e)| Command::Gone {
+            producer: Position(p),
+            last_entry: Position(e)
+        }),
         any::<u32>().prop_map(|level| Command::RaiseLevel { level }),
         proptest::option::of("[0-9.]{0,5}").prop_map(|target| Command::Downgrade { target }),
         any::<(u64, u64)>().prop_map(|(generation, raise)| Command::Restored { generation, raise }),
@@ -139,14 +194,22 @@ fn a_node() -> impl Strategy<Value = proto::NodeId> {
 }
 
 fn a_hello_node() -> impl Strategy<Value = HelloNode> {
-    (a_node(), vec((a_node(), "[a-z]{0,4}"), 0..3)).prop_map(|(id, founders)| HelloNode { id, founders })
+    (a_node(), vec((a_node(), "[a-z]{0,4}"), 0..3))
+        .prop_map(|(id, founders)| HelloNode { id, founders })
 }
 
 fn an_auth_command() -> impl Strategy<Value = AuthCommand> {
     let name = || "[a-z]{0,4}";
-    let access = prop_oneof![Just(Access::Read), Just(Access::Write), Just(Access::ReadWrite)];
-    let permission =
-        (access, bytes(), bytes()).prop_map(|(access, key, range_end)| Permission { access, key, range_end });
+    let access = prop_oneof![
+        Just(Access::Read),
+        Just(Access::Write),
+        Just(Access::ReadWrite)
+    ];
+    let permission = (access, bytes(), bytes()).prop_map(|(access, key, range_end)| Permission {
+        access,
+        key,
+        range_end,
+    });
     prop_oneof![
         Just(AuthCommand::Enable),
         Just(AuthCommand::Disable),
@@ -159,18 +222,31 @@ fn an_auth_command() -> impl Strategy<Value = AuthCommand> {
         (name(), name()).prop_map(|(user, role)| AuthCommand::UserRevokeRole { user, role }),
         name().prop_map(|name| AuthCommand::RoleAdd { name }),
         name().prop_map(|name| AuthCommand::RoleDelete { name }),
-        (name(), permission).prop_map(|(role, permission)| AuthCommand::RoleGrant { role, permission }),
-        (name(), bytes(), bytes()).prop_map(|(role, key, range_end)| AuthCommand::RoleRevoke { role, key, range_end }),
-        (name(), any::<(u64, u128, u64, u64)>()).prop_map(|(user, (revision, token, now, until))| {
-            AuthCommand::Login { user, revision, token, now, until }
+        (name(), permission)
+            .prop_map(|(role, permission)| AuthCommand::RoleGrant { role, permission }),
+        (name(), bytes(), bytes()).prop_map(|(role, key, range_end)| AuthCommand::RoleRevoke {
+            role,
+            key,
+            range_end
         }),
+        (name(), any::<(u64, u128, u64, u64)>()).prop_map(
+            |(user, (revision, token, now, until))| {
+                AuthCommand::Login {
+                    user,
+                    revision,
+                    token,
+                    now,
+                    until,
+                }
+            }
+        ),
         any::<(u128, u64)>().prop_map(|(token, until)| AuthCommand::Renew { token, until }),
     ]
 }
 
 fn an_entry() -> impl Strategy<Value = EntryBody> {
-    let status_report =
-        proptest::option::of(any::<(u64, u128, i64, u64, u64, u32, bool, bool)>().prop_map(|b| StatusReport {
+    let status_report = proptest::option::of(
+        any::<(u64, u128, i64, u64, u64, u32, bool, bool)>().prop_map(|b| StatusReport {
             applied: Position(b.0),
             hash: b.1,
             revision: b.2,
@@ -179,18 +255,36 @@ fn an_entry() -> impl Strategy<Value = EntryBody> {
             level: b.5,
             ready: b.6,
             listens: b.7,
-        }));
-    let caller = ("[a-z]{0,4}", any::<u64>(), any::<bool>()).prop_map(|(user, revision, is_essential)| Caller {
-        user,
-        revision,
-        is_essential,
-    });
+        }),
+    );
+    let caller =
+        ("[a-z]{0,4}", any::<u64>(), any::<bool>()).prop_map(|(user, revision, is_essential)| {
+            Caller {
+                user,
+                revision,
+                is_essential,
+            }
+        });
     let commands = vec((proptest::option::of(caller), a_command()), 0..6);
-    (any::<(u64, u64)>(), 0..=LEVEL, status_report, commands).prop_map(|(n, level, status_report, commands)| {
-        let (mut callers, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
-        callers.truncate(callers.iter().rposition(Option::is_some).map_or(0, |last| last + 1));
-        EntryBody { producer: Position(n.0), seq: n.1, level, status_report, commands, callers }
-    })
+    (any::<(u64, u64)>(), 0..=LEVEL, status_report, commands).prop_map(
+        |(n, level, status_report, commands)| {
+            let (mut callers, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
+            callers.truncate(
+                callers
+                    .iter()
+                    .rposition(Option::is_some)
+                    .map_or(0, |last| last + 1),
+            );
+            EntryBody {
+                producer: Position(n.0),
+                seq: n.1,
+                level,
+                status_report,
+                commands,
+                callers,
+            }
+        },
+    )
 }
 
 proptest! {
@@ -233,8 +327,16 @@ fn the_encoding_of_an_entry_is_stable() {
             result: CompareResult::Equal,
             target: CompareTarget::Mod(300),
         }],
-        success: vec![Op::Put(Put { key: key(), value: Bytes::from_static(b"v"), lease: -1, ..Put::default() })],
-        failure: vec![Op::Range(Range { key: key(), ..Range::default() })],
+        success: vec![Op::Put(Put {
+            key: key(),
+            value: Bytes::from_static(b"v"),
+            lease: -1,
+            ..Put::default()
+        })],
+        failure: vec![Op::Range(Range {
+            key: key(),
+            ..Range::default()
+        })],
     };
     let status_report = StatusReport {
         applied: Position(5),
@@ -248,16 +350,36 @@ fn the_encoding_of_an_entry_is_stable() {
     };
     let commands = vec![Command::Txn(txn), Command::KeepAlive { id: 64 }];
     let callers = vec![None, Some(Caller::new("root", 9))];
-    let entry =
-        EntryBody { producer: Position(200), seq: 7, level: 1, status_report: Some(status_report), commands, callers };
+    let entry = EntryBody {
+        producer: Position(200),
+        seq: 7,
+        level: 1,
+        status_report: Some(status_report),
+        commands,
+        callers,
+    };
     let head = [1, 1, 0xc8, 0x01, 7, 1];
-    let status_report = [5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x11, 0x22, 6, 0xac, 0x02, 4, 1, 1];
+    let status_report = [
+        5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x11, 0x22, 6, 0xac, 0x02, 4, 1, 1,
+    ];
     let compare = [2, 3, 1, 0, 1, b'k', 0, 2, 0xd8, 0x04];
     let put = [1, 1, 0, 1, 1, b'k', 1, b'v'];
     let range = [1, 48, 0, 0, 0, 1, b'k', 0, 0, 0, 0, 0, 0, 0];
     let caller = [128, 4, b'r', b'o', b'o', b't', 9];
     let keep_alive = [7, 0x80, 0x01];
-    assert_eq!(encode(&entry), [&head[..], &status_report, &compare, &put, &range, &caller, &keep_alive].concat());
+    assert_eq!(
+        encode(&entry),
+        [
+            &head[..],
+            &status_report,
+            &compare,
+            &put,
+            &range,
+            &caller,
+            &keep_alive
+        ]
+        .concat()
+    );
 }
 
 #[test]
@@ -272,7 +394,10 @@ fn a_higher_level_is_distinguished_from_a_malformed_entry() {
     };
     let mut bytes = encode(&entry).to_vec();
     bytes.extend_from_slice(b"fields of a newer version");
-    assert_eq!(decode(bytes.into()), Err(DecodeError::AboveLevel { level: LEVEL + 1 }));
+    assert_eq!(
+        decode(bytes.into()),
+        Err(DecodeError::AboveLevel { level: LEVEL + 1 })
+    );
 }
 
 #[test]
@@ -280,7 +405,10 @@ fn txns_nested_too_deep_are_malformed() {
     let nested = |depth: usize| {
         let mut txn = Txn::default();
         for _ in 1..depth {
-            txn = Txn { success: vec![Op::Txn(txn)], ..Txn::default() };
+            txn = Txn {
+                success: vec![Op::Txn(txn)],
+                ..Txn::default()
+            };
         }
         let commands = vec![Command::Txn(txn)];
         decode(encode(&EntryBody {
@@ -293,5 +421,8 @@ fn txns_nested_too_deep_are_malformed() {
         }))
     };
     assert!(nested(TXN_DEPTH_MAX).is_ok());
-    assert_eq!(nested(TXN_DEPTH_MAX + 1), Err(DecodeError::Malformed(Malformed::Deep)));
+    assert_eq!(
+        nested(TXN_DEPTH_MAX + 1),
+        Err(DecodeError::Malformed(Malformed::Deep))
+    );
 }

@@ -1,5 +1,5 @@
-//! The commands that change users, roles and logins. As everywhere in the state machine, a command is decided
-//! completely before anything changes.
+//! The commands that change users, roles and logins. As everywhere in the state machine, a command
+//! is decided completely before anything changes.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use super::{Auth, AuthRefusal, ROOT, Role, Token, User};
 use crate::command::{AuthCommand, Permission};
 use crate::mvcc::MetaKey;
 
-/// The changes of one command. In the lists, `Some` adds or replaces an item, and `None` removes it.
+/// The changes of one command. In the lists, `Some` adds or replaces an item, and `None` removes
+/// it.
 #[derive(Debug, Default)]
 pub struct Change {
     enabled: Option<bool>,
@@ -20,11 +21,17 @@ pub struct Change {
 
 impl Change {
     fn of_user(name: &str, user: Option<User>) -> Change {
-        Change { users: vec![(name.to_owned(), user)], ..Change::default() }
+        Change {
+            users: vec![(name.to_owned(), user)],
+            ..Change::default()
+        }
     }
 
     fn of_role(name: &str, role: Option<Role>) -> Change {
-        Change { roles: vec![(name.to_owned(), role)], ..Change::default() }
+        Change {
+            roles: vec![(name.to_owned(), role)],
+            ..Change::default()
+        }
     }
 }
 
@@ -37,29 +44,59 @@ impl Auth {
                 if !root.is_root() {
                     return Err(AuthRefusal::RootRoleMissing);
                 }
-                Change { enabled: Some(true), ..Change::default() }
+                Change {
+                    enabled: Some(true),
+                    ..Change::default()
+                }
             }
             AuthCommand::Disable if !self.enabled => Change::default(),
             AuthCommand::Disable => {
-                let tokens = self.tokens.iter().map(|(digest, _)| (*digest, None)).collect();
-                Change { enabled: Some(false), tokens, ..Change::default() }
+                let tokens = self
+                    .tokens
+                    .iter()
+                    .map(|(digest, _)| (*digest, None))
+                    .collect();
+                Change {
+                    enabled: Some(false),
+                    tokens,
+                    ..Change::default()
+                }
             }
-            AuthCommand::UserAdd { name, .. } if name.is_empty() => return Err(AuthRefusal::UserEmpty),
-            AuthCommand::UserAdd { name, .. } if self.users.contains_key(name) => return Err(AuthRefusal::UserExists),
-            AuthCommand::UserAdd { name, password } => {
-                Change::of_user(name, Some(User { password: password.clone(), roles: BTreeSet::new() }))
+            AuthCommand::UserAdd { name, .. } if name.is_empty() => {
+                return Err(AuthRefusal::UserEmpty);
             }
-            AuthCommand::UserDelete { name } if self.enabled && name == ROOT => return Err(AuthRefusal::Management),
+            AuthCommand::UserAdd { name, .. } if self.users.contains_key(name) => {
+                return Err(AuthRefusal::UserExists);
+            }
+            AuthCommand::UserAdd { name, password } => Change::of_user(
+                name,
+                Some(User {
+                    password: password.clone(),
+                    roles: BTreeSet::new(),
+                }),
+            ),
+            AuthCommand::UserDelete { name } if self.enabled && name == ROOT => {
+                return Err(AuthRefusal::Management);
+            }
             AuthCommand::UserDelete { name } => {
                 self.user(name)?;
-                Change { tokens: self.logins_of(name), ..Change::of_user(name, None) }
+                Change {
+                    tokens: self.logins_of(name),
+                    ..Change::of_user(name, None)
+                }
             }
             AuthCommand::UserChangePassword { name, password } => {
                 let user = self.user(name)?;
                 let password = user.password.as_ref().map(|_| password.clone());
                 Change {
                     tokens: self.logins_of(name),
-                    ..Change::of_user(name, Some(User { password, ..user.clone() }))
+                    ..Change::of_user(
+                        name,
+                        Some(User {
+                            password,
+                            ..user.clone()
+                        }),
+                    )
                 }
             }
             AuthCommand::UserGrantRole { user: name, role } => {
@@ -67,9 +104,15 @@ impl Auth {
                 if role != ROOT {
                     self.role(role)?;
                 }
-                if user.roles.insert(role.clone()) { Change::of_user(name, Some(user)) } else { Change::default() }
+                if user.roles.insert(role.clone()) {
+                    Change::of_user(name, Some(user))
+                } else {
+                    Change::default()
+                }
             }
-            AuthCommand::UserRevokeRole { user, role } if self.enabled && user == ROOT && role == ROOT => {
+            AuthCommand::UserRevokeRole { user, role }
+                if self.enabled && user == ROOT && role == ROOT =>
+            {
                 return Err(AuthRefusal::Management);
             }
             AuthCommand::UserRevokeRole { user: name, role } => {
@@ -80,49 +123,108 @@ impl Auth {
                 Change::of_user(name, Some(user))
             }
             AuthCommand::RoleAdd { name } if name.is_empty() => return Err(AuthRefusal::RoleEmpty),
-            AuthCommand::RoleAdd { name } if self.roles.contains_key(name) => return Err(AuthRefusal::RoleExists),
+            AuthCommand::RoleAdd { name } if self.roles.contains_key(name) => {
+                return Err(AuthRefusal::RoleExists);
+            }
             AuthCommand::RoleAdd { name } => Change::of_role(name, Some(Role::new(Vec::new()))),
-            AuthCommand::RoleDelete { name } if self.enabled && name == ROOT => return Err(AuthRefusal::Management),
+            AuthCommand::RoleDelete { name } if self.enabled && name == ROOT => {
+                return Err(AuthRefusal::Management);
+            }
             AuthCommand::RoleDelete { name } => {
                 self.role(name)?;
                 let without = |user: &User| {
-                    let roles = user.roles.iter().filter(|role| *role != name).cloned().collect();
-                    User { roles, password: user.password.clone() }
+                    let roles = user
+                        .roles
+                        .iter()
+                        .filter(|role| *role != name)
+                        .cloned()
+                        .collect();
+                    User {
+                        roles,
+                        password: user.password.clone(),
+                    }
                 };
-                let concerned = self.users.iter().filter(|(_, user)| user.roles.contains(name));
-                let users = concerned.map(|(name, user)| (name.clone(), Some(without(user)))).collect();
-                Change { users, ..Change::of_role(name, None) }
+                let concerned = self
+                    .users
+                    .iter()
+                    .filter(|(_, user)| user.roles.contains(name));
+                let users = concerned
+                    .map(|(name, user)| (name.clone(), Some(without(user))))
+                    .collect();
+                Change {
+                    users,
+                    ..Change::of_role(name, None)
+                }
             }
             AuthCommand::RoleGrant { permission, .. } if !is_valid_range(permission) => {
                 return Err(AuthRefusal::Management);
             }
-            AuthCommand::RoleGrant { role: name, permission } => {
-                let permissions = with_permission(self.role(name)?.permissions().to_vec(), permission);
+            AuthCommand::RoleGrant {
+                role: name,
+                permission,
+            } => {
+                let permissions =
+                    with_permission(self.role(name)?.permissions().to_vec(), permission);
                 Change::of_role(name, Some(Role::new(permissions)))
             }
-            AuthCommand::RoleRevoke { role: name, key, range_end } => {
+            AuthCommand::RoleRevoke {
+                role: name,
+                key,
+                range_end,
+            } => {
                 let role = self.role(name)?;
                 let stays = |one: &&Permission| one.key != key || one.range_end != range_end;
-                let permissions: Vec<_> = role.permissions().iter().filter(stays).cloned().collect();
+                let permissions: Vec<_> =
+                    role.permissions().iter().filter(stays).cloned().collect();
                 if permissions.len() == role.permissions().len() {
                     return Err(AuthRefusal::PermissionNotGranted);
                 }
                 Change::of_role(name, Some(Role::new(permissions)))
             }
             AuthCommand::Login { .. } if !self.enabled => return Err(AuthRefusal::NotEnabled),
-            // The adapter verified the password at `revision`. Users or roles have changed since then, so the password
-            // may have changed too.
-            AuthCommand::Login { revision, .. } if *revision != self.revision => return Err(AuthRefusal::OldRevision),
-            AuthCommand::Login { user, token, now, until, .. } => {
-                let mut tokens: Vec<_> =
-                    self.tokens.ended(*now, *until).into_iter().map(|digest| (digest, None)).collect();
-                tokens.push((*token, Some(Token { user: user.clone(), until: *until })));
-                Change { tokens, ..Change::default() }
+            // The adapter verified the password at `revision`. Users or roles have changed since
+            // then, so the password may have changed too.
+            AuthCommand::Login { revision, .. } if *revision != self.revision => {
+                return Err(AuthRefusal::OldRevision);
+            }
+            AuthCommand::Login {
+                user,
+                token,
+                now,
+                until,
+                ..
+            } => {
+                let mut tokens: Vec<_> = self
+                    .tokens
+                    .ended(*now, *until)
+                    .into_iter()
+                    .map(|digest| (digest, None))
+                    .collect();
+                tokens.push((
+                    *token,
+                    Some(Token {
+                        user: user.clone(),
+                        until: *until,
+                    }),
+                ));
+                Change {
+                    tokens,
+                    ..Change::default()
+                }
             }
             AuthCommand::Renew { token, until } => match self.token(*token) {
                 Some(known) if known.until < *until => {
-                    let token = (*token, Some(Token { user: known.user.clone(), until: *until }));
-                    Change { tokens: vec![token], ..Change::default() }
+                    let token = (
+                        *token,
+                        Some(Token {
+                            user: known.user.clone(),
+                            until: *until,
+                        }),
+                    );
+                    Change {
+                        tokens: vec![token],
+                        ..Change::default()
+                    }
                 }
                 _ => Change::default(),
             },
@@ -131,7 +233,12 @@ impl Auth {
 
     /// Applies a change. Adds the keys of the changed records to `dirty`.
     pub(in crate::mvcc) fn commit(&mut self, change: Change, dirty: &mut BTreeSet<MetaKey>) {
-        let Change { enabled, users, roles, tokens } = change;
+        let Change {
+            enabled,
+            users,
+            roles,
+            tokens,
+        } = change;
         // As in etcd, disabling authentication raises the auth revision, but enabling it does not.
         if !users.is_empty() || !roles.is_empty() || enabled == Some(false) {
             self.revision += 1;
@@ -140,8 +247,12 @@ impl Auth {
             dirty.insert(MetaKey::Auth);
         }
         self.enabled = enabled.unwrap_or(self.enabled);
-        users.into_iter().for_each(|(name, user)| self.set_user(name, user));
-        roles.into_iter().for_each(|(name, role)| self.set_role(name, role));
+        users
+            .into_iter()
+            .for_each(|(name, user)| self.set_user(name, user));
+        roles
+            .into_iter()
+            .for_each(|(name, role)| self.set_role(name, role));
         for (digest, token) in tokens {
             self.set_token(digest, token);
             dirty.insert(MetaKey::Token(digest));
@@ -158,7 +269,11 @@ impl Auth {
 
     /// The changes that remove all logins of a user.
     fn logins_of(&self, user: &str) -> Vec<(u128, Option<Token>)> {
-        self.tokens.iter().filter(|(_, token)| token.user == user).map(|(digest, _)| (*digest, None)).collect()
+        self.tokens
+            .iter()
+            .filter(|(_, token)| token.user == user)
+            .map(|(digest, _)| (*digest, None))
+            .collect()
     }
 }
 
@@ -169,19 +284,26 @@ fn is_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
 
 /// Adds a permission, in place of an earlier one for the same range.
 ///
-/// This differs from etcd if the role also has a permission with the same first key but another end. etcd then
-/// overlooks the permission for the same range, and keeps it beside the new one. This function always replaces, so it
-/// may grant less than etcd: when an operator replaces a write permission by a read permission, the write permission is
-/// gone.
+/// This differs from etcd if the role also has a permission with the same first key but another
+/// end. etcd then overlooks the permission for the same range, and keeps it beside the new one.
+/// This function always replaces, so it may grant less than etcd: when an operator replaces a write
+/// permission by a read permission, the write permission is gone.
 fn with_permission(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {
-    if let Some(old) = permissions.iter_mut().find(|old| old.key == new.key && old.range_end == new.range_end) {
+    if let Some(old) = permissions
+        .iter_mut()
+        .find(|old| old.key == new.key && old.range_end == new.range_end)
+    {
         old.access = new.access;
         return permissions;
     }
     let place = permissions.partition_point(|old| old.key <= new.key);
     // Copied, because slices would keep the whole entry in memory.
     let own = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-    let own = Permission { access: new.access, key: own(&new.key), range_end: own(&new.range_end) };
+    let own = Permission {
+        access: new.access,
+        key: own(&new.key),
+        range_end: own(&new.range_end),
+    };
     permissions.insert(place, own);
     permissions
 }

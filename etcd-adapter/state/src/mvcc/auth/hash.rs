@@ -1,5 +1,5 @@
-//! The hashes of users, roles and tokens. They are part of the state hash, which is stored in journals, so they may
-//! change only by the rules in `mvcc/hash.rs`.
+//! The hashes of users, roles and tokens. They are part of the state hash, which is stored in
+//! journals, so they may change only by the rules in `mvcc/hash.rs`.
 
 use super::{Role, Token, User};
 use crate::command::Access;
@@ -7,7 +7,11 @@ use crate::mvcc::hash_record::{Kind, Record};
 
 pub(in crate::mvcc) fn of_user(name: &String, user: &User) -> u128 {
     let password = user.password.iter().map(|password| &password.0);
-    Record::new(Kind::User, 0).texts(1, [name]).texts(2, password).texts(3, &user.roles).hash()
+    Record::new(Kind::User, 0)
+        .texts(1, [name])
+        .texts(2, password)
+        .texts(3, &user.roles)
+        .hash()
 }
 
 pub(in crate::mvcc) fn of_role(name: &String, role: &Role) -> u128 {
@@ -18,7 +22,10 @@ pub(in crate::mvcc) fn of_role(name: &String, role: &Role) -> u128 {
             Access::Write => 2,
             Access::ReadWrite => 3,
         };
-        record.uint(2, access).bytes(3, &one.key).bytes(4, &one.range_end)
+        record
+            .uint(2, access)
+            .bytes(3, &one.key)
+            .bytes(4, &one.range_end)
     });
     granted.hash()
 }

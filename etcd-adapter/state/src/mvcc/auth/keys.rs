@@ -1,8 +1,8 @@
 //! Sets of keys, to decide whether permissions cover a range.
 //!
-//! Permissions combine, as in etcd: several of them may cover a range together, even if they belong to different roles.
-//! The ranges of each role are merged, so a check takes a few lookups for each role, however many permissions the role
-//! has.
+//! Permissions combine, as in etcd: several of them may cover a range together, even if they belong
+//! to different roles. The ranges of each role are merged, so a check takes a few lookups for each
+//! role, however many permissions the role has.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -21,7 +21,9 @@ pub struct KeySet(Vec<(Bytes, End)>);
 
 impl KeySet {
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> KeySet {
-        let mut ranges: Vec<(Bytes, End)> = permissions.map(|one| (one.key.clone(), end_of(one))).collect();
+        let mut ranges: Vec<(Bytes, End)> = permissions
+            .map(|one| (one.key.clone(), end_of(one)))
+            .collect();
         ranges.sort_by(|a, b| a.0.cmp(&b.0));
         let mut merged: Vec<(Bytes, End)> = Vec::with_capacity(ranges.len());
         for (from, end) in ranges {
@@ -60,11 +62,17 @@ fn is_further(end: &End, than: &End) -> bool {
     }
 }
 
-/// Among the ranges that contain this key, the end of the one that reaches furthest. `None` if no range contains the
-/// key; `Some(None)` if an endless range contains it.
+/// Among the ranges that contain this key, the end of the one that reaches furthest. `None` if no
+/// range contains the key; `Some(None)` if an endless range contains it.
 fn furthest<'a>(sets: &[&'a KeySet], key: &[u8]) -> Option<&'a End> {
     let ends = sets.iter().filter_map(|set| set.end_after(key));
-    ends.reduce(|furthest, end| if is_further(end, furthest) { end } else { furthest })
+    ends.reduce(|furthest, end| {
+        if is_further(end, furthest) {
+            end
+        } else {
+            furthest
+        }
+    })
 }
 
 /// Whether the sets together contain every key of a range.
@@ -81,8 +89,9 @@ pub fn cover(sets: &[&KeySet], key: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Whether the sets together contain all these keys. A lease may have millions of keys, so this function does not look
-/// at each one: once it finds a range that contains a key, it skips all other keys in that range.
+/// Whether the sets together contain all these keys. A lease may have millions of keys, so this
+/// function does not look at each one: once it finds a range that contains a key, it skips all
+/// other keys in that range.
 pub fn have_all(sets: &[&KeySet], keys: &BTreeSet<Key>) -> bool {
     let mut next = keys.first();
     while let Some(key) = next {
@@ -90,7 +99,9 @@ pub fn have_all(sets: &[&KeySet], keys: &BTreeSet<Key>) -> bool {
             None => return false,
             Some(None) => return true,
             Some(Some(end)) => {
-                next = keys.range::<[u8], _>((Bound::Included(&end[..]), Bound::Unbounded)).next();
+                next = keys
+                    .range::<[u8], _>((Bound::Included(&end[..]), Bound::Unbounded))
+                    .next();
             }
         }
     }

@@ -1,13 +1,15 @@
 //! Users, roles and permissions (role-based access control), by etcd's rules.
 //!
-//! While authentication is disabled, everything is permitted. While it is enabled, each command of a client is checked
-//! when it is applied ([`super::State::check_command`]). So a change of permissions takes effect at its position in the
-//! journal, on all adapters alike, even for commands that were proposed before it. A command that an adapter proposes
-//! by itself, such as a lease expiry, has no caller and needs no permission. Reads do not go through the journal, so
-//! the adapter that serves a read checks its permissions, with the same functions.
+//! While authentication is disabled, everything is permitted. While it is enabled, each command of
+//! a client is checked when it is applied ([`super::State::check_command`]). So a change of
+//! permissions takes effect at its position in the journal, on all adapters alike, even for
+//! commands that were proposed before it. A command that an adapter proposes by itself, such as a
+//! lease expiry, has no caller and needs no permission. Reads do not go through the journal, so the
+//! adapter that serves a read checks its permissions, with the same functions.
 //!
-//! Every change of users and roles raises the auth revision. A client that was identified at an earlier revision is
-//! refused and must authenticate again, because its permissions may have changed.
+//! Every change of users and roles raises the auth revision. A client that was identified at an
+//! earlier revision is refused and must authenticate again, because its permissions may have
+//! changed.
 
 mod change;
 mod check;
@@ -27,8 +29,8 @@ use keys::KeySet;
 pub use tokens::Token;
 use tokens::Tokens;
 
-/// The name of both the root user and the root role. The user must exist before authentication is enabled. The role
-/// permits everything.
+/// The name of both the root user and the root role. The user must exist before authentication is
+/// enabled. The role permits everything.
 const ROOT: &str = "root";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,8 +59,18 @@ pub struct Role {
 impl Role {
     pub fn new(permissions: Vec<Permission>) -> Role {
         use crate::command::Access;
-        let of = |other: Access| KeySet::of(permissions.iter().filter(|permission| permission.access != other));
-        Role { readable: of(Access::Write), writable: of(Access::Read), permissions }
+        let of = |other: Access| {
+            KeySet::of(
+                permissions
+                    .iter()
+                    .filter(|permission| permission.access != other),
+            )
+        };
+        Role {
+            readable: of(Access::Write),
+            writable: of(Access::Read),
+            permissions,
+        }
     }
 
     pub fn permissions(&self) -> &[Permission] {
@@ -83,7 +95,14 @@ impl Default for Auth {
         let users = BTreeMap::new();
         let roles = BTreeMap::new();
         let tokens = Tokens::default();
-        Auth { enabled: false, revision: 1, users, roles, tokens, sum: 0 }
+        Auth {
+            enabled: false,
+            revision: 1,
+            users,
+            roles,
+            tokens,
+            sum: 0,
+        }
     }
 }
 
@@ -95,16 +114,26 @@ impl Auth {
         users: impl IntoIterator<Item = (String, User)>,
         roles: impl IntoIterator<Item = (String, Role)>,
     ) -> Auth {
-        let mut auth = Auth { enabled, revision, ..Auth::default() };
-        users.into_iter().for_each(|(name, user)| auth.set_user(name, Some(user)));
-        roles.into_iter().for_each(|(name, role)| auth.set_role(name, Some(role)));
+        let mut auth = Auth {
+            enabled,
+            revision,
+            ..Auth::default()
+        };
+        users
+            .into_iter()
+            .for_each(|(name, user)| auth.set_user(name, Some(user)));
+        roles
+            .into_iter()
+            .for_each(|(name, role)| auth.set_role(name, Some(role)));
         auth
     }
 
     /// Ends all logins.
     pub(super) fn log_out(&mut self) {
         let digests: Vec<u128> = self.tokens.iter().map(|(digest, _)| *digest).collect();
-        digests.into_iter().for_each(|digest| self.set_token(digest, None));
+        digests
+            .into_iter()
+            .for_each(|digest| self.set_token(digest, None));
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -142,14 +171,25 @@ impl Auth {
     }
 
     fn set_token(&mut self, digest: u128, token: Option<Token>) {
-        let added = token.as_ref().map_or(0, |token| hash::of_token(digest, token));
-        let removed = self.tokens.set(digest, token).map_or(0, |token| hash::of_token(digest, &token));
+        let added = token
+            .as_ref()
+            .map_or(0, |token| hash::of_token(digest, token));
+        let removed = self
+            .tokens
+            .set(digest, token)
+            .map_or(0, |token| hash::of_token(digest, &token));
         self.sum = self.sum.wrapping_add(added).wrapping_sub(removed);
     }
 }
 
 /// Replaces or removes an entry of a map, and updates the sum of hashes.
-fn set<T>(map: &mut BTreeMap<String, T>, name: String, to: Option<T>, sum: &mut u128, hash: fn(&String, &T) -> u128) {
+fn set<T>(
+    map: &mut BTreeMap<String, T>,
+    name: String,
+    to: Option<T>,
+    sum: &mut u128,
+    hash: fn(&String, &T) -> u128,
+) {
     if let Some(old) = map.remove(&name) {
         *sum = sum.wrapping_sub(hash(&name, &old));
     }

@@ -1,5 +1,5 @@
-//! The records of users, roles and logins in the store. Users and roles are one record, because they are few and rarely
-//! change. Each login has a record of its own.
+//! The records of users, roles and logins in the store. Users and roles are one record, because
+//! they are few and rarely change. Each login has a record of its own.
 
 use super::{Auth, Role, Token, User};
 use crate::command::wire::{FieldReader, Malformed, put_bytes, put_uint};
@@ -17,13 +17,17 @@ impl Auth {
                 put_bytes(&mut out, hash.as_bytes());
             }
             put_uint(&mut out, user.roles.len() as u64);
-            user.roles.iter().for_each(|role| put_bytes(&mut out, role.as_bytes()));
+            user.roles
+                .iter()
+                .for_each(|role| put_bytes(&mut out, role.as_bytes()));
         }
         put_uint(&mut out, self.roles.len() as u64);
         for (name, role) in &self.roles {
             put_bytes(&mut out, name.as_bytes());
             put_uint(&mut out, role.permissions.len() as u64);
-            role.permissions.iter().for_each(|permission| put_permission(&mut out, permission));
+            role.permissions
+                .iter()
+                .for_each(|permission| put_permission(&mut out, permission));
         }
         out
     }
@@ -32,7 +36,10 @@ impl Auth {
     pub fn record_bytes(&self) -> u64 {
         /// Bytes for the digest of a login's token, its expiry time, and the lengths of its fields.
         const TOKEN_BYTES: usize = 40;
-        let tokens = self.tokens.iter().map(|(_, token)| TOKEN_BYTES + token.user.len());
+        let tokens = self
+            .tokens
+            .iter()
+            .map(|(_, token)| TOKEN_BYTES + token.user.len());
         (self.record().len() + tokens.sum::<usize>()) as u64
     }
 
@@ -49,20 +56,33 @@ impl Auth {
         self.revision = reader.uint()?;
         for _ in 0..reader.count()? {
             let name = reader.text()?;
-            let password = if reader.bool()? { Some(PasswordHash(reader.text()?)) } else { None };
+            let password = if reader.bool()? {
+                Some(PasswordHash(reader.text()?))
+            } else {
+                None
+            };
             let roles = reader.texts()?.into_iter().collect();
             self.set_user(name, Some(User { password, roles }));
         }
         for _ in 0..reader.count()? {
             let name = reader.text()?;
-            let permissions = (0..reader.count()?).map(|_| permission(&mut reader)).collect::<Result<_, _>>()?;
+            let permissions = (0..reader.count()?)
+                .map(|_| permission(&mut reader))
+                .collect::<Result<_, _>>()?;
             self.set_role(name, Some(Role::new(permissions)));
         }
         reader.end()
     }
 
-    pub(in crate::mvcc) fn restore_token(&mut self, digest: u128, mut reader: FieldReader) -> Result<(), Malformed> {
-        let token = Token { user: reader.text()?, until: reader.uint()? };
+    pub(in crate::mvcc) fn restore_token(
+        &mut self,
+        digest: u128,
+        mut reader: FieldReader,
+    ) -> Result<(), Malformed> {
+        let token = Token {
+            user: reader.text()?,
+            until: reader.uint()?,
+        };
         self.set_token(digest, Some(token));
         reader.end()
     }

@@ -1,15 +1,17 @@
-//! Fault injection: a disk in memory for the crash tests and the simulator. It loses and tears writes, flips bits,
-//! fills up and returns errors, always in the same way for the same seed. It implements the same traits as the real
-//! disk, so tests run the same storage code on it that runs in production.
+//! Fault injection: a disk in memory for the crash tests and the simulator. It loses and tears
+//! writes, flips bits, fills up and returns errors, always in the same way for the same seed. It
+//! implements the same traits as the real disk, so tests run the same storage code on it that runs
+//! in production.
 //!
-//! A [`FaultDisk`] is the hardware; [`FaultDisk::mount`] returns the file system as one process sees it. A process ends
-//! by [`FaultDisk::kill`] (the page cache survives) or by [`FaultDisk::crash`] (a power cut: any part of the unsynced
-//! data is kept, lost or torn). After a process has ended, every call on its mounts or files returns an error and
-//! changes nothing.
+//! A [`FaultDisk`] is the hardware; [`FaultDisk::mount`] returns the file system as one process
+//! sees it. A process ends by [`FaultDisk::kill`] (the page cache survives) or by
+//! [`FaultDisk::crash`] (a power cut: any part of the unsynced data is kept, lost or torn). After a
+//! process has ended, every call on its mounts or files returns an error and changes nothing.
 //!
-//! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced data survives, bytes
-//! next to a torn write keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach
-//! the device in any order. Unsynced changes of a directory are also unordered, unless they concern the same name.
+//! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced
+//! data survives, bytes next to a torn write keep their value, and a rename is atomic. It
+//! guarantees nothing more: unsynced sectors reach the device in any order. Unsynced changes of a
+//! directory are also unordered, unless they concern the same name.
 
 mod moves;
 mod names;
@@ -58,17 +60,20 @@ pub enum Op {
 }
 
 impl Op {
-    /// True if the operation may change what is on the disk after a crash. Such an operation is called a step, and
-    /// [`FaultDisk::stop_after`] counts steps.
+    /// True if the operation may change what is on the disk after a crash. Such an operation is
+    /// called a step, and [`FaultDisk::stop_after`] counts steps.
     pub fn is_step(self) -> bool {
-        !matches!(self, Op::Open | Op::List | Op::Space | Op::Read | Op::DropCache)
+        !matches!(
+            self,
+            Op::Open | Op::List | Op::Space | Op::Read | Op::DropCache
+        )
     }
 }
 
 /// A fault: after `skip` more calls of one kind, the next `times` calls fail.
 ///
-/// A failing write may have written any prefix of its data. A failing sync behaves as on ext4: a part of the data is on
-/// the device, the rest never will be, and the next sync succeeds.
+/// A failing write may have written any prefix of its data. A failing sync behaves as on ext4: a
+/// part of the data is on the device, the rest never will be, and the next sync succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
     pub op: Op,
@@ -79,7 +84,12 @@ pub struct Fault {
 
 impl Fault {
     pub fn eio(op: Op, skip: u64) -> Fault {
-        Fault { op, skip, times: 1, errno: libc::EIO }
+        Fault {
+            op,
+            skip,
+            times: 1,
+            errno: libc::EIO,
+        }
     }
 }
 
@@ -90,7 +100,8 @@ pub struct Loss {
     kept: f64,
     /// Probability that a lost sector is torn instead of keeping its old content.
     torn: f64,
-    /// If true, the device wrote in order: once a sector, length or change of a name is lost, all later ones are too.
+    /// If true, the device wrote in order: once a sector, length or change of a name is lost, all
+    /// later ones are too.
     ordered: bool,
     /// Set at the first loss if `ordered` is true. From then on, nothing is kept.
     ended: bool,
@@ -98,16 +109,31 @@ pub struct Loss {
 
 impl Loss {
     /// Everything unsynced is lost.
-    pub const ALL: Loss = Loss { kept: 0.0, torn: 0.0, ordered: false, ended: false };
+    pub const ALL: Loss = Loss {
+        kept: 0.0,
+        torn: 0.0,
+        ordered: false,
+        ended: false,
+    };
     /// Nothing is lost: all unsynced data reached the device before the power cut.
-    pub const NONE: Loss = Loss { kept: 1.0, torn: 0.0, ordered: false, ended: false };
+    pub const NONE: Loss = Loss {
+        kept: 1.0,
+        torn: 0.0,
+        ordered: false,
+        ended: false,
+    };
 
-    /// Draws a random kind of crash: how much is lost (from nothing to everything), whether only a suffix is lost, and
-    /// how often lost sectors are torn.
+    /// Draws a random kind of crash: how much is lost (from nothing to everything), whether only a
+    /// suffix is lost, and how often lost sectors are torn.
     pub fn draw(rng: &mut dyn RngCore) -> Loss {
         let kept = [0.0, 0.1, 0.5, 0.5, 0.9, 0.97, 1.0][rng.random_range(0..7)];
         let torn = [0.0, 0.1, 0.5, 1.0][rng.random_range(0..4)];
-        Loss { kept, torn, ordered: rng.random_bool(0.25), ended: false }
+        Loss {
+            kept,
+            torn,
+            ordered: rng.random_bool(0.25),
+            ended: false,
+        }
     }
 
     fn keeps(&mut self, rng: &mut dyn RngCore) -> bool {
@@ -171,7 +197,9 @@ impl Outcome {
         match self {
             Outcome::Done => Ok(()),
             Outcome::Stopped => Err(stopped_error()),
-            Outcome::Failed(errno) => map_descriptor_limit(Err(io::Error::from_raw_os_error(errno))),
+            Outcome::Failed(errno) => {
+                map_descriptor_limit(Err(io::Error::from_raw_os_error(errno)))
+            }
         }
     }
 }
@@ -195,13 +223,18 @@ impl FaultDisk {
             capacity_bytes: CAPACITY_BYTES,
             rng: SmallRng::seed_from_u64(seed),
         };
-        FaultDisk { state: Arc::new(Mutex::new(state)) }
+        FaultDisk {
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     /// The file system as the current process sees it. Paths are absolute.
     pub fn mount(&self) -> Arc<dyn Fs> {
         let process = self.state.lock().process;
-        Arc::new(Mount { state: self.state.clone(), process })
+        Arc::new(Mount {
+            state: self.state.clone(),
+            process,
+        })
     }
 
     /// Kills the process, but not the machine: all written data is still in the page cache.
@@ -220,8 +253,9 @@ impl FaultDisk {
     /// Cuts the power, with a given loss.
     pub fn crash_with(&self, mut loss: Loss, rng: &mut dyn RngCore) {
         let mut state = self.state.lock();
-        // With `Loss::ordered`, everything after the first loss is lost too, so the order of this loop matters. `files`
-        // is sorted by file number, which is the order in which the files were created.
+        // With `Loss::ordered`, everything after the first loss is lost too, so the order of this
+        // loop matters. `files` is sorted by file number, which is the order in which the files
+        // were created.
         for inode in state.files.values_mut() {
             inode.pages.crash(&mut loss, rng);
         }
@@ -250,8 +284,9 @@ impl FaultDisk {
         state.end_process();
     }
 
-    /// Lets `steps` more steps complete, and stops the machine during the next one. That step happens in part or not at
-    /// all, and every later call returns an error, until `kill` or `crash` ends the process.
+    /// Lets `steps` more steps complete, and stops the machine during the next one. That step
+    /// happens in part or not at all, and every later call returns an error, until `kill` or
+    /// `crash` ends the process.
     pub fn stop_after(&self, steps: u64) {
         let mut state = self.state.lock();
         state.stop_at = Some(state.steps + steps + 1);
@@ -261,13 +296,14 @@ impl FaultDisk {
         self.state.lock().stopped
     }
 
-    /// Arms a fault. Several faults can be armed at once. If more than one is due for a call, the fault that was armed
-    /// first applies.
+    /// Arms a fault. Several faults can be armed at once. If more than one is due for a call, the
+    /// fault that was armed first applies.
     pub fn fail(&self, fault: Fault) {
         self.state.lock().faults.push(fault);
     }
 
-    /// Disarms all faults, and cancels [`FaultDisk::stop_after`]. Flipped and unreadable bytes remain.
+    /// Disarms all faults, and cancels [`FaultDisk::stop_after`]. Flipped and unreadable bytes
+    /// remain.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
@@ -278,7 +314,8 @@ impl FaultDisk {
         self.state.lock().capacity_bytes = bytes;
     }
 
-    /// Bytes used by files. An unlinked file still counts while it is open, or while a crash could restore its name.
+    /// Bytes used by files. An unlinked file still counts while it is open, or while a crash could
+    /// restore its name.
     pub fn used_bytes(&self) -> u64 {
         self.state.lock().used_bytes()
     }
@@ -286,11 +323,14 @@ impl FaultDisk {
     /// Flips bits of a byte permanently. Returns false if the file does not exist or is too short.
     pub fn flip(&self, path: &Path, offset: u64, mask: u8) -> bool {
         let mut state = self.state.lock();
-        state.inode_mut(path).is_some_and(|inode| inode.pages.flip(offset, mask))
+        state
+            .inode_mut(path)
+            .is_some_and(|inode| inode.pages.flip(offset, mask))
     }
 
-    /// Makes the pages of a range unreadable. A page becomes readable again when a write covers the whole page. A write
-    /// that covers only a part of such a page fails, because the kernel would have to read the rest of it first.
+    /// Makes the pages of a range unreadable. A page becomes readable again when a write covers the
+    /// whole page. A write that covers only a part of such a page fails, because the kernel would
+    /// have to read the rest of it first.
     pub fn make_unreadable(&self, path: &Path, range: Range<u64>) {
         let mut state = self.state.lock();
         if let Some(inode) = state.inode_mut(path) {
@@ -311,13 +351,16 @@ impl FaultDisk {
     /// True if a power cut could lose anything.
     pub fn has_unsynced(&self) -> bool {
         let state = self.state.lock();
-        state.dirs.values().any(|dir| dir.removed || dir.names.has_unsynced())
+        state
+            .dirs
+            .values()
+            .any(|dir| dir.removed || dir.names.has_unsynced())
             || !state.moves.is_empty()
             || state.files.values().any(|inode| inode.pages.has_unsynced())
     }
 
-    /// Returns a copy of the disk, with both its durable content and its page cache. The copy has no armed faults, and
-    /// no process uses it yet.
+    /// Returns a copy of the disk, with both its durable content and its page cache. The copy has
+    /// no armed faults, and no process uses it yet.
     pub fn fork(&self) -> FaultDisk {
         let state = self.state.lock();
         let mut copy = State {
@@ -335,7 +378,9 @@ impl FaultDisk {
             rng: state.rng.clone(),
         };
         copy.end_process();
-        FaultDisk { state: Arc::new(Mutex::new(copy)) }
+        FaultDisk {
+            state: Arc::new(Mutex::new(copy)),
+        }
     }
 
     /// Returns another disk with only the durable content of this one.
@@ -352,7 +397,10 @@ impl FaultDisk {
 
     /// The bytes of a file on the device, without the page cache.
     pub fn durable_bytes(&self, path: &Path) -> Option<Vec<u8>> {
-        self.state.lock().inode_mut(path).map(|inode| inode.pages.durable_bytes())
+        self.state
+            .lock()
+            .inode_mut(path)
+            .map(|inode| inode.pages.durable_bytes())
     }
 }
 
@@ -382,8 +430,17 @@ impl fmt::Debug for Mount {
 
 impl Mount {
     fn handle(&self, state: &mut State, file: FileNumber, path: &Path) -> Arc<dyn File> {
-        state.files.get_mut(&file).expect("every name refers to an existing file").handles += 1;
-        Arc::new(Handle { state: self.state.clone(), process: self.process, file, path: path.into() })
+        state
+            .files
+            .get_mut(&file)
+            .expect("every name refers to an existing file")
+            .handles += 1;
+        Arc::new(Handle {
+            state: self.state.clone(),
+            process: self.process,
+            file,
+            path: path.into(),
+        })
     }
 }
 
@@ -476,11 +533,13 @@ impl Fs for Mount {
             Outcome::Done => {
                 names.sync();
                 state.sync_moves(dir);
-                state.dirs.retain(|path, it| !it.removed || path.parent() != Some(dir));
+                state
+                    .dirs
+                    .retain(|path, it| !it.removed || path.parent() != Some(dir));
                 state.forget_files();
             }
-            // In these two cases the sync never ran, so the changes stay unsynced. `EMFILE` (too many open files) means
-            // that the directory could not even be opened.
+            // In these two cases the sync never ran, so the changes stay unsynced. `EMFILE` (too
+            // many open files) means that the directory could not even be opened.
             Outcome::Stopped | Outcome::Failed(libc::EMFILE) => {}
             Outcome::Failed(_) => names.fail_sync(),
         }
@@ -497,7 +556,10 @@ impl Fs for Mount {
         let mut state = self.state.lock();
         state.begin(self.process, Op::Space)?.into_result()?;
         let total_bytes = state.capacity_bytes;
-        Ok(Space { total_bytes, free_bytes: total_bytes.saturating_sub(state.used_bytes()) })
+        Ok(Space {
+            total_bytes,
+            free_bytes: total_bytes.saturating_sub(state.used_bytes()),
+        })
     }
 }
 
@@ -564,7 +626,10 @@ impl File for Handle {
         let state = &mut *guard;
         let outcome = state.begin(self.process, Op::Sync)?;
         let State { files, rng, .. } = state;
-        let pages = &mut files.get_mut(&self.file).expect("an open file is never freed").pages;
+        let pages = &mut files
+            .get_mut(&self.file)
+            .expect("an open file is never freed")
+            .pages;
         match outcome {
             Outcome::Done => pages.sync(),
             Outcome::Stopped => {}
@@ -602,7 +667,11 @@ impl Drop for Handle {
 
 impl State {
     fn alive(&self, process: u64) -> io::Result<()> {
-        if self.stopped || self.process != process { Err(stopped_error()) } else { Ok(()) }
+        if self.stopped || self.process != process {
+            Err(stopped_error())
+        } else {
+            Ok(())
+        }
     }
 
     fn begin(&mut self, process: u64, op: Op) -> io::Result<Outcome> {
@@ -642,7 +711,8 @@ impl State {
         found.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Returns the table of names of the directory that contains `path`, and the file name of `path`.
+    /// Returns the table of names of the directory that contains `path`, and the file name of
+    /// `path`.
     fn place(&mut self, path: &Path) -> io::Result<(&mut Names, OsString)> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(ErrorKind::InvalidInput.into());
@@ -661,26 +731,44 @@ impl State {
     }
 
     fn open_file(&mut self, file: FileNumber) -> &mut Inode {
-        self.files.get_mut(&file).expect("an open file is never freed")
+        self.files
+            .get_mut(&file)
+            .expect("an open file is never freed")
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let found = self.dirs.get(dir).filter(|it| !it.removed).ok_or(ErrorKind::NotFound)?;
+        let found = self
+            .dirs
+            .get(dir)
+            .filter(|it| !it.removed)
+            .ok_or(ErrorKind::NotFound)?;
         let mut paths: Vec<PathBuf> = found.names.live().map(|(name, _)| dir.join(name)).collect();
-        let below = self.dirs.iter().filter(|(path, it)| !it.removed && path.parent() == Some(dir));
+        let below = self
+            .dirs
+            .iter()
+            .filter(|(path, it)| !it.removed && path.parent() == Some(dir));
         paths.extend(below.map(|(path, _)| path.clone()));
         paths.sort_unstable();
         Ok(paths)
     }
 
     fn used_bytes(&self) -> u64 {
-        self.files.values().map(|inode| Pages::allocated(inode.pages.len())).sum()
+        self.files
+            .values()
+            .map(|inode| Pages::allocated(inode.pages.len()))
+            .sum()
     }
 
-    /// Frees the files that are unreachable: they have no open handle, no name, and no name that a crash could restore.
+    /// Frees the files that are unreachable: they have no open handle, no name, and no name that a
+    /// crash could restore.
     fn forget_files(&mut self) {
-        let named: BTreeSet<FileNumber> = self.dirs.values().flat_map(|dir| dir.names.files()).collect();
-        self.files.retain(|file, inode| inode.handles > 0 || named.contains(file));
+        let named: BTreeSet<FileNumber> = self
+            .dirs
+            .values()
+            .flat_map(|dir| dir.names.files())
+            .collect();
+        self.files
+            .retain(|file, inode| inode.handles > 0 || named.contains(file));
     }
 }
 

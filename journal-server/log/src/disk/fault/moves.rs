@@ -1,5 +1,5 @@
-//! Renames of directories on the simulated disk. Such a rename is atomic, and a power cut may undo it until both parent
-//! directories are synced.
+//! Renames of directories on the simulated disk. Such a rename is atomic, and a power cut may undo
+//! it until both parent directories are synced.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -30,8 +30,16 @@ impl State {
         }
         if outcome == Outcome::Done || self.rng.random_bool(0.5) {
             self.move_tree(from, to);
-            let unsynced_parents = [from, to].into_iter().filter_map(Path::parent).map(Path::to_owned).collect();
-            self.moves.push(Move { from: from.to_owned(), to: to.to_owned(), unsynced_parents });
+            let unsynced_parents = [from, to]
+                .into_iter()
+                .filter_map(Path::parent)
+                .map(Path::to_owned)
+                .collect();
+            self.moves.push(Move {
+                from: from.to_owned(),
+                to: to.to_owned(),
+                unsynced_parents,
+            });
         }
         outcome.into_result()
     }
@@ -57,6 +65,9 @@ impl State {
             Ok(rest) => to.components().chain(rest.components()).collect(),
             Err(_) => path,
         };
-        self.dirs = std::mem::take(&mut self.dirs).into_iter().map(|(path, dir)| (moved(path), dir)).collect();
+        self.dirs = std::mem::take(&mut self.dirs)
+            .into_iter()
+            .map(|(path, dir)| (moved(path), dir))
+            .collect();
     }
 }

@@ -1,5 +1,5 @@
-//! The names in one directory of the simulated disk: the names that processes see, the durable names that survive a
-//! power cut, and the changes that are not synced yet.
+//! The names in one directory of the simulated disk: the names that processes see, the durable
+//! names that survive a power cut, and the changes that are not synced yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,8 +16,9 @@ pub(super) struct Names {
     live: BTreeMap<OsString, FileNumber>,
     durable: BTreeMap<OsString, FileNumber>,
     pending: Vec<Change>,
-    /// True if a sync of the directory has failed. After such a failure, a real file system must be mounted again,
-    /// which discards what was not synced. So `kill` then drops the directory's unsynced changes.
+    /// True if a sync of the directory has failed. After such a failure, a real file system must be
+    /// mounted again, which discards what was not synced. So `kill` then drops the directory's
+    /// unsynced changes.
     failed: bool,
 }
 
@@ -55,13 +56,15 @@ impl Names {
         }
     }
 
-    /// Simulates a failed sync. The pending changes stay visible to the process, but no later sync makes them durable.
+    /// Simulates a failed sync. The pending changes stay visible to the process, but no later sync
+    /// makes them durable.
     pub(super) fn fail_sync(&mut self) {
         self.pending.clear();
         self.failed = true;
     }
 
-    /// Handles the end of a process without a power cut. Unsynced changes are lost only if a sync has failed.
+    /// Handles the end of a process without a power cut. Unsynced changes are lost only if a sync
+    /// has failed.
     pub(super) fn kill(&mut self) {
         if std::mem::take(&mut self.failed) {
             self.live = self.durable.clone();
@@ -69,8 +72,8 @@ impl Names {
         }
     }
 
-    /// Cuts the power. Keeps a random set of the unsynced changes. If a change is lost, later changes of the same names
-    /// are lost as well.
+    /// Cuts the power. Keeps a random set of the unsynced changes. If a change is lost, later
+    /// changes of the same names are lost as well.
     pub(super) fn crash(&mut self, loss: &mut Loss, rng: &mut dyn RngCore) {
         let mut unsettled = BTreeSet::new();
         for change in std::mem::take(&mut self.pending) {
@@ -91,7 +94,11 @@ impl Names {
             Change::Link(_, file) => Some(*file),
             _ => None,
         });
-        self.live.values().chain(self.durable.values()).copied().chain(linked)
+        self.live
+            .values()
+            .chain(self.durable.values())
+            .copied()
+            .chain(linked)
     }
 
     pub(super) fn has_unsynced(&self) -> bool {
@@ -138,7 +145,10 @@ mod tests {
     use super::*;
 
     fn seen(names: &Names) -> Vec<(String, FileNumber)> {
-        names.live().map(|(name, file)| (name.to_string_lossy().into_owned(), file)).collect()
+        names
+            .live()
+            .map(|(name, file)| (name.to_string_lossy().into_owned(), file))
+            .collect()
     }
 
     fn outcomes(names: &Names) -> BTreeSet<Vec<(String, FileNumber)>> {
@@ -167,7 +177,12 @@ mod tests {
         let mut names = Names::default();
         names.link("a".into(), 1);
         names.link("b".into(), 2);
-        let expected = [vec![], vec![("a".into(), 1)], vec![("b".into(), 2)], vec![("a".into(), 1), ("b".into(), 2)]];
+        let expected = [
+            vec![],
+            vec![("a".into(), 1)],
+            vec![("b".into(), 2)],
+            vec![("a".into(), 1), ("b".into(), 2)],
+        ];
         assert_eq!(outcomes(&names), BTreeSet::from(expected));
     }
 

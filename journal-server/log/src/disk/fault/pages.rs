@@ -1,8 +1,9 @@
-//! The bytes of one file on the simulated disk: the content of the device, the page cache over it, and the dirty
-//! sectors that are not written yet. File names and processes are handled elsewhere.
+//! The bytes of one file on the simulated disk: the content of the device, the page cache over it,
+//! and the dirty sectors that are not written yet. File names and processes are handled elsewhere.
 //!
-//! A sector (512 bytes) is the unit that the device writes or loses. A power cut can change only the bytes that an
-//! unsynced write touched. All other bytes keep their value, even those in the same sector.
+//! A sector (512 bytes) is the unit that the device writes or loses. A power cut can change only
+//! the bytes that an unsynced write touched. All other bytes keep their value, even those in the
+//! same sector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,7 +19,8 @@ const SECTOR: usize = 512;
 const SECTORS: usize = PAGE as usize / SECTOR;
 static ZEROES: [u8; PAGE as usize] = [0; PAGE as usize];
 
-/// The bytes of one page; `None` means all zeroes. They are in an `Arc`, so that copying a disk is cheap.
+/// The bytes of one page; `None` means all zeroes. They are in an `Arc`, so that copying a disk is
+/// cheap.
 type Block = Option<Arc<[u8; PAGE as usize]>>;
 
 #[derive(Debug, Clone, Default)]
@@ -37,13 +39,13 @@ struct Cached {
     block: Block,
     /// Dirty sectors, one bit each.
     dirty: u8,
-    /// Sectors that a failed sync dropped, one bit each. To drop a sector is to mark it clean without writing it, so
-    /// its new content is only in the cache.
+    /// Sectors that a failed sync dropped, one bit each. To drop a sector is to mark it clean
+    /// without writing it, so its new content is only in the cache.
     stale: u8,
     /// For each sector, the byte range that unsynced writes touched.
     touched: [(u16, u16); SECTORS],
-    /// Earlier contents of sectors that were overwritten while dirty. A power cut may leave one of these on the device,
-    /// because the kernel may write a dirty sector back at any time.
+    /// Earlier contents of sectors that were overwritten while dirty. A power cut may leave one of
+    /// these on the device, because the kernel may write a dirty sector back at any time.
     older: Vec<(usize, [u8; SECTOR])>,
 }
 
@@ -65,18 +67,27 @@ impl Pages {
         if end > self.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if self.unreadable.range(pages_of(offset, end)).next().is_some() {
+        if self
+            .unreadable
+            .range(pages_of(offset, end))
+            .next()
+            .is_some()
+        {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         for (page, within, part) in pieces(offset, buffer.len()) {
-            let block = self.cache.get(&page).map_or_else(|| self.on_device(page), |it| &it.block);
+            let block = self
+                .cache
+                .get(&page)
+                .map_or_else(|| self.on_device(page), |it| &it.block);
             buffer[part].copy_from_slice(&bytes_of(block)[within]);
         }
         Ok(())
     }
 
-    /// Returns how many bytes of a write succeed, given the unreadable pages in its range. If the write covers such a
-    /// page completely, the page becomes readable again. If it covers only a part, the write stops before that page.
+    /// Returns how many bytes of a write succeed, given the unreadable pages in its range. If the
+    /// write covers such a page completely, the page becomes readable again. If it covers only a
+    /// part, the write stops before that page.
     pub(super) fn accept(&mut self, offset: u64, len: u64) -> u64 {
         let end = offset + len;
         while let Some(page) = self.unreadable.range(pages_of(offset, end)).next().copied() {
@@ -92,7 +103,10 @@ impl Pages {
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64) {
         for (page, within, part) in pieces(offset, bytes.len()) {
             let device = self.on_device(page).clone();
-            let cached = self.cache.entry(page).or_insert_with(|| Cached { block: device, ..Cached::default() });
+            let cached = self.cache.entry(page).or_insert_with(|| Cached {
+                block: device,
+                ..Cached::default()
+            });
             cached.write(&bytes[part], within);
         }
         let end = offset + bytes.len() as u64;
@@ -104,16 +118,16 @@ impl Pages {
         let device = &mut self.device;
         let cache = &mut self.cache;
         for (page, cached) in cache.iter_mut().filter(|(_, it)| it.dirty != 0) {
-            // The kernel writes whole pages, so this also writes the page's sectors that an earlier failed sync
-            // dropped.
+            // The kernel writes whole pages, so this also writes the page's sectors that an earlier
+            // failed sync dropped.
             *block_mut(device, *page) = cached.block.clone();
         }
         cache.retain(|_, it| it.dirty == 0);
         self.device_len = self.len;
     }
 
-    /// Fails a sync as ext4 does: some of the sectors reach the device, and all are clean afterwards, so that the next
-    /// sync has nothing to write and succeeds.
+    /// Fails a sync as ext4 does: some of the sectors reach the device, and all are clean
+    /// afterwards, so that the next sync has nothing to write and succeeds.
     pub(super) fn fail_sync(&mut self, rng: &mut dyn RngCore) {
         let device = &mut self.device;
         let cache = &mut self.cache;
@@ -135,8 +149,8 @@ impl Pages {
         cache.retain(|_, it| it.stale != 0);
     }
 
-    /// Evicts clean pages from the cache. If a failed sync marked a sector clean without writing it, reading that
-    /// sector now returns the old content of the device.
+    /// Evicts clean pages from the cache. If a failed sync marked a sector clean without writing
+    /// it, reading that sector now returns the old content of the device.
     pub(super) fn drop_cache(&mut self) {
         self.cache.retain(|_, it| it.dirty != 0);
     }
@@ -203,8 +217,8 @@ impl Pages {
         self.device.get(page).unwrap_or(&None)
     }
 
-    /// Clears the device's bytes from `len`, the end of the file, onwards, because they must read as zeros when the
-    /// file grows again.
+    /// Clears the device's bytes from `len`, the end of the file, onwards, because they must read
+    /// as zeros when the file grows again.
     fn forget_beyond(&mut self, len: u64) {
         self.device.truncate(len.div_ceil(PAGE) as usize);
         let within = (len % PAGE) as usize;
@@ -219,8 +233,8 @@ impl Pages {
 
 impl Cached {
     fn write(&mut self, bytes: &[u8], within: Range<usize>) {
-        // The kernel writes whole pages. So once this write dirties the page, the sectors that an earlier failed sync
-        // left unwritten (`stale`) are dirty again too.
+        // The kernel writes whole pages. So once this write dirties the page, the sectors that an
+        // earlier failed sync left unwritten (`stale`) are dirty again too.
         self.dirty |= self.stale;
         self.stale = 0;
         for sector in within.start / SECTOR..within.end.div_ceil(SECTOR) {
@@ -243,7 +257,8 @@ impl Cached {
         }
     }
 
-    /// Draws the content of a dirty sector after a power cut. `None` if the device keeps its `old` content.
+    /// Draws the content of a dirty sector after a power cut. `None` if the device keeps its `old`
+    /// content.
     fn after_crash(
         &self,
         sector: usize,
@@ -255,7 +270,11 @@ impl Cached {
         if loss.keeps(rng) {
             let older: Vec<_> = self.older.iter().filter(|(of, _)| *of == sector).collect();
             let earlier = !older.is_empty() && !loss.is_none() && rng.random_bool(0.25);
-            return Some(if earlier { older[rng.random_range(0..older.len())].1 } else { new });
+            return Some(if earlier {
+                older[rng.random_range(0..older.len())].1
+            } else {
+                new
+            });
         }
         if !loss.tears(rng) {
             return None;
@@ -294,7 +313,9 @@ fn block_mut(device: &mut Vec<Block>, page: usize) -> &mut Block {
 }
 
 fn sector_of(block: &Block, sector: usize) -> [u8; SECTOR] {
-    bytes_of(block)[sector * SECTOR..][..SECTOR].try_into().expect("a sector's length")
+    bytes_of(block)[sector * SECTOR..][..SECTOR]
+        .try_into()
+        .expect("a sector's length")
 }
 
 fn put(block: &mut Block, sector: usize, bytes: &[u8; SECTOR]) {
@@ -306,8 +327,8 @@ fn pages_of(from: u64, to: u64) -> Range<usize> {
     (from / PAGE) as usize..to.div_ceil(PAGE) as usize
 }
 
-/// Splits a byte range by pages. Yields each page's number, the range within that page, and the range within the
-/// caller's buffer.
+/// Splits a byte range by pages. Yields each page's number, the range within that page, and the
+/// range within the caller's buffer.
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (usize, Range<usize>, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -376,7 +397,10 @@ mod tests {
             torn += kinds.iter().filter(|kind| **kind == 2).count();
             mixed += usize::from(kinds.iter().any(|kind| *kind != kinds[0]));
         }
-        assert!(kept > 100 && lost > 100 && torn > 50 && mixed > 50, "{kept} {lost} {torn} {mixed}");
+        assert!(
+            kept > 100 && lost > 100 && torn > 50 && mixed > 50,
+            "{kept} {lost} {torn} {mixed}"
+        );
     }
 
     #[test]
@@ -387,7 +411,11 @@ mod tests {
             let mut pages = synced(&[1; 4096]);
             pages.write(&[2; 4096], 0);
             pages.fail_sync(&mut rng);
-            assert_eq!(content(&pages), [2; 4096], "the cache still shows what was written");
+            assert_eq!(
+                content(&pages),
+                [2; 4096],
+                "the cache still shows what was written"
+            );
             assert!(!pages.has_unsynced());
             pages.sync();
             pages.drop_cache();
@@ -404,7 +432,15 @@ mod tests {
             let mut pages = synced(&[1; 512]);
             pages.write(&[2; 512], 0);
             pages.write(&[3; 512], 0);
-            pages.crash(&mut Loss { kept: 0.7, torn: 0.0, ordered: false, ended: false }, &mut rng);
+            pages.crash(
+                &mut Loss {
+                    kept: 0.7,
+                    torn: 0.0,
+                    ordered: false,
+                    ended: false,
+                },
+                &mut rng,
+            );
             seen.insert(content(&pages)[0]);
         }
         assert_eq!(seen.into_iter().collect::<Vec<_>>(), [1, 2, 3]);

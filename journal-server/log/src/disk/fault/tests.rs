@@ -86,7 +86,10 @@ fn a_crash_happens_at_the_requested_step() {
         partial.insert(bytes.len());
         assert_eq!(disk.steps(), 4);
     }
-    assert!(partial.contains(&8) && partial.contains(&16) && partial.len() > 5, "{partial:?}");
+    assert!(
+        partial.contains(&8) && partial.contains(&16) && partial.len() > 5,
+        "{partial:?}"
+    );
 }
 
 #[test]
@@ -100,7 +103,11 @@ fn retrying_a_failed_sync_does_not_make_the_data_durable() {
     file.sync().unwrap();
     disk.kill();
     assert_eq!(content(&disk, "file").unwrap(), [3; 8192]);
-    disk.mount().open(&path("file")).unwrap().drop_cache().unwrap();
+    disk.mount()
+        .open(&path("file"))
+        .unwrap()
+        .drop_cache()
+        .unwrap();
     let bytes = content(&disk, "file").unwrap();
     assert!(bytes.contains(&2) && !bytes.contains(&1));
 }
@@ -108,13 +115,24 @@ fn retrying_a_failed_sync_does_not_make_the_data_durable() {
 #[test]
 fn a_failed_write_leaves_a_prefix_of_its_data() {
     let (disk, _fs, file) = disk_with(&[1; 4096]);
-    disk.fail(Fault { op: Op::Write, skip: 0, times: 2, errno: libc::EROFS });
+    disk.fail(Fault {
+        op: Op::Write,
+        skip: 0,
+        times: 2,
+        errno: libc::EROFS,
+    });
     for _ in 0..2 {
-        assert_eq!(write(&*file, &[2; 4096], 0).unwrap_err().raw_os_error(), Some(libc::EROFS));
+        assert_eq!(
+            write(&*file, &[2; 4096], 0).unwrap_err().raw_os_error(),
+            Some(libc::EROFS)
+        );
     }
     write(&*file, &[3; 1], 0).unwrap();
     let bytes = content(&disk, "file").unwrap();
-    assert!(bytes[1..].is_sorted_by(|a, b| a >= b), "the failed writes must leave a prefix of their data");
+    assert!(
+        bytes[1..].is_sorted_by(|a, b| a >= b),
+        "the failed writes must leave a prefix of their data"
+    );
 }
 
 #[test]
@@ -122,10 +140,17 @@ fn an_unreadable_page_heals_only_as_a_whole() {
     let (disk, _fs, file) = disk_with(&[1; 12288]);
     disk.make_unreadable(&path("file"), 5000..5001);
     assert!(file.read_exact_at(&mut [0], 4096).is_err());
-    assert_eq!(write(&*file, &[2; 4096], 2048).unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(
+        write(&*file, &[2; 4096], 2048).unwrap_err().raw_os_error(),
+        Some(libc::EIO)
+    );
     let mut first = [0; 4096];
     file.read_exact_at(&mut first, 0).unwrap();
-    assert_eq!(first[2048..], [2; 2048], "the bytes before the unreadable page must be written");
+    assert_eq!(
+        first[2048..],
+        [2; 2048],
+        "the bytes before the unreadable page must be written"
+    );
     assert!(file.read_exact_at(&mut [0], 4096).is_err());
     write(&*file, &[3; 4096], 4096).unwrap();
     file.read_exact_at(&mut first, 4096).unwrap();
@@ -136,14 +161,24 @@ fn an_unreadable_page_heals_only_as_a_whole() {
 fn a_full_disk_accepts_partial_writes_and_overwrites() {
     let (disk, fs, file) = disk_with(&[1; 4096]);
     disk.set_capacity(8192);
-    assert_eq!(fs.space(dir()).unwrap(), Space { total_bytes: 8192, free_bytes: 4096 });
+    assert_eq!(
+        fs.space(dir()).unwrap(),
+        Space {
+            total_bytes: 8192,
+            free_bytes: 4096
+        }
+    );
     let error = write(&*file, &[2; 8192], 2048).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
     assert_eq!(file.len().unwrap(), 8192);
     write(&*file, &[3; 8192], 0).unwrap();
     assert_eq!(fs.space(dir()).unwrap().free_bytes, 0);
     fs.unlink(&path("file")).unwrap();
-    assert_eq!(fs.space(dir()).unwrap().free_bytes, 0, "an open file keeps its space");
+    assert_eq!(
+        fs.space(dir()).unwrap().free_bytes,
+        0,
+        "an open file keeps its space"
+    );
     drop(file);
     fs.sync_dir(dir()).unwrap();
     assert_eq!(fs.space(dir()).unwrap().free_bytes, 8192);
@@ -195,12 +230,18 @@ fn a_removed_directory_may_come_back_until_its_parent_is_synced() {
     let fs = disk.mount();
     fs.create_dir(dir()).unwrap();
     fs.create(&path("file")).unwrap();
-    assert_eq!(fs.remove_dir(dir()).unwrap_err().kind(), ErrorKind::DirectoryNotEmpty);
+    assert_eq!(
+        fs.remove_dir(dir()).unwrap_err().kind(),
+        ErrorKind::DirectoryNotEmpty
+    );
     fs.unlink(&path("file")).unwrap();
     fs.remove_dir(dir()).unwrap();
     fs.sync_dir(Path::new("/disk")).unwrap();
     disk.crash_with(Loss::ALL, &mut rng(1));
-    assert_eq!(disk.mount().list(Path::new("/disk")).unwrap(), Vec::<PathBuf>::new());
+    assert_eq!(
+        disk.mount().list(Path::new("/disk")).unwrap(),
+        Vec::<PathBuf>::new()
+    );
 }
 
 #[test]
@@ -221,13 +262,18 @@ fn the_same_seeds_leave_the_same_disk() {
         fs.create_dir(dir()).unwrap();
         disk.stop_after(seed % 9);
         for n in 0..4u8 {
-            let Ok(file) = fs.create(&path(&n.to_string())) else { break };
+            let Ok(file) = fs.create(&path(&n.to_string())) else {
+                break;
+            };
             let _ = write(&*file, &vec![n; 3000], 0);
             let _ = file.sync();
         }
         disk.crash(&mut rng(seed));
         let files = disk.files(dir());
-        files.iter().map(|file| (file.clone(), disk.durable_bytes(file))).collect::<Vec<_>>()
+        files
+            .iter()
+            .map(|file| (file.clone(), disk.durable_bytes(file)))
+            .collect::<Vec<_>>()
     };
     let distinct: BTreeSet<_> = (0..50).map(run).collect();
     assert_eq!(distinct, (0..50).map(run).collect());
@@ -241,9 +287,14 @@ fn calls_are_counted_by_kind() {
     assert!(file.read_exact_at(&mut [0], 0).is_err());
     file.read_exact_at(&mut [0], 0).unwrap();
     fs.rename(&path("file"), &path("name")).unwrap();
-    for (op, count) in
-        [(Op::Read, 2), (Op::Write, 1), (Op::Sync, 1), (Op::SyncDir, 1), (Op::Rename, 1), (Op::Unlink, 0)]
-    {
+    for (op, count) in [
+        (Op::Read, 2),
+        (Op::Write, 1),
+        (Op::Sync, 1),
+        (Op::SyncDir, 1),
+        (Op::Rename, 1),
+        (Op::Unlink, 0),
+    ] {
         assert_eq!(disk.count(op), count, "{op:?}");
     }
     assert_eq!(disk.steps(), 6);

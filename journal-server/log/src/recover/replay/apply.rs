@@ -3,7 +3,9 @@
 use super::{GoodFrame, Replay, Tail};
 use crate::format::outline::{Outline, Versions};
 use crate::format::scan::EntriesFrame;
-use crate::format::{FrameHeader, FrameKind, Place, SUB_DROPPED, SUB_STOP, chain_after, decode_versions};
+use crate::format::{
+    FrameHeader, FrameKind, Place, SUB_DROPPED, SUB_STOP, chain_after, decode_versions,
+};
 use crate::types::{LogId, Version, next_position};
 
 impl Replay {
@@ -78,7 +80,9 @@ impl Replay {
                     } else {
                         self.registers.outline.mark_purged(at);
                         let removed = self.registers.versions.install(version);
-                        self.intact_versions = self.intact_versions.map(|intact| intact.saturating_sub(removed) + 1);
+                        self.intact_versions = self
+                            .intact_versions
+                            .map(|intact| intact.saturating_sub(removed) + 1);
                         self.registers.chain_at_purge = header.aux;
                     }
                     self.base_known = true;
@@ -97,19 +101,28 @@ impl Replay {
         let header = &entries.header;
         let first = header.first();
         if !self.registers.outline.accepts(first) {
-            // The entry does not continue the log. The caller has already checked its position, so its term must be
-            // lower than the previous entry's. That is a bug in the program that wrote the log.
+            // The entry does not continue the log. The caller has already checked its position, so
+            // its term must be lower than the previous entry's. That is a bug in the program that
+            // wrote the log.
             tracing::error!(journal = self.ids.group, at = %first, "an entry's term is below its predecessor's");
         }
         let last = tail.places.places.last();
         let far = last.is_none_or(|place| header.offset - place.offset >= self.index_step_bytes);
         if far || tail.place_due {
-            let place = Place { position: first.position, offset: header.offset };
+            let place = Place {
+                position: first.position,
+                offset: header.offset,
+            };
             tail.places.places.push(place);
             self.index.add_place(tail.number, place);
             tail.place_due = false;
         }
-        if tail.places.term_starts.last().is_none_or(|start| start.term != first.term) {
+        if tail
+            .places
+            .term_starts
+            .last()
+            .is_none_or(|start| start.term != first.term)
+        {
             tail.places.term_starts.push(first);
         }
         self.registers.outline.push(first, u64::from(header.count));
@@ -120,10 +133,12 @@ impl Replay {
         let before = self.registers.versions.as_slice().len();
         self.registers.versions.purge(mark);
         let removed = before - self.registers.versions.as_slice().len();
-        self.intact_versions = self.intact_versions.and_then(|intact| match intact.checked_sub(removed) {
-            Some(0) if removed > 0 => None,
-            rest => rest,
-        });
+        self.intact_versions =
+            self.intact_versions
+                .and_then(|intact| match intact.checked_sub(removed) {
+                    Some(0) if removed > 0 => None,
+                    rest => rest,
+                });
     }
 
     fn drop_log(&mut self, tail: &mut Tail, mark: LogId, chain: Option<u64>) {
@@ -143,14 +158,25 @@ impl Replay {
         self.cut(tail, first_removed, before);
     }
 
-    /// Applies a truncation to the holes: drops holes that begin at or after `first_removed`, and shortens a hole that
-    /// contains that position.
-    pub(super) fn cut_holes(&mut self, first_removed: u64, before: Option<LogId>, chain: Option<u64>) {
-        self.open_holes.retain(|open_hole| open_hole.hole.first < first_removed);
-        let Some(position) = first_removed.checked_sub(1) else { return };
+    /// Applies a truncation to the holes: drops holes that begin at or after `first_removed`, and
+    /// shortens a hole that contains that position.
+    pub(super) fn cut_holes(
+        &mut self,
+        first_removed: u64,
+        before: Option<LogId>,
+        chain: Option<u64>,
+    ) {
+        self.open_holes
+            .retain(|open_hole| open_hole.hole.first < first_removed);
+        let Some(position) = first_removed.checked_sub(1) else {
+            return;
+        };
         for open_hole in &mut self.open_holes {
             let id = before.or_else(|| self.registers.outline.id_at(position));
-            open_hole.end_at(id.unwrap_or(LogId::new(open_hole.hole.after.term, position)), chain);
+            open_hole.end_at(
+                id.unwrap_or(LogId::new(open_hole.hole.after.term, position)),
+                chain,
+            );
         }
     }
 
@@ -163,8 +189,12 @@ impl Replay {
     }
 
     fn cut_index(&mut self, tail: &mut Tail, first_removed: u64) {
-        tail.places.places.retain(|place| place.position < first_removed);
-        tail.places.term_starts.retain(|start| start.position < first_removed);
+        tail.places
+            .places
+            .retain(|place| place.position < first_removed);
+        tail.places
+            .term_starts
+            .retain(|start| start.position < first_removed);
         tail.place_due = true;
         self.index.cut(first_removed);
     }

@@ -1,4 +1,5 @@
-//! Gaps: synced frames that cannot be read. The first readable header after a gap shows what the gap changed.
+//! Gaps: synced frames that cannot be read. The first readable header after a gap shows what the
+//! gap changed.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,9 @@ use bytes::Bytes;
 use super::{BegunSegment, Finding, GoodFrame, Replay, Tail};
 use crate::format::outline::Versions;
 use crate::format::scan::{FrameRead, Window, read_frame};
-use crate::format::{DATA_START, FrameHeader, FrameKind, HeaderState, Hints, chain_after, file_name};
+use crate::format::{
+    DATA_START, FrameHeader, FrameKind, HeaderState, Hints, chain_after, file_name,
+};
 use crate::shared::index::Stretch;
 use crate::shared::open_hole::{OpenHole, Start};
 use crate::types::{Error, Hole, LogId, id_or_none, next_position};
@@ -68,7 +71,8 @@ impl Replay {
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
             }
-            // Vote, Truncate, Purge and Mark frames: replay needs only their headers, so just note the unreadable bytes.
+            // Vote, Truncate, Purge and Mark frames: replay needs only their headers, so just note
+            // the unreadable bytes.
             Some(kind) if kind != FrameKind::Entries => {
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
@@ -87,13 +91,19 @@ impl Replay {
                     truncations: tail.truncations,
                     truncated_low: tail.truncated_low,
                 };
-                self.gap = Some(Gap { segment: begun.number, offset: at, start, header });
+                self.gap = Some(Gap {
+                    segment: begun.number,
+                    offset: at,
+                    start,
+                    header,
+                });
             }
         }
     }
 
-    /// Records that the first State frame of the oldest segment is lost, together with the versions in it. Acts only if
-    /// `opens` is true, which means that the scan is at the start of the oldest segment.
+    /// Records that the first State frame of the oldest segment is lost, together with the versions
+    /// in it. Acts only if `opens` is true, which means that the scan is at the start of the oldest
+    /// segment.
     pub(super) fn lose_first_state(&mut self, opens: bool) {
         if opens {
             self.intact_versions = Some(0);
@@ -102,18 +112,30 @@ impl Replay {
     }
 
     fn note_unreadable_range(&mut self, segment: u64, offset: u64, end: u64) {
-        self.findings.push(Finding::UnreadableRange { segment, offset, end });
+        self.findings.push(Finding::UnreadableRange {
+            segment,
+            offset,
+            end,
+        });
     }
 
     pub(super) fn lose_versions(&mut self, segment: u64, offset: u64) {
         let count = self.registers.versions.as_slice().len();
-        self.intact_versions = Some(self.intact_versions.map_or(count, |intact| intact.min(count)));
+        self.intact_versions = Some(
+            self.intact_versions
+                .map_or(count, |intact| intact.min(count)),
+        );
         self.findings.push(Finding::Versions { segment, offset });
     }
 
-    /// Compares the state in a readable header with the state replayed from the earlier frames. A difference means that
-    /// frames were lost, so this function records what they held: versions, a purge mark, a truncation or entries.
-    pub(super) fn compare_with_header(&mut self, tail: &mut Tail, header: &FrameHeader) -> Result<(), Error> {
+    /// Compares the state in a readable header with the state replayed from the earlier frames. A
+    /// difference means that frames were lost, so this function records what they held: versions, a
+    /// purge mark, a truncation or entries.
+    pub(super) fn compare_with_header(
+        &mut self,
+        tail: &mut Tail,
+        header: &FrameHeader,
+    ) -> Result<(), Error> {
         if header.versions != tail.versions {
             self.lose_versions(tail.number, header.offset);
             tail.versions = header.versions;
@@ -125,15 +147,27 @@ impl Replay {
         {
             self.learn_purge(tail, mark, header);
         }
-        // If the gap held entries, a repair later writes `header_state` into the frames that replace the gap. Leave out
-        // the hints, because they may refer to entries that come after those frames.
+        // If the gap held entries, a repair later writes `header_state` into the frames that
+        // replace the gap. Leave out the hints, because they may refer to entries that come after
+        // those frames.
         let hints = Hints::default();
-        let header_state = HeaderState { purged: self.registers.outline.purged(), hints, ..HeaderState::of(header) };
-        self.account_for_gap(tail, After { last: header.last, chain: header.chain, header_state })
+        let header_state = HeaderState {
+            purged: self.registers.outline.purged(),
+            hints,
+            ..HeaderState::of(header)
+        };
+        self.account_for_gap(
+            tail,
+            After {
+                last: header.last,
+                chain: header.chain,
+                header_state,
+            },
+        )
     }
 
-    /// Applies a purge mark that no earlier frame records. Either the purge happened before the oldest segment was
-    /// begun, or the frame that moved the mark is lost.
+    /// Applies a purge mark that no earlier frame records. Either the purge happened before the
+    /// oldest segment was begun, or the frame that moved the mark is lost.
     fn learn_purge(&mut self, tail: &Tail, mark: LogId, header: &FrameHeader) {
         let outline = &mut self.registers.outline;
         if next_position(outline.last()) <= mark.position {
@@ -148,8 +182,8 @@ impl Replay {
         }
     }
 
-    /// Brings the replayed state up to `after`. If entries were lost since the last readable frame, records a hole for
-    /// them.
+    /// Brings the replayed state up to `after`. If entries were lost since the last readable frame,
+    /// records a hole for them.
     pub(super) fn account_for_gap(&mut self, tail: &mut Tail, after: After) -> Result<(), Error> {
         let outline = &self.registers.outline;
         let same = after.last == outline.last() && after.chain == self.registers.chain;
@@ -173,7 +207,8 @@ impl Replay {
             },
             header: None,
         });
-        // The next Entries frame must be added to the index, because a reader cannot scan across the gap.
+        // The next Entries frame must be added to the index, because a reader cannot scan across
+        // the gap.
         tail.place_due = true;
         let last = self.registers.outline.last();
         let chain = self.registers.chain;
@@ -182,7 +217,8 @@ impl Replay {
             return Ok(());
         }
         let cut_unseen = after.header_state.truncations != gap.start.truncations;
-        let contradicts = !cut_unseen && after.last.map(|id| id.position) == last.map(|id| id.position);
+        let contradicts =
+            !cut_unseen && after.last.map(|id| id.position) == last.map(|id| id.position);
         if contradicts || (!cut_unseen && next_position(after.last) < next_position(last)) {
             return Err(Error::Invalid {
                 path: PathBuf::from(file_name(tail.number)),
@@ -203,13 +239,17 @@ impl Replay {
         first = first.max(floor);
         match after.last {
             Some(upto) if upto.position >= first => {
-                let before = first.checked_sub(1).and_then(|below| self.registers.outline.id_at(below));
+                let before = first
+                    .checked_sub(1)
+                    .and_then(|below| self.registers.outline.id_at(below));
                 let chain_before = self.chain_below(first, &gap.start);
-                let header = gap
-                    .header
-                    .filter(|header| header.first().position == first && header.last_position() == upto.position);
+                let header = gap.header.filter(|header| {
+                    header.first().position == first && header.last_position() == upto.position
+                });
                 let identities = header.map(|header| {
-                    (first..=upto.position).map(|position| LogId::new(header.first().term, position)).collect()
+                    (first..=upto.position)
+                        .map(|position| LogId::new(header.first().term, position))
+                        .collect()
                 });
                 let hole = Hole {
                     first,
@@ -224,10 +264,14 @@ impl Replay {
                     end: tail.offset,
                 };
                 self.cut(tail, first, before);
-                // The lost entries may have several terms, but only the last one's term is known. Assume that term for
-                // all of them. The guess is safe, because the log does not run until the hole is repaired.
-                self.registers.outline.push(LogId::new(upto.term, first), upto.position - first + 1);
-                self.open_holes.push(OpenHole::frames(hole, gap.start, after.header_state));
+                // The lost entries may have several terms, but only the last one's term is known.
+                // Assume that term for all of them. The guess is safe, because the log does not run
+                // until the hole is repaired.
+                self.registers
+                    .outline
+                    .push(LogId::new(upto.term, first), upto.position - first + 1);
+                self.open_holes
+                    .push(OpenHole::frames(hole, gap.start, after.header_state));
             }
             _ => {
                 self.cut(tail, next_position(after.last), after.last);
@@ -238,8 +282,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Closes a gap at the very end of the synced frames. No header follows the gap, so only the damaged frame's own
-    /// header shows what the gap held.
+    /// Closes a gap at the very end of the synced frames. No header follows the gap, so only the
+    /// damaged frame's own header shows what the gap held.
     pub(super) fn close_final_gap(&mut self, tail: &mut Tail, gap: Gap) {
         let Some(header) = gap.header else {
             self.ends_unread = true;
@@ -250,7 +294,11 @@ impl Replay {
         let hole = Hole {
             first: first.position,
             last,
-            identities: Some((first.position..=last).map(|position| LogId::new(first.term, position)).collect()),
+            identities: Some(
+                (first.position..=last)
+                    .map(|position| LogId::new(first.term, position))
+                    .collect(),
+            ),
             before: header.last,
             chain_before: Some(header.chain),
             after: LogId::new(first.term, last),
@@ -268,7 +316,8 @@ impl Replay {
             purged: self.registers.outline.purged(),
             ..HeaderState::of(&header)
         };
-        self.open_holes.push(OpenHole::frames(hole, gap.start, header_state));
+        self.open_holes
+            .push(OpenHole::frames(hole, gap.start, header_state));
     }
 
     fn chain_below(&self, first: u64, start: &Start) -> Option<u64> {
@@ -280,7 +329,11 @@ impl Replay {
         if outline.purged().is_some_and(|mark| mark.position == below) {
             return self.registers.chain_at_purge;
         }
-        let Stretch { segment, mut offset, .. } = self.index.find(below)?;
+        let Stretch {
+            segment,
+            mut offset,
+            ..
+        } = self.index.find(below)?;
         let mut window = Window::new(segment.file.clone(), segment.file_bytes, 64 << 10);
         loop {
             match read_frame(&mut window, &self.ids, segment.number, offset, 0).ok()? {

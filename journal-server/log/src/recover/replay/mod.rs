@@ -1,14 +1,16 @@
-//! Crash recovery: replays the frames of all segments into the state of the log (`Registers`) and the index, and finds
-//! the holes. A hole is a range of positions whose entries were synced, but cannot be read any more.
+//! Crash recovery: replays the frames of all segments into the state of the log (`Registers`) and
+//! the index, and finds the holes. A hole is a range of positions whose entries were synced, but
+//! cannot be read any more.
 //!
-//! The frames around a hole describe it. Every frame header records the state before its frame: the last id, the chain,
-//! the vote, the purge mark, and how many truncations and versions its segment had. So the first readable header after
-//! a gap (a run of unreadable frames) shows everything that the gap changed, except the entries and the versions in it.
-//! A gap that held neither entries nor versions is harmless: replay skips it, and reports no hole.
+//! The frames around a hole describe it. Every frame header records the state before its frame: the
+//! last id, the chain, the vote, the purge mark, and how many truncations and versions its segment
+//! had. So the first readable header after a gap (a run of unreadable frames) shows everything that
+//! the gap changed, except the entries and the versions in it. A gap that held neither entries nor
+//! versions is harmless: replay skips it, and reports no hole.
 //!
-//! Lost versions can be computed again by applying entries, as long as the version at the purge mark survives. So when
-//! a version is lost, replay also drops all later versions and the applied hint. The node then applies the entries
-//! again, from the last version that is left.
+//! Lost versions can be computed again by applying entries, as long as the version at the purge
+//! mark survives. So when a version is lost, replay also drops all later versions and the applied
+//! hint. The node then applies the entries again, from the last version that is left.
 
 mod apply;
 mod gap;
@@ -24,11 +26,12 @@ use super::report::Report;
 use crate::disk::File;
 use crate::format::outline::Outline;
 use crate::format::scan::{
-    EntriesFrame, FrameRead, Window, dirty_end, header_at, is_zero, next_header, read_frame, second_copy,
+    EntriesFrame, FrameRead, Window, dirty_end, header_at, is_zero, next_header, read_frame,
+    second_copy,
 };
 use crate::format::{
-    BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderState, Hints, NOT_TRUNCATED, SealIndex,
-    SegmentHeader, TRAILER_BYTES, decode_trailer, decode_versions,
+    BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderState, Hints,
+    NOT_TRUNCATED, SealIndex, SegmentHeader, TRAILER_BYTES, decode_trailer, decode_versions,
 };
 use crate::shared::index::{Index, Segment};
 use crate::shared::open_hole::OpenHole;
@@ -47,12 +50,22 @@ pub(crate) struct BegunSegment {
 /// What replay reports about a segment, besides holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
-    /// A torn write: the end of the log is unreadable, and nothing proves that these bytes were ever synced.
-    Torn { segment: u64, offset: u64, bytes: u64 },
+    /// A torn write: the end of the log is unreadable, and nothing proves that these bytes were
+    /// ever synced.
+    Torn {
+        segment: u64,
+        offset: u64,
+        bytes: u64,
+    },
     /// An unreadable range: synced bytes that cannot be read. Their loss is harmless to the log.
     UnreadableRange { segment: u64, offset: u64, end: u64 },
     /// Unreadable entries that were trimmed.
-    Trimmed { segment: u64, offset: u64, first: u64, last: u64 },
+    Trimmed {
+        segment: u64,
+        offset: u64,
+        first: u64,
+        last: u64,
+    },
     /// A frame is stored twice, and one of its copies cannot be read.
     Copy { segment: u64, offset: u64 },
     /// The footer cannot be read; the segment is read frame by frame instead.
@@ -61,8 +74,8 @@ pub enum Finding {
     Versions { segment: u64, offset: u64 },
 }
 
-/// Replay's progress in the newest segment that it has read. After the last segment, this tells the writer where to
-/// continue.
+/// Replay's progress in the newest segment that it has read. After the last segment, this tells the
+/// writer where to continue.
 pub(crate) struct Tail {
     pub number: u64,
     pub file: Arc<dyn File>,
@@ -77,7 +90,8 @@ pub(crate) struct Tail {
     pub versions: u32,
     pub places: SealIndex,
     pub opened_upto: u64,
-    /// The next Entries frame must be added to the index, so that readers can start their scan at that frame.
+    /// The next Entries frame must be added to the index, so that readers can start their scan at
+    /// that frame.
     place_due: bool,
 }
 
@@ -117,7 +131,10 @@ impl Replay {
             index_step_bytes,
             clears_torn_bytes: true,
             reads_all: false,
-            registers: Registers { chain_at_purge: Some(0), ..Registers::default() },
+            registers: Registers {
+                chain_at_purge: Some(0),
+                ..Registers::default()
+            },
             index: Index::default(),
             report: Report::default(),
             incarnation: 0,
@@ -135,16 +152,28 @@ impl Replay {
 
     /// Creates a replay that reads every frame and changes nothing on disk.
     pub(crate) fn for_verification(ids: Ids) -> Self {
-        Replay { clears_torn_bytes: false, reads_all: true, ..Replay::new(ids, 64 << 10) }
+        Replay {
+            clears_torn_bytes: false,
+            reads_all: true,
+            ..Replay::new(ids, 64 << 10)
+        }
     }
 
-    /// Creates a replay for reading a single segment while the log is in use. It changes nothing on disk.
+    /// Creates a replay for reading a single segment while the log is in use. It changes nothing on
+    /// disk.
     pub(crate) fn for_inspection(ids: Ids, index_step_bytes: u64) -> Self {
-        Replay { clears_torn_bytes: false, ..Replay::new(ids, index_step_bytes) }
+        Replay {
+            clears_torn_bytes: false,
+            ..Replay::new(ids, index_step_bytes)
+        }
     }
 
     /// Reads one segment while the log is in use. All bytes up to `begun.file_bytes` are synced.
-    pub(crate) fn inspect(&mut self, begun: &BegunSegment, next: Option<&SegmentHeader>) -> Result<(), Error> {
+    pub(crate) fn inspect(
+        &mut self,
+        begun: &BegunSegment,
+        next: Option<&SegmentHeader>,
+    ) -> Result<(), Error> {
         self.open_oldest(begun);
         let end = match next {
             Some(next) => FramesEnd::Stated(next.clone()),
@@ -153,10 +182,15 @@ impl Replay {
         self.by_frames(begun, end)
     }
 
-    /// Replays one segment. If possible, this skips the frames and uses the segment's footer, which summarizes them. A
-    /// footer lacks two things: the versions, and the chain at the purge mark. So the footer suffices only if the next
-    /// segment opens with a State frame, which holds both. Otherwise the segment is read frame by frame.
-    pub(crate) fn segment(&mut self, begun: &BegunSegment, next: Option<&BegunSegment>) -> Result<(), Error> {
+    /// Replays one segment. If possible, this skips the frames and uses the segment's footer, which
+    /// summarizes them. A footer lacks two things: the versions, and the chain at the purge mark.
+    /// So the footer suffices only if the next segment opens with a State frame, which holds both.
+    /// Otherwise the segment is read frame by frame.
+    pub(crate) fn segment(
+        &mut self,
+        begun: &BegunSegment,
+        next: Option<&BegunSegment>,
+    ) -> Result<(), Error> {
         self.open_oldest(begun);
         if let Some(next) = next
             && !self.reads_all
@@ -165,13 +199,19 @@ impl Replay {
         {
             return Ok(());
         }
-        self.by_frames(begun, next.map_or(FramesEnd::Open, |next| FramesEnd::Stated(next.header.clone())))
+        self.by_frames(
+            begun,
+            next.map_or(FramesEnd::Open, |next| {
+                FramesEnd::Stated(next.header.clone())
+            }),
+        )
     }
 
     fn open_oldest(&mut self, begun: &BegunSegment) {
         self.report.segments += 1;
         if self.report.segments == 1 {
-            // The entries below the oldest segment are purged, but the purge mark may appear only in a later frame.
+            // The entries below the oldest segment are purged, but the purge mark may appear only
+            // in a later frame.
             self.registers.outline = Outline::unknown_upto(begun.header.previous_last, None);
             self.registers.chain = begun.header.previous_chain;
         }
@@ -186,14 +226,18 @@ impl Replay {
         });
     }
 
-    /// If the last readable segment ends with its Seal, returns the number of the next segment. That segment must
-    /// exist, because its name is made durable before the Seal is written.
+    /// If the last readable segment ends with its Seal, returns the number of the next segment.
+    /// That segment must exist, because its name is made durable before the Seal is written.
     pub(crate) fn proven_next(&self) -> Option<u64> {
-        self.tail.as_ref().filter(|tail| tail.has_seal).map(|tail| tail.number + 1)
+        self.tail
+            .as_ref()
+            .filter(|tail| tail.has_seal)
+            .map(|tail| tail.number + 1)
     }
 
-    /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge mark. A hint or
-    /// version whose exact id is not in the log is dropped too, instead of being moved to the log's last id.
+    /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge
+    /// mark. A hint or version whose exact id is not in the log is dropped too, instead of being
+    /// moved to the log's last id.
     pub(crate) fn settle(&mut self, dir: &std::path::Path) -> Result<(), Error> {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
@@ -202,21 +246,39 @@ impl Replay {
                 id_or_none(outline.purged()),
                 id_or_none(outline.last())
             );
-            return Err(Error::Invalid { path: dir.to_owned(), why });
+            return Err(Error::Invalid {
+                path: dir.to_owned(),
+                why,
+            });
         }
         if let Some(mark) = outline.purged() {
-            for Hole { segment, offset, first, last, .. } in self.open_holes.iter().map(|open_hole| &open_hole.hole) {
+            for Hole {
+                segment,
+                offset,
+                first,
+                last,
+                ..
+            } in self.open_holes.iter().map(|open_hole| &open_hole.hole)
+            {
                 if *last <= mark.position {
                     let segment = *segment;
                     let offset = *offset;
                     let first = *first;
                     let last = *last;
-                    self.findings.push(Finding::Trimmed { segment, offset, first, last });
+                    self.findings.push(Finding::Trimmed {
+                        segment,
+                        offset,
+                        first,
+                        last,
+                    });
                 }
             }
-            self.open_holes.retain(|open_hole| open_hole.hole.last > mark.position);
+            self.open_holes
+                .retain(|open_hole| open_hole.hole.last > mark.position);
             let chain = self.registers.chain_at_purge;
-            self.open_holes.iter_mut().for_each(|open_hole| open_hole.forget_upto(mark, chain));
+            self.open_holes
+                .iter_mut()
+                .for_each(|open_hole| open_hole.forget_upto(mark, chain));
             self.open_holes.retain(|open_hole| !open_hole.is_void());
         }
         self.settle_versions();
@@ -229,52 +291,70 @@ impl Replay {
     }
 
     fn settle_versions(&mut self) {
-        let Some(intact) = self.intact_versions else { return };
+        let Some(intact) = self.intact_versions else {
+            return;
+        };
         let base = match self.registers.outline.purged() {
             Some(mark) => self.registers.versions.base(mark),
             None => None,
         };
         if base.is_some_and(|base| intact <= base) {
-            // The lost versions are older than the version in force at the purge mark (`base`), so nothing needs them.
+            // The lost versions are older than the version in force at the purge mark (`base`), so
+            // nothing needs them.
             return;
         }
         let first_after_base = base.map_or(0, |base| base + 1);
-        if intact == first_after_base && self.registers.outline.purged().is_some() && !self.base_known {
+        if intact == first_after_base
+            && self.registers.outline.purged().is_some()
+            && !self.base_known
+        {
             self.state_lost = true;
         }
         self.registers.versions.keep_first(intact);
         self.registers.applied = None;
     }
 
-    /// Replays a segment from its footer. Returns false if the footer does not suffice, and the frames must be read.
+    /// Replays a segment from its footer. Returns false if the footer does not suffice, and the
+    /// frames must be read.
     fn by_footer(&mut self, begun: &BegunSegment, next: &SegmentHeader) -> Result<bool, Error> {
-        let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
+        let reading = |error| Error::Io {
+            what: format!("reading {}", begun.path.display()),
+            source: error,
+        };
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
-        let Some((seal, places)) = read_footer(&mut window, &self.ids, begun.number).map_err(reading)? else {
-            self.findings.push(Finding::Footer { segment: begun.number });
+        let Some((seal, places)) =
+            read_footer(&mut window, &self.ids, begun.number).map_err(reading)?
+        else {
+            self.findings.push(Finding::Footer {
+                segment: begun.number,
+            });
             return Ok(false);
         };
-        // The next segment's header records where this segment ends. Ignore a footer beyond that end, because it may be
-        // a leftover of a torn write batch.
+        // The next segment's header records where this segment ends. Ignore a footer beyond that
+        // end, because it may be a leftover of a torn write batch.
         if seal.offset > next.previous_end {
             return Ok(false);
         }
-        // A truncation in this segment may shorten a hole in an earlier one. Repairing that hole then needs the id and
-        // the chain checksum at its new end. The Truncate frame has them but the footer does not, so read the frames.
+        // A truncation in this segment may shorten a hole in an earlier one. Repairing that hole
+        // then needs the id and the chain checksum at its new end. The Truncate frame has them but
+        // the footer does not, so read the frames.
         if seal.truncations > 0 && !self.open_holes.is_empty() {
             return Ok(false);
         }
-        // Read the State frame that opens this segment, too. In the oldest segment, that frame is needed to learn where
-        // the log begins.
-        let Some((state, versions)) = self.first_state(begun)? else { return Ok(false) };
+        // Read the State frame that opens this segment, too. In the oldest segment, that frame is
+        // needed to learn where the log begins.
+        let Some((state, versions)) = self.first_state(begun)? else {
+            return Ok(false);
+        };
         if state.last != self.registers.outline.last() || state.chain != self.registers.chain {
             return Ok(false);
         }
         self.state(&state, versions);
         let outline = &mut self.registers.outline;
         if seal.truncations > 0 {
-            // Remove all positions that a truncation in this segment reached. The code below adds back the entries that
-            // were appended afterwards. It takes their ids from the footer's term starts, or from the footer's last id.
+            // Remove all positions that a truncation in this segment reached. The code below adds
+            // back the entries that were appended afterwards. It takes their ids from the footer's
+            // term starts, or from the footer's last id.
             outline.cut_after(seal.truncated_low, None);
             self.index.cut(seal.truncated_low);
         }
@@ -298,9 +378,12 @@ impl Replay {
         Ok(true)
     }
 
-    /// Returns the State frame that opens a segment, and the versions in that frame. `None` if the frame's first copy
-    /// is missing or damaged.
-    fn first_state(&self, begun: &BegunSegment) -> Result<Option<(FrameHeader, Vec<Version>)>, Error> {
+    /// Returns the State frame that opens a segment, and the versions in that frame. `None` if the
+    /// frame's first copy is missing or damaged.
+    fn first_state(
+        &self,
+        begun: &BegunSegment,
+    ) -> Result<Option<(FrameHeader, Vec<Version>)>, Error> {
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
         let at_start = read_frame(&mut window, &self.ids, begun.number, DATA_START, 0)
             .map_err(Error::io(format!("reading {}", begun.path.display())))?;
@@ -313,7 +396,10 @@ impl Replay {
     }
 
     fn by_frames(&mut self, begun: &BegunSegment, frames_end: FramesEnd) -> Result<(), Error> {
-        let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
+        let reading = |error| Error::Io {
+            what: format!("reading {}", begun.path.display()),
+            source: error,
+        };
         let mut tail = Tail {
             number: begun.number,
             file: begun.file.clone(),
@@ -335,12 +421,14 @@ impl Replay {
             FramesEnd::Open => None,
         };
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 1 << 20);
-        // The lowest incarnation that the next frame may have: that of the previous frame, because incarnations never
-        // decrease within a segment. A segment's first frame may have any incarnation.
+        // The lowest incarnation that the next frame may have: that of the previous frame, because
+        // incarnations never decrease within a segment. A segment's first frame may have any
+        // incarnation.
         let mut incarnation = 0;
         while tail.offset < known_end.unwrap_or(begun.file_bytes) && !tail.sealed {
             let at = tail.offset;
-            let found = read_frame(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?;
+            let found = read_frame(&mut window, &self.ids, begun.number, at, incarnation)
+                .map_err(reading)?;
             let (found, bad_bodies) = match found {
                 FrameRead::Entries(frame) => {
                     let bad = frame.bad_bodies();
@@ -350,41 +438,51 @@ impl Replay {
             };
             let unread = match found {
                 FrameRead::Entries(frame) if bad_bodies.is_empty() => {
-                    incarnation = self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
+                    incarnation =
+                        self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
                     continue;
                 }
                 FrameRead::Other(header, payload) => {
                     self.check_copy(&mut window, &header).map_err(reading)?;
-                    incarnation = self.take(&mut tail, header.end(), GoodFrame::Other(header, payload))?;
+                    incarnation =
+                        self.take(&mut tail, header.end(), GoodFrame::Other(header, payload))?;
                     continue;
                 }
                 unread => unread,
             };
             // A frame that is written twice is good if either copy is good.
             if let Some((copy, payload)) =
-                second_copy(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
+                second_copy(&mut window, &self.ids, begun.number, at, incarnation)
+                    .map_err(reading)?
             {
-                self.findings.push(Finding::Copy { segment: begun.number, offset: at });
+                self.findings.push(Finding::Copy {
+                    segment: begun.number,
+                    offset: at,
+                });
                 incarnation = self.take(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
                 continue;
             }
-            let (mut verdict, next) =
-                self.classify_at(&mut window, begun, at, incarnation, known_end).map_err(reading)?;
-            // Deleted segments can also prove that this frame was synced. If the outline is incomplete, some entries
-            // above the purge mark replayed so far were in segments that are deleted now. A segment is deleted only
-            // after a purge mark that covers it is synced. Replay has not seen that newer mark yet, so the mark is in
-            // this frame or a later one. Either way this frame was synced.
+            let (mut verdict, next) = self
+                .classify_at(&mut window, begun, at, incarnation, known_end)
+                .map_err(reading)?;
+            // Deleted segments can also prove that this frame was synced. If the outline is
+            // incomplete, some entries above the purge mark replayed so far were in segments that
+            // are deleted now. A segment is deleted only after a purge mark that covers it is
+            // synced. Replay has not seen that newer mark yet, so the mark is in this frame or a
+            // later one. Either way this frame was synced.
             if !self.registers.outline.is_complete() {
                 verdict = BadFrame::Damaged;
             }
             if verdict == BadFrame::Torn {
-                // If the torn frame follows a gap (synced frames that cannot be read), its header may still be
-                // readable. That header is then the only record of the vote and of what the gap changed. It must stay
-                // on disk until this state is written again. So mark the segment as sealed: the writer then continues
-                // in a new segment, and does not overwrite the header.
+                // If the torn frame follows a gap (synced frames that cannot be read), its header
+                // may still be readable. That header is then the only record of the vote and of
+                // what the gap changed. It must stay on disk until this state is written again. So
+                // mark the segment as sealed: the writer then continues in a new segment, and does
+                // not overwrite the header.
                 if self.gap.is_some()
                     && let Some(header) =
-                        header_at(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
+                        header_at(&mut window, &self.ids, begun.number, at, incarnation)
+                            .map_err(reading)?
                 {
                     self.compare_with_header(&mut tail, &header)?;
                     self.registers.vote = header.vote;
@@ -395,11 +493,13 @@ impl Replay {
             }
             match unread {
                 FrameRead::Entries(frame) => {
-                    // The header is good and only some bodies are damaged, so replay continues after the frame.
+                    // The header is good and only some bodies are damaged, so replay continues
+                    // after the frame.
                     self.compare_with_header(&mut tail, &frame.header)?;
                     self.report.damaged_frames += 1;
                     self.open_holes.push(OpenHole::bodies(&frame, &bad_bodies));
-                    incarnation = self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
+                    incarnation =
+                        self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
                 }
                 FrameRead::BadPayload(header) => {
                     self.compare_with_header(&mut tail, &header)?;
@@ -414,13 +514,20 @@ impl Replay {
                 }
             }
         }
-        // If the segment ends with a gap, the lost frames may have included a vote. The frame after the gap is the
-        // Seal, or a leftover of a torn write batch, and its header repeats that vote. Take the vote from this header,
-        // because the next segment may have no frame yet that repeats it.
+        // If the segment ends with a gap, the lost frames may have included a vote. The frame after
+        // the gap is the Seal, or a leftover of a torn write batch, and its header repeats that
+        // vote. Take the vote from this header, because the next segment may have no frame yet that
+        // repeats it.
         if self.gap.is_some()
             && known_end == Some(tail.offset)
-            && let Some(header) =
-                header_at(&mut window, &self.ids, begun.number, tail.offset, incarnation).map_err(reading)?
+            && let Some(header) = header_at(
+                &mut window,
+                &self.ids,
+                begun.number,
+                tail.offset,
+                incarnation,
+            )
+            .map_err(reading)?
         {
             self.registers.vote = header.vote;
         }
@@ -434,8 +541,8 @@ impl Replay {
             self.check_continues(tail, entries.header.first())?;
         }
         if frame.header().kind != FrameKind::State {
-            // If the oldest segment does not begin with a State frame, that frame was lost. This happens in a repaired
-            // segment, because a repair leaves out an unreadable State frame.
+            // If the oldest segment does not begin with a State frame, that frame was lost. This
+            // happens in a repaired segment, because a repair leaves out an unreadable State frame.
             self.lose_first_state(self.report.segments == 1 && tail.offset == DATA_START);
         }
         let incarnation = frame.header().incarnation;
@@ -446,7 +553,12 @@ impl Replay {
         Ok(incarnation)
     }
 
-    fn end_by_frames(&mut self, begun: &BegunSegment, frames_end: FramesEnd, mut tail: Tail) -> Result<(), Error> {
+    fn end_by_frames(
+        &mut self,
+        begun: &BegunSegment,
+        frames_end: FramesEnd,
+        mut tail: Tail,
+    ) -> Result<(), Error> {
         match frames_end {
             FramesEnd::Stated(header) => {
                 if header.previous_versions != tail.versions {
@@ -467,7 +579,8 @@ impl Replay {
                     },
                 };
                 self.account_for_gap(&mut tail, after)?;
-                // Never append to this segment, even if it has no Seal, because another segment follows.
+                // Never append to this segment, even if it has no Seal, because another segment
+                // follows.
                 tail.sealed = true;
             }
             FramesEnd::Synced(_) | FramesEnd::Open => {
@@ -481,9 +594,10 @@ impl Replay {
         Ok(())
     }
 
-    /// Refuses an Entries frame that begins at or below the log's last position. Such a frame would overwrite entries,
-    /// but only a Truncate frame may remove entries. The Entries frame has valid checksums, so the cause is a bug in
-    /// the program that wrote it, and not damage. Such a log cannot be trusted.
+    /// Refuses an Entries frame that begins at or below the log's last position. Such a frame would
+    /// overwrite entries, but only a Truncate frame may remove entries. The Entries frame has valid
+    /// checksums, so the cause is a bug in the program that wrote it, and not damage. Such a log
+    /// cannot be trusted.
     fn check_continues(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
@@ -525,8 +639,8 @@ impl Replay {
             next.get_or_insert(header.offset);
             synced_offsets.push(header.synced_upto);
             from = header.offset + 8;
-            // Stop at the first proof that the frame was synced. If `known_end` is set, no proof from a header is
-            // needed, because all frames before that end were synced.
+            // Stop at the first proof that the frame was synced. If `known_end` is set, no proof
+            // from a header is needed, because all frames before that end were synced.
             if header.synced_upto > at || known_end.is_some() {
                 break;
             }
@@ -534,8 +648,9 @@ impl Replay {
         Ok((classify(at, synced_offsets, known_end.is_some()), next))
     }
 
-    /// Cuts a torn end, which was never acknowledged. Zeroes the torn bytes on disk if the writer continues in this
-    /// segment (`writer_continues`), because only zeros may follow the writer's new frames.
+    /// Cuts a torn end, which was never acknowledged. Zeroes the torn bytes on disk if the writer
+    /// continues in this segment (`writer_continues`), because only zeros may follow the writer's
+    /// new frames.
     fn cut_torn(
         &mut self,
         window: &mut Window,
@@ -543,7 +658,10 @@ impl Replay {
         at: u64,
         writer_continues: bool,
     ) -> Result<(), Error> {
-        let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
+        let reading = |error| Error::Io {
+            what: format!("reading {}", begun.path.display()),
+            source: error,
+        };
         let upto = dirty_end(window, at).map_err(reading)?;
         let unreadable = unreadable_after(window, at).map_err(reading)?;
         if upto == at && unreadable.is_empty() {
@@ -552,11 +670,19 @@ impl Replay {
         if upto > at {
             self.report.torn_bytes += upto - at;
             self.report.torn_frames += 1;
-            self.findings.push(Finding::Torn { segment: begun.number, offset: at, bytes: upto - at });
+            self.findings.push(Finding::Torn {
+                segment: begun.number,
+                offset: at,
+                bytes: upto - at,
+            });
         }
-        // While there is a hole, keep the torn bytes: they may hold the only proof that the damaged frame before them
-        // was synced. They are cleared when the log is reopened after the repair.
-        if self.clears_torn_bytes && writer_continues && self.gap.is_none() && self.open_holes.is_empty() {
+        // While there is a hole, keep the torn bytes: they may hold the only proof that the damaged
+        // frame before them was synced. They are cleared when the log is reopened after the repair.
+        if self.clears_torn_bytes
+            && writer_continues
+            && self.gap.is_none()
+            && self.open_holes.is_empty()
+        {
             tracing::info!(
                 journal = self.ids.group,
                 segment = begun.number,
@@ -565,7 +691,10 @@ impl Replay {
                 unreadable_blocks = unreadable.len(),
                 "cleared the bytes after the end of the log"
             );
-            let clearing = |error| Error::Io { what: format!("clearing {}", begun.path.display()), source: error };
+            let clearing = |error| Error::Io {
+                what: format!("clearing {}", begun.path.display()),
+                source: error,
+            };
             begun.file.zero(at, upto).map_err(clearing)?;
             for block in unreadable {
                 begun.file.zero(block, block + BLOCK).map_err(clearing)?;
@@ -579,18 +708,29 @@ impl Replay {
     fn check_copy(&mut self, window: &mut Window, header: &FrameHeader) -> std::io::Result<()> {
         if self.reads_all
             && let Some(twin) = header.twin_offset()
-            && second_copy(window, &self.ids, header.segment, header.offset, header.incarnation)?.is_none()
+            && second_copy(
+                window,
+                &self.ids,
+                header.segment,
+                header.offset,
+                header.incarnation,
+            )?
+            .is_none()
         {
-            self.findings.push(Finding::Copy { segment: header.segment, offset: twin });
+            self.findings.push(Finding::Copy {
+                segment: header.segment,
+                offset: twin,
+            });
         }
         Ok(())
     }
 }
 
-/// Returns the unreadable blocks after `end`, the end of the log, so that the caller can zero them. Zeroing is safe
-/// only if the bytes at `end`, where the next frame header would be, are readable and all zeros. Frames are written in
-/// order, so nothing after those zeros was ever acknowledged. If there are unreadable blocks and zeroing is not safe,
-/// returns an error, because the blocks may hold synced frames that a failing device cannot read.
+/// Returns the unreadable blocks after `end`, the end of the log, so that the caller can zero them.
+/// Zeroing is safe only if the bytes at `end`, where the next frame header would be, are readable
+/// and all zeros. Frames are written in order, so nothing after those zeros was ever acknowledged.
+/// If there are unreadable blocks and zeroing is not safe, returns an error, because the blocks may
+/// hold synced frames that a failing device cannot read.
 fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> {
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;
@@ -598,7 +738,9 @@ fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> 
     if unreadable.is_empty() || is_zero(&header) && unreadable.iter().all(is_after) {
         Ok(unreadable)
     } else {
-        Err(std::io::Error::other(format!("bytes after offset {end} cannot be read, and may hold synced entries")))
+        Err(std::io::Error::other(format!(
+            "bytes after offset {end} cannot be read, and may hold synced entries"
+        )))
     }
 }
 
@@ -626,15 +768,20 @@ enum FramesEnd {
     Open,
 }
 
-/// Follows the trailer of a segment to its Seal frame. Returns the header of that frame, and the index in its payload.
+/// Follows the trailer of a segment to its Seal frame. Returns the header of that frame, and the
+/// index in its payload.
 pub(crate) fn read_footer(
     window: &mut Window,
     ids: &Ids,
     segment: u64,
 ) -> std::io::Result<Option<(FrameHeader, SealIndex)>> {
-    let Some(trailer_at) = window.end().checked_sub(TRAILER_BYTES) else { return Ok(None) };
+    let Some(trailer_at) = window.end().checked_sub(TRAILER_BYTES) else {
+        return Ok(None);
+    };
     let trailer = window.get(trailer_at, TRAILER_BYTES)?;
-    let Some(seal_at) = decode_trailer(&trailer, ids, segment) else { return Ok(None) };
+    let Some(seal_at) = decode_trailer(&trailer, ids, segment) else {
+        return Ok(None);
+    };
     Ok(match read_frame(window, ids, segment, seal_at, 0)? {
         FrameRead::Other(header, payload) if header.kind == FrameKind::Seal => {
             SealIndex::decode(&payload).map(|index| (header, index))
