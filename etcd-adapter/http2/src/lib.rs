@@ -13,6 +13,7 @@
 //! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control,
 //! backpressure and rate limits keep every buffer bounded: see the constants of [`session`].
 
+mod authority;
 pub mod connection;
 #[cfg(feature = "testing")]
 pub mod fuzz;

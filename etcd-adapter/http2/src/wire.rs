@@ -33,7 +33,7 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 const LIST_BYTES_MAX: u32 = 128 << 10;
 /// Size in bytes of the header of a frame: three bytes of length, the type, the flags, and four
 /// bytes of stream id.
-const HEADER_BYTES: usize = 9;
+pub const HEADER_BYTES: usize = 9;
 /// An [`Input`] takes no further frame once it has this many bytes. That limits it to about a
 /// hundred frames.
 const INPUT_BYTES: usize = 1 << 10;

@@ -24,6 +24,7 @@ use super::Handler;
 use super::streams::{STREAM_BYTES, Stream, Streams, Work};
 use super::wakes::{Flag, SlotWake};
 use super::wire::{Input, Kind, Wire};
+use crate::authority;
 use crate::memory::{Account, Charge};
 use pace::{BandwidthPing, Pings, Rate, Round};
 
@@ -344,6 +345,7 @@ impl<A: Handler> Session<A> {
 
     /// Applies the limits that `h2` lacks, and then lets it handle the input.
     fn on_input(&mut self, input: Input<'_>) {
+        let mut replaced = None;
         match input.kind {
             Kind::Ping => return self.on_ping(input.bytes),
             // `h2` would log a warning for each answer that is not due, so a client could flood the
@@ -366,9 +368,11 @@ impl<A: Handler> Session<A> {
                     return self.wire.abort("too_many_continuations", &mut self.out);
                 }
             }
-            Kind::Headers | Kind::Other => {}
+            Kind::Headers => replaced = authority::replace_if_refused(input.bytes),
+            Kind::Other => {}
         }
-        if let Some((request, respond)) = self.wire.exchange(input.bytes, &mut self.out) {
+        let frames = replaced.as_deref().unwrap_or(input.bytes);
+        if let Some((request, respond)) = self.wire.exchange(frames, &mut self.out) {
             self.on_request(request, respond);
         }
         self.handle_events();

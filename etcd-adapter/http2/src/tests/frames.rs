@@ -29,6 +29,29 @@ async fn headers_in_pieces_padding_and_trailers_are_understood() {
     client.assert_answered(1, b"in pieces").await;
 }
 
+/// gRPC's C core spells out the name and the value. Go's client uses the static table and Huffman
+/// coding. Both refer to their table from the second call on.
+#[tokio::test]
+async fn an_authority_that_is_no_host_name_is_accepted() {
+    let mut of_c = vec![0x40];
+    hpack::write_text(b":authority", &mut of_c);
+    hpack::write_text(b"10.0.0.1:2379,10.0.0.2:2379", &mut of_c);
+    let mut path = Vec::new();
+    httlib_huffman::encode(b"/run/etcd/etcd.sock", &mut path).unwrap();
+    let of_go = [&[0x41, 0x80 | path.len() as u8], &path[..]].concat();
+    let newest_of_table = vec![0x80 | 62];
+    for spelled_out in [of_c, of_go] {
+        let mut client = Client::new().await;
+        for (stream, authority) in [(1, &spelled_out), (3, &newest_of_table)] {
+            let block = [&authority[..], &fuzz::request("/Echo")].concat();
+            client.write(kind::HEADERS, flag::END_HEADERS, stream, &block);
+            client.write(kind::DATA, flag::END_STREAM, stream, &enveloped(b"call"));
+            client.send().await;
+            client.assert_answered(stream, b"call").await;
+        }
+    }
+}
+
 #[tokio::test]
 async fn changing_send_windows_are_respected() {
     let mut client = Client::with(&[(4, 0)], 100).await;
