@@ -844,8 +844,10 @@ fn with_many_answers(settings: &[(u16, u32)]) -> Session<Echo> {
 /// A cancellation must not walk over the queue of blocked streams, or this test would take minutes.
 /// Such a stall once made the supervisor kill the adapter.
 #[test]
-fn cancelling_very_many_queued_answers_takes_no_time() {
+fn cancelling_very_many_queued_answers_is_not_quadratic() {
+    let began = std::time::Instant::now();
     let mut session = with_many_answers(&[]);
+    let opening = began.elapsed();
     assert!(
         session
             .streams
@@ -858,7 +860,9 @@ fn cancelling_very_many_queued_answers_takes_no_time() {
     });
     let took = began.elapsed();
     assert_eq!(session.streams.len(), 1);
-    assert!(took < Duration::from_secs(20), "{took:?}");
+    // Cancelling is cheaper than opening, unless each reset searches the queue. Then it costs a
+    // hundred times more.
+    assert!(took < 10 * opening, "{took:?} against {opening:?}");
 }
 
 /// A new initial window also applies to streams that are open already, so `h2` walks over all of
