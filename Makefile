@@ -86,7 +86,7 @@ docs: ### build the docs into a site with search, and check its links
 	@.ci/dist/site
 
 figures: release ### measure every figure, against etcd on the same disk
-	@$(CARGO) build --release --locked --package chaos
+	@$(CARGO) build --release --locked --package chaos --features jemalloc
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
