@@ -196,7 +196,7 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         what: "3 members, stores on disk, 256 clients of etcd's own benchmark, puts/s relative to etcd".into(),
         unit: "x",
         comparison: Comparison::AtLeast,
-        target: 1.5,
+        target: 1.7,
         value: Some(median(ratios.clone())),
         note: range(&ratios, 2),
     });
