@@ -12,22 +12,6 @@ use local_cluster::peer;
 const ACCEPTED: &[(&str, &str)] = &[
     // The adapter treats a connection without the HTTP/2 preface as HTTP/1.1.
     ("http2/3.5", "Sends invalid connection preface"),
-    // The adapter ignores frames that arrive after their stream was closed, because such frames are
-    // normal.
-    ("http2/5.1", "closed: "),
-    (
-        "http2/6.1",
-        "Sends a DATA frame on the stream that is not in",
-    ),
-    (
-        "http2/5.1.1",
-        "Sends stream identifier that is numerically smaller than previous",
-    ),
-    // This section tests stream priorities, which RFC 9113 has dropped.
-    ("http2/5.3.1", ""),
-    // `content-length` is not checked, because the adapter forwards no requests, and gRPC messages
-    // carry their own length.
-    ("http2/8.1.2.6", ""),
     // The remaining tests send an invalid frame on a stream, and expect an error. But the adapter
     // may have answered and closed the stream before that frame arrives, and then ignores the
     // frame.
@@ -40,6 +24,11 @@ const ACCEPTED: &[(&str, &str)] = &[
         "Sends multiple WINDOW_UPDATE frames increasing the flow control window to above 2^31-1 on a stream",
     ),
     ("http2/5.1", "half closed (remote): "),
+    ("http2/5.1", "closed: "),
+    (
+        "http2/6.1",
+        "Sends a DATA frame on the stream that is not in",
+    ),
     (
         "http2/8.1",
         "Sends a second HEADERS frame without the END_STREAM flag",

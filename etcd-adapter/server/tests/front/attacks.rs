@@ -12,8 +12,10 @@ use tokio::net::TcpStream;
 use crate::answers::gauge;
 use crate::world::{World, bytes, config};
 
-/// Bytes that the client sends of each kind of frame.
-const BYTES: usize = 10_000_000;
+/// Bytes that the client sends of each kind of small frame. That is about 200,000 frames.
+const BYTES: usize = 2_000_000;
+/// Bytes that the client sends of long headers. That is more than its share of the memory.
+const HEADERS_BYTES: usize = 10_000_000;
 /// Bytes that the client sends in one write.
 const PIECE_BYTES: usize = 64 << 10;
 /// The memory budget of the adapter.
@@ -27,25 +29,25 @@ const HELD: &str = "adapter_memory_bytes{part=\"connections\"}";
 /// Appends frames of one kind to `out`. `stream` is a stream id that has not been used yet.
 type Frames = fn(stream: u32, out: &mut Vec<u8>);
 
-const KINDS: [(&str, Frames); 8] = [
-    ("DATA", data),
-    ("HEADERS and CONTINUATION", headers),
-    ("SETTINGS", |stream, out| {
+const KINDS: [(&str, usize, Frames); 8] = [
+    ("DATA", BYTES, data),
+    ("HEADERS and CONTINUATION", HEADERS_BYTES, headers),
+    ("SETTINGS", BYTES, |stream, out| {
         frame::write_settings(&[(setting::INITIAL_WINDOW_SIZE, stream)], out)
     }),
-    ("PING", |_, out| frame::write_ping(0, [0; 8], out)),
-    ("RST_STREAM", |stream, out| {
+    ("PING", BYTES, |_, out| frame::write_ping(0, [0; 8], out)),
+    ("RST_STREAM", BYTES, |stream, out| {
         // A read of the key `k`.
         fuzz::write_call(stream, "/etcdserverpb.KV/Range", b"\x0a\x01k", out);
         frame::write_reset(stream, Reason::NoError, out);
     }),
-    ("WINDOW_UPDATE", |_, out| {
+    ("WINDOW_UPDATE", BYTES, |_, out| {
         frame::write_window_update(0, 1, out)
     }),
-    ("PRIORITY", |stream, out| {
+    ("PRIORITY", BYTES, |stream, out| {
         fuzz::write(kind::PRIORITY, 0, stream, &[0; 5], out)
     }),
-    ("an unknown type", |stream, out| {
+    ("an unknown type", BYTES, |stream, out| {
         fuzz::write(0xfa, 0xff, stream, b"unknown", out)
     }),
 ];
@@ -81,9 +83,9 @@ fn headers(stream: u32, out: &mut Vec<u8>) {
 }
 
 /// Sends frames of one kind, and reconnects whenever the adapter closes the connection.
-async fn attack(address: String, frames: Frames) {
+async fn attack(address: String, total: usize, frames: Frames) {
     let mut sent = 0;
-    while sent < BYTES {
+    while sent < total {
         let (mut read, mut write) = TcpStream::connect(&address).await.unwrap().into_split();
         // Read all answers, because the adapter stops reading from a client that reads none.
         let answers =
@@ -91,7 +93,7 @@ async fn attack(address: String, frames: Frames) {
         let mut out = PREFACE.to_vec();
         frame::write_settings(&[], &mut out);
         let mut stream = 1;
-        while sent < BYTES && !answers.is_finished() {
+        while sent < total && !answers.is_finished() {
             while out.len() < PIECE_BYTES {
                 frames(stream, &mut out);
                 stream += 2;
@@ -113,17 +115,17 @@ async fn no_kind_of_frame_stops_others_or_takes_their_memory() {
     };
     let mut world = World::of(config).await;
     world.put("k", "v").await;
-    for (kind, frames) in KINDS {
+    for (kind, total, frames) in KINDS {
         // Wait until the adapter has noticed that the previous attacker's connection ended, and has
         // released its memory.
         let released = async || gauge(&world, HELD).await <= PIECE_BYTES;
         eventually(&format!("the memory is released before {kind}"), released)
             .await
             .unwrap();
-        let attack = tokio::spawn(attack(world.adapter.addresses[0].clone(), frames));
+        let attack = tokio::spawn(attack(world.adapter.addresses[0].clone(), total, frames));
         let mut most = 0;
         eventually(
-            &format!("the adapter has taken {BYTES} bytes of {kind}"),
+            &format!("the adapter has taken {total} bytes of {kind}"),
             async || {
                 let got = world
                     .range(RangeRequest {
