@@ -131,9 +131,11 @@ impl Reference {
             revision = reply.revision;
             match (command, &reply.result) {
                 (Command::Compact { revision }, Ok(_)) => self.compactions.push(*revision),
-                (Command::LeaseGrant { id, ttl }, Ok(_)) => drop(self.granted.insert(*id, *ttl)),
+                (Command::LeaseGrant { id, ttl }, Ok(_)) => {
+                    self.granted.insert(*id, *ttl);
+                }
                 (Command::LeaseRevoke { id }, Ok(_)) => {
-                    drop(self.ended.insert(*id, (position, false)))
+                    self.ended.insert(*id, (position, false));
                 }
                 (Command::Expire { lease, .. }, Ok(Answer::Expire { expired: true })) => {
                     self.ended.insert(*lease, (position, true));
