@@ -202,6 +202,8 @@ async fn ls_5_time_to_live_of_an_existing_and_a_missing_lease() {
         ..Default::default()
     };
     world.kv.put(put).await.unwrap();
+    // The time that is left is rounded down.
+    tokio::time::advance(Duration::from_millis(500)).await;
     let ask = |id, keys| LeaseTimeToLiveRequest { id, keys };
     let left = world
         .lease

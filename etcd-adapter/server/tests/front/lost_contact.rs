@@ -544,7 +544,8 @@ async fn only_a_stuck_adapter_fails_its_liveness_check() {
     let stuck = FaultyJournal::wrap(&journal);
     let cut = FaultyJournal::wrap(&journal);
     let (one, _) = start(&stuck, "stuck").await;
-    let (other, _) = start(&cut, "cut").await;
+    // This adapter must notice that the journal has no leader before it would count as stuck.
+    let (other, _) = start_with(&cut, named("cut", &[ETCDS_TIMEOUTS])).await;
     let page = async |adapter: &Adapter, path| {
         crate::transport::ask_http1(&adapter.addresses[0], path).await
     };
