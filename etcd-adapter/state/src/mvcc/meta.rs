@@ -273,16 +273,15 @@ impl Restore {
         let reader = FieldReader::new(bytes);
         match key {
             MetaKey::Scalars => self.scalars(reader)?,
-            MetaKey::Lease(id) => drop(
-                self.state
-                    .leases
-                    .insert(id, lease(reader, &mut self.state.tenant_leases)?),
-            ),
+            MetaKey::Lease(id) => {
+                let lease = lease(reader, &mut self.state.tenant_leases)?;
+                self.state.leases.insert(id, lease);
+            }
             MetaKey::Producer(id) => {
-                drop(self.state.registry.producers.insert(id, producer(reader)?))
+                self.state.registry.producers.insert(id, producer(reader)?);
             }
             MetaKey::Member(id) => {
-                drop(self.state.registry.members.insert(id, member(id, reader)?))
+                self.state.registry.members.insert(id, member(id, reader)?);
             }
             MetaKey::Past => past(reader, &mut self.state.registry)?,
             MetaKey::Auth => self.state.auth.restore(reader)?,

@@ -720,7 +720,7 @@ fn cut_frames_never_reappear() {
     case.power_cut();
     case.flip(&place);
     case.must_be_cut_to(Some(0));
-    let _ = case.power_cut();
+    case.power_cut();
     let bytes = case.machine.disk.durable_bytes(&place.0).unwrap();
     // The opening that made the cut has written a State frame at the cut, followed by zeros. So no
     // Entries frame (kind 2, in byte 28 of the header) may be left from there on.
