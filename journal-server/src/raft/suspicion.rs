@@ -27,6 +27,8 @@ use openraft::raft::TransferLeaderRequest;
 use proto::peer::{self, PollReply, control_reply, control_request};
 use tokio::time::{Instant, sleep, sleep_until};
 
+#[cfg(feature = "testing")]
+use super::flaw::wrong_suspicion;
 use super::types::{self, is_majority};
 use super::{Replica, ReplicaStatus, Role};
 
@@ -129,10 +131,7 @@ impl Replica {
                 _ = broken.changed() => true,
                 () = sleep_until(due(checked)), if !leads => false,
             };
-            #[cfg(feature = "testing")]
-            let whim = super::flaw::wrong_suspicion();
-            #[cfg(not(feature = "testing"))]
-            let whim = None;
+            let whim = wrong_suspicion();
             if !is_broken && due(checked) > Instant::now() && whim.is_none() {
                 continue;
             }
@@ -328,6 +327,12 @@ fn should_campaign(
             .any(|it| it.term >= own_term && it.node_id != own)
     };
     campaign(own, reply).is_none_or(is_split)
+}
+
+/// Only the simulation suspects a leader without a reason.
+#[cfg(not(feature = "testing"))]
+fn wrong_suspicion() -> Option<Duration> {
+    None
 }
 
 #[cfg(test)]

@@ -649,6 +649,7 @@ impl SealIndex {
 
 /// Recomputes checksums after a fuzzer changed the bytes, because the decoders would otherwise
 /// reject the input before they parse anything else.
+#[cfg(feature = "testing")]
 pub(crate) mod reseal {
     use super::segment::SEGMENT_HEADER_BYTES;
     use super::*;
