@@ -5,7 +5,7 @@ use crate::session::{OUT_BYTES_MAX, REPLY_BYTES_MAX, Session};
 
 const END_BOTH: u8 = flag::END_HEADERS | flag::END_STREAM;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn headers_in_pieces_padding_and_trailers_are_understood() {
     let mut client = Client::new().await;
     let block = fuzz::request("/Echo");
@@ -31,7 +31,7 @@ async fn headers_in_pieces_padding_and_trailers_are_understood() {
 
 /// gRPC's C core spells out the name and the value. Go's client uses the static table and Huffman
 /// coding. Both refer to their table from the second call on.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_authority_that_is_no_host_name_is_accepted() {
     let mut of_c = vec![0x40];
     hpack::write_text(b":authority", &mut of_c);
@@ -52,7 +52,7 @@ async fn an_authority_that_is_no_host_name_is_accepted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changing_send_windows_are_respected() {
     let mut client = Client::with(&[(4, 0)], 100).await;
     client.write_call(1, "/Large", &100u32.to_be_bytes());
@@ -85,7 +85,7 @@ async fn changing_send_windows_are_respected() {
     assert_eq!(client.receive().await.0.flags, END_BOTH);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn streams_above_the_limit_are_refused_and_others_continue() {
     let mut client = Client::with(&[], 2).await;
     for stream in [1, 3, 5] {
@@ -111,7 +111,7 @@ async fn streams_above_the_limit_are_refused_and_others_continue() {
 
 /// A connection error ends the connection and its calls, even if the offending frame never arrives
 /// completely.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_error_of_the_connection_ends_it() {
     let mut client = Client::new().await;
     client.write_call(1, "/Hold", b"x");
@@ -124,7 +124,7 @@ async fn an_error_of_the_connection_ends_it() {
 }
 
 /// A stream error ends only that stream, and cancels its call.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_error_of_a_stream_resets_it() {
     let mut client = Client::new().await;
     client.write_call(1, "/Hold", b"x");
@@ -139,7 +139,7 @@ async fn an_error_of_a_stream_resets_it() {
     assert_eq!(client.echo.in_flight(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_size_of_a_header_block_is_limited() {
     let mut client = Client::new().await;
     client.write(kind::HEADERS, 0, 1, &fuzz::request("/Echo"));
@@ -173,7 +173,7 @@ async fn the_size_of_a_header_block_is_limited() {
     client.assert_gone(Reason::EnhanceYourCalm).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rapid_resets_close_the_connection() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
@@ -235,7 +235,7 @@ async fn cancelling_answered_calls_is_not_rate_limited() {
 
 /// A client that provokes resets with protocol errors is rate limited like a client that cancels
 /// its calls.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rapid_stream_errors_close_the_connection() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
@@ -253,7 +253,7 @@ async fn rapid_stream_errors_close_the_connection() {
 
 /// The server must not send the largest value to mean "no limit", because grpc-java over OkHttp
 /// reads 2^32 - 1 as -1 and then never begins a call.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn settings_omit_the_stream_limit_if_there_is_none() {
     for (limit, expected) in [(None, None), (Some(7), Some((3, 7)))] {
         let session = Session::new(Echo::default(), limit, Duration::ZERO, fuzz::account(0));
@@ -265,7 +265,7 @@ async fn settings_omit_the_stream_limit_if_there_is_none() {
 
 /// A client that sends calls and reads nothing gets only the responses that fit into the output
 /// buffer. Once it reads, it gets the rest.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_does_not_read_gets_backpressure() {
     const CALLS: u32 = 20_000;
     let mut client = Client::with(&[(4, (1 << 31) - 1)], CALLS).await;
@@ -297,7 +297,7 @@ async fn a_client_that_does_not_read_gets_backpressure() {
     writing.await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_pings_without_reading_gets_backpressure() {
     let mut client = Client::new().await;
     frame::write_ping(0, *b"12345678", &mut client.out);
@@ -316,7 +316,7 @@ async fn a_client_that_pings_without_reading_gets_backpressure() {
 }
 
 /// Sending more than the window allows is a protocol error, also on a stream that no handler reads.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn data_above_the_window_is_a_protocol_error() {
     let mut client = Client::new().await;
     client.write(

@@ -77,7 +77,7 @@ fn message(number: usize, length: usize) -> Vec<u8> {
     (0..length).map(|at| (at * 31 + number) as u8).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_calls_each_get_their_own_response() {
     let client = connect(Echo::default(), &Builder::new()).await;
     let calls = (0..1000).map(|number| {
@@ -93,7 +93,7 @@ async fn concurrent_calls_each_get_their_own_response() {
     join_all(calls).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn large_messages_go_through_small_windows() {
     for window in [100, 16_384, 1 << 20] {
         let builder = Builder::new()
@@ -136,7 +136,7 @@ async fn large_messages_go_through_small_windows() {
 
 /// Transfers several times as much as the stream window and the connection window allow. That works
 /// only if the server sends WINDOW_UPDATEs for all consumed bytes.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_window_is_extended_again_and_again() {
     let client = connect(Echo::default(), &Builder::new()).await;
     let large = enveloped(&message(1, 3 << 20));
@@ -147,7 +147,7 @@ async fn the_window_is_extended_again_and_again() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_call_is_cancelled_when_its_client_leaves() {
     let echo = Echo::default();
     let client = connect(echo.clone(), &Builder::new()).await;
@@ -199,7 +199,7 @@ impl Handler for Teapot {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_call_that_panics_harms_no_other() {
     let client = connect(Teapot, &Builder::new()).await;
     let error = call(client.clone(), "/Panic", enveloped(b"x"))
@@ -209,7 +209,7 @@ async fn a_call_that_panics_harms_no_other() {
     assert!(call(client, "/else", Bytes::new()).await.is_ok());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pages_are_answered_with_their_length() {
     let client = connect(Teapot, &Builder::new()).await;
     for (method, body) in [(Method::GET, "GET /page?x=1"), (Method::HEAD, "")] {
