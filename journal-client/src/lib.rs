@@ -47,6 +47,12 @@ pub use remote::{
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};
 
+/// How long work may wait for a peer when nothing shows that the peer has failed. A shorter timer
+/// may ask another node, but only evidence, such as a closed connection or a newer term, discards
+/// work sooner. Otherwise, when all machines are slow, each attempt would be discarded shortly
+/// before its answer, and its retry would add to the load.
+pub const LONG_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Compiles the example program in `docs/USING-THE-JOURNAL.md` as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/USING-THE-JOURNAL.md")]
