@@ -11,6 +11,7 @@ mod exchange;
 mod idle;
 mod large;
 mod members;
+mod open_loop;
 mod plan;
 mod restart;
 mod samples;

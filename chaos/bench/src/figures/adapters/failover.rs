@@ -12,22 +12,17 @@ use futures::future::try_join_all;
 use journal_client::transport::TcpConnector;
 use journal_client::{Cluster, ReadJournal, Settings};
 use local_cluster::members::{Program, Stock};
-use local_cluster::{Deployment, Options, Server, Setup, Signal, Timers, build_peer};
-use parking_lot::Mutex;
+use local_cluster::{Deployment, Options, Setup, Signal, Timers, build_peer};
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep};
 
+use super::super::open_loop::{Answers, Load};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range, worst};
 use super::memory::compact;
 use super::scene::{self, closed_loop};
 
 /// The round trip between zones. A failover may take four of them longer.
 const ROUND_TRIP: Duration = Duration::from_millis(10);
-/// A request that has no answer this long after the gap counts as failed. etcd fails such writes
-/// after seven seconds.
-const STRAGGLERS: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shape {
@@ -313,119 +308,6 @@ async fn leader(scene: &Deployment, shape: Shape) -> anyhow::Result<usize> {
         sleep(Duration::from_millis(20)).await;
     }
     bail!("no node names the leader")
-}
-
-/// A hundred puts and a hundred linearizable gets a second on one connection, whether or not they
-/// are answered.
-struct Load {
-    requests: Arc<Mutex<Vec<Request>>>,
-    stop: CancellationToken,
-    sender: JoinHandle<JoinSet<()>>,
-}
-
-struct Request {
-    is_put: bool,
-    sent: Instant,
-    succeeded: Option<Instant>,
-}
-
-struct Answers {
-    /// The longest time without a successful put, or without a successful get.
-    gap: Duration,
-    failed: usize,
-    /// The failed requests that were sent after the first success that followed the fault.
-    failed_later: usize,
-}
-
-impl Load {
-    fn start(server: &Server) -> Load {
-        let requests = Arc::<Mutex<Vec<Request>>>::default();
-        let stop = CancellationToken::new();
-        let client = server.client();
-        let sent = requests.clone();
-        let stopped = stop.clone();
-        let sender = tokio::spawn(async move {
-            let mut ticks = interval(Duration::from_millis(5));
-            let mut calls = JoinSet::new();
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            while stopped.run_until_cancelled(ticks.tick()).await.is_some() {
-                let sent = sent.clone();
-                let mut client = client.clone();
-                let number = calls.len();
-                let is_put = number.is_multiple_of(2);
-                sent.lock().push(Request {
-                    is_put,
-                    sent: Instant::now(),
-                    succeeded: None,
-                });
-                calls.spawn(async move {
-                    let answer = if is_put {
-                        client.put("load", "v").await.map(drop)
-                    } else {
-                        client.get("load").await.map(drop)
-                    };
-                    match answer {
-                        Ok(()) => sent.lock()[number].succeeded = Some(Instant::now()),
-                        Err(error) => eprintln!("    a request failed: {error}"),
-                    }
-                });
-            }
-            calls
-        });
-        Load {
-            requests,
-            stop,
-            sender,
-        }
-    }
-
-    /// Ends the load soon after it has recovered from a fault that took effect between these two
-    /// times.
-    async fn end(self, began: Instant, injected: Instant) -> anyhow::Result<Answers> {
-        let first_success = |is_put: bool| {
-            let requests = self.requests.lock();
-            requests
-                .iter()
-                .filter(|it| it.is_put == is_put && it.sent > injected)
-                .filter_map(|it| it.succeeded)
-                .min()
-        };
-        let recovered = loop {
-            if let Some((put, get)) = first_success(true).zip(first_success(false)) {
-                break put.max(get);
-            }
-            ensure!(
-                injected.elapsed() < Duration::from_secs(30),
-                "no request succeeds after the fault"
-            );
-            sleep(Duration::from_millis(20)).await;
-        };
-        sleep(Duration::from_millis(200)).await;
-        self.stop.cancel();
-        let _ = timeout(STRAGGLERS, self.sender.await?.join_all()).await;
-        let requests = self.requests.lock();
-        let gap = |is_put: bool| {
-            let mut times: Vec<_> = requests
-                .iter()
-                .filter(|it| it.is_put == is_put)
-                .filter_map(|it| it.succeeded)
-                .collect();
-            times.sort();
-            times
-                .windows(2)
-                .filter(|two| two[1] > began)
-                .map(|two| two[1] - two[0])
-                .max()
-                .unwrap_or_default()
-        };
-        let failed = || requests.iter().filter(|it| it.succeeded.is_none());
-        let failed_later = failed().filter(|it| it.sent > recovered).count();
-        Ok(Answers {
-            gap: gap(true).max(gap(false)),
-            failed: failed().count(),
-            failed_later,
-        })
-    }
 }
 
 /// Restarts a member under etcd's Go client, which knows only that member, and waits while it
