@@ -12,7 +12,7 @@ use proto::{JournalId, JournalName};
 use super::tls::{self, CertificateFiles, Renewal};
 use super::{Cluster, Node, eventually};
 
-fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
+pub(crate) fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
     let tls = files.map(|files| Tls {
         ca: files.ca,
         identity: files.cert.exists().then_some(Identity {

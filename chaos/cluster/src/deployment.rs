@@ -17,18 +17,25 @@
 //! # }
 //! ```
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use proto::JournalId;
+use proto::etcd::StatusRequest;
+use proto::etcd::maintenance_client::MaintenanceClient;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use tempfile::TempDir;
 
+use crate::client::connector;
 use crate::cluster::{Cluster, Options};
+use crate::eventually::eventually;
 use crate::members::{Engine, Program, Stock};
 use crate::ports::{NODES_MAX, Ports, local};
 use crate::process::{remove_variables, sibling_program};
@@ -318,6 +325,10 @@ impl Deployment {
             if let (Some(cluster), Some(pid)) = (&self.cluster, server.pid()) {
                 cluster.admit(number, pid);
             }
+            // A member's adapter calls the member's own node at its public address.
+            if let (Some(border), Some(pid)) = (self.borders.get(number), server.pid()) {
+                border.admit(pid);
+            }
         }
         self.wait_ready().await
     }
@@ -550,6 +561,40 @@ impl Deployment {
             member.wait_engine(engine).await?;
         }
         Ok(())
+    }
+
+    /// The highest term that any member has, for each Raft group. The only group of stock etcd has
+    /// the id of the catalogue.
+    pub async fn terms(&self) -> anyhow::Result<BTreeMap<JournalId, u64>> {
+        let mut highest = BTreeMap::new();
+        for member in self.started() {
+            for (group, term) in self.terms_of(member).await? {
+                let known = highest.entry(group).or_insert(term);
+                *known = term.max(*known);
+            }
+        }
+        Ok(highest)
+    }
+
+    async fn terms_of(&self, member: &Server) -> anyhow::Result<Vec<(JournalId, u64)>> {
+        if member.is_stock() {
+            let mut client = MaintenanceClient::new(member.channel());
+            let status = client.status(StatusRequest {}).await?.into_inner();
+            return Ok(vec![(JournalId::SYSTEM, status.raft_term)]);
+        }
+        // Only peers reach the node of a member.
+        let files = self.tls.as_ref();
+        let files = files.map(|dir| certificate_files(dir, member.name()));
+        let connector = Arc::new(connector(files)?);
+        let settings = self.setup.timers.client_settings();
+        let nodes = journal_client::Cluster::new(self.journal_endpoints(), connector, settings)?;
+        let address = member.peer_endpoint().to_string();
+        let admin = nodes.admin();
+        let status = eventually("the node has a status", async || {
+            admin.status(&address).await
+        });
+        let groups = status.await?.groups;
+        Ok(groups.iter().map(|it| (it.id(), it.term)).collect())
     }
 
     /// A rolling change: restarts one member after the other as `program`, each when the previous

@@ -12,8 +12,9 @@
 //! The servers are calm by default ([`Timers`]), and a test waits for a condition with
 //! [`eventually()`].
 //!
-//! [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk faults. [`kubernetes`] starts a
-//! control plane beside a deployment, and [`procfs`] measures processes. [`installed`] has
+//! [`proxy`] injects network faults, and [`SlowDiskLibrary`] the disk faults of one node.
+//! [`SlowSyncs`] and [`CpuQuota`] slow down whole servers, also those of stock etcd. [`kubernetes`]
+//! starts a control plane beside a deployment, and [`procfs`] measures processes. [`installed`] has
 //! machines, on which a test installs the product from the package's files, with the commands of
 //! the documentation.
 //!
@@ -26,6 +27,7 @@
 pub mod check;
 mod client;
 mod cluster;
+mod cpu_quota;
 mod deployment;
 mod eventually;
 mod freezer;
@@ -44,12 +46,14 @@ mod recorder;
 mod server;
 mod skipped;
 mod slow_disk;
+mod slow_syncs;
 mod timers;
 mod tls;
 mod tool;
 mod zones;
 
 pub use cluster::{Cluster, Options};
+pub use cpu_quota::CpuQuota;
 pub use deployment::{Deployment, Setup, tempdir_in_memory};
 pub use eventually::{Attempt, PATIENCE, eventually, let_pass};
 pub use http::{Page, get};
@@ -62,6 +66,7 @@ pub use recorder::{Recorder, Workload, Written};
 pub use server::{Adapter, Client, Server};
 pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;
+pub use slow_syncs::SlowSyncs;
 pub use timers::Timers;
 pub use tls::{CertificateFiles, Renewal, certificate_files, issue};
 pub use tool::{Running, run};

@@ -96,7 +96,7 @@ impl Member {
     }
 
     /// Chooses the program, from the next start on.
-    pub(crate) fn install(&self, program: Program) -> anyhow::Result<()> {
+    pub fn install(&self, program: Program) -> anyhow::Result<()> {
         let path = match program {
             Program::Stock => self
                 .settings()

@@ -55,6 +55,8 @@ struct Inner {
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     pub program: PathBuf,
+    /// A program with its first arguments, which runs `program` in its own process.
+    pub launcher: Vec<PathBuf>,
     /// The stock etcd that a member can run instead of our program.
     pub stock: Option<PathBuf>,
     /// The timers of the server's deployment, if it belongs to one.
@@ -273,7 +275,8 @@ impl Server {
     /// Starts the process. The server is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
         let settings = self.settings();
-        let mut command = Command::new(&settings.program);
+        let mut command = Command::new(settings.launcher.first().unwrap_or(&settings.program));
+        command.args(settings.launcher.iter().chain([&settings.program]).skip(1));
         // Environment variables of the user's shell must not configure the server.
         remove_variables(&mut command, "ETCD_");
         remove_variables(&mut command, "JOURNAL_");
