@@ -16,6 +16,7 @@ mod plan;
 mod restart;
 mod samples;
 mod service;
+mod slow_machines;
 mod table;
 mod throughput;
 mod transfer;
@@ -54,6 +55,7 @@ pub async fn measure(plan: &Plan) -> Table {
     }
     adapters::measure(plan, &mut table).await;
     members::measure(plan, &mut table).await;
+    slow_machines::measure(plan, &mut table).await;
     large::measure(plan, &mut table).await;
     table
 }

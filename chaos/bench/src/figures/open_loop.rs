@@ -14,8 +14,10 @@ use tokio_util::sync::CancellationToken;
 /// after seven seconds.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
-/// A hundred puts and a hundred linearizable gets a second on one connection, whether or not they
-/// are answered.
+/// The key that the load writes and reads.
+pub const KEY: &str = "load";
+
+/// Puts and linearizable gets at a fixed rate on one connection, whether or not they are answered.
 pub struct Load {
     requests: Arc<Mutex<Vec<Request>>>,
     stop: CancellationToken,
@@ -36,15 +38,24 @@ pub struct Answers {
     pub failed_later: usize,
 }
 
+/// What became of the puts of a load.
+pub struct Writes {
+    pub sent: usize,
+    pub in_time: usize,
+    /// The longest time without a successful put.
+    pub gap: Duration,
+}
+
 impl Load {
-    pub fn start(server: &Server) -> Load {
+    /// Sends `rate` puts and `rate` gets a second.
+    pub fn start(server: &Server, rate: u32) -> Load {
         let requests = Arc::<Mutex<Vec<Request>>>::default();
         let stop = CancellationToken::new();
         let client = server.client();
         let sent = requests.clone();
         let stopped = stop.clone();
         let sender = tokio::spawn(async move {
-            let mut ticks = interval(Duration::from_millis(5));
+            let mut ticks = interval(Duration::from_secs(1) / (2 * rate));
             let mut calls = JoinSet::new();
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             while stopped.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -59,9 +70,9 @@ impl Load {
                 });
                 calls.spawn(async move {
                     let answer = if is_put {
-                        client.put("load", "v").await.map(drop)
+                        client.put(KEY, "v").await.map(drop)
                     } else {
-                        client.get("load").await.map(drop)
+                        client.get(KEY).await.map(drop)
                     };
                     match answer {
                         Ok(()) => sent.lock()[number].succeeded = Some(Instant::now()),
@@ -76,6 +87,26 @@ impl Load {
             stop,
             sender,
         }
+    }
+
+    /// Ends the load now, and counts the puts since `began` that succeed within `limit`.
+    pub async fn writes(self, began: Instant, limit: Duration) -> anyhow::Result<Writes> {
+        let ended = Instant::now();
+        self.stop.cancel();
+        let _ = timeout(limit, self.sender.await?.join_all()).await;
+        let requests = self.requests.lock();
+        let puts = || requests.iter().filter(|it| it.is_put && it.sent >= began);
+        let is_in_time = |put: &&Request| put.succeeded.is_some_and(|at| at - put.sent <= limit);
+        let successes = puts().filter_map(|put| put.succeeded);
+        let mut times: Vec<_> = successes.filter(|at| *at < ended).collect();
+        times.extend([began, ended]);
+        times.sort();
+        let gap = times.windows(2).map(|two| two[1] - two[0]).max();
+        Ok(Writes {
+            sent: puts().count(),
+            in_time: puts().filter(is_in_time).count(),
+            gap: gap.unwrap_or_default(),
+        })
     }
 
     /// Ends the load soon after it has recovered from a fault that took effect between these two

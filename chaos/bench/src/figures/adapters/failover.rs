@@ -243,7 +243,7 @@ async fn once(scene: &Deployment, shape: Shape, fault: Fault) -> anyhow::Result<
     } else {
         &scene[(leader + 1) % 3]
     };
-    let load = Load::start(server);
+    let load = Load::start(server, 100);
     sleep(Duration::from_millis(rand::random_range(300..500))).await;
     let began = Instant::now();
     match (fault, scene.has_nodes()) {
