@@ -376,6 +376,13 @@ async fn certificates_and_rules_apply_to_http() {
     ask("writer", "-H Origin:https://evil.example -d no", "audit")
         .await
         .assert_rejected(403, "forbidden");
+    // The refusal is known before the body has arrived. It must reach the client all the same.
+    let body = dir.path().join("body");
+    std::fs::write(&body, "no".repeat(100_000)).unwrap();
+    let slowly = format!("--http2 --limit-rate 200k -d @{}", body.display());
+    ask("writer", &slowly, "audit?mistyped")
+        .await
+        .assert_rejected(400, "invalid");
     ask("writer", "", "audit")
         .await
         .assert_rejected(403, "forbidden");

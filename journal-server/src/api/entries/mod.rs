@@ -38,6 +38,8 @@ pub const PATH: &str = "/journals/";
 /// Time in which the body of a POST must arrive, because it holds a part of its client's budget
 /// meanwhile.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest body that is read although its request is refused already.
+const REFUSED_BYTES_MAX: usize = 1 << 20;
 /// Time limit for finding a journal, and again for an append's outcome or a read's tail.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,17 +50,26 @@ where
     B: hyper::body::Body<Data = Bytes, Error = Box<dyn Error + Send + Sync>> + Unpin,
 {
     let (request, body) = request.into_parts();
-    let served = async {
+    let admitted = || {
         refuse_web_pages(&request, has_tls)?;
         let query = Query::parse(&request.method, request.uri.query().unwrap_or_default())?;
-        let context = gate.open()?;
+        Ok::<_, Failure>((query, gate.open()?))
+    };
+    let (query, context) = match admitted() {
+        Ok(admitted) => admitted,
+        Err(failure) => {
+            // Many clients see no answer that comes while they still send.
+            drop(receive(body, request.version, REFUSED_BYTES_MAX).await);
+            return failure.into_response(&request.uri, has_tls);
+        }
+    };
+    let served = async {
         let extensions = &request.extensions;
         let name = request.uri.path().strip_prefix(PATH).unwrap_or_default();
         match query {
             Query::Append { at } => {
-                // Read the body first, because many clients see no answer that comes while they
-                // still send. The extensions keep its charge on the client's budget until this
-                // function returns.
+                // Read the body first here, too. The extensions keep its charge on the client's
+                // budget until this function returns.
                 let payload = receive(
                     body,
                     request.version,
