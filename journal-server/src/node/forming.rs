@@ -18,7 +18,6 @@ use crate::process::health::Check;
 use crate::raft::Dial;
 use crate::refusal::{Reason, Refusal};
 
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// One node's part in forming a cluster and in letting others join.
@@ -302,7 +301,8 @@ impl Forming {
             supersession: None,
         });
         let mut client = PeerClient::new(self.0.dial.channel(address));
-        let reply = tokio::time::timeout(ASK_TIMEOUT, client.probe(request)).await;
+        let reply =
+            tokio::time::timeout(journal_client::LONG_DEADLINE, client.probe(request)).await;
         let reply = reply
             .map_err(|_| "no answer in time".to_owned())?
             .map_err(text)?
@@ -329,7 +329,11 @@ impl Forming {
         request: wire::OfferRequest,
     ) -> Result<wire::OfferReply, String> {
         let mut client = PeerClient::new(self.0.dial.channel(address));
-        let reply = tokio::time::timeout(ASK_TIMEOUT, client.offer(self.stamped(request))).await;
+        let reply = tokio::time::timeout(
+            journal_client::LONG_DEADLINE,
+            client.offer(self.stamped(request)),
+        )
+        .await;
         Ok(reply
             .map_err(|_| "no answer in time".to_owned())?
             .map_err(text)?

@@ -378,11 +378,7 @@ impl Node {
     /// Fails unless the node `id` answers at `address`.
     pub async fn check_address(&self, id: u64, address: &str) -> Result<(), Refusal> {
         let advice = "check the address, and start the node there first";
-        // Ask twice, because one timeout may only mean that a machine has stalled.
-        let answer = match self.forming.ask(address).await {
-            Err(_) => self.forming.ask(address).await,
-            answer => answer,
-        };
+        let answer = self.forming.ask(address).await;
         let silent = |why| {
             Refusal::new(
                 Reason::Invalid,
