@@ -2,8 +2,8 @@
 //!
 //! Being Raft's leader is not enough. Until an entry of its own term is committed and applied, a
 //! leader knows neither the tail nor whether the journal is closed. And a leader that has not heard
-//! from a majority for an election timeout may be deposed already. An append stream ends as soon as
-//! the state is no longer `Leading` with the term in which the stream was opened.
+//! from a majority during its lease may be deposed already. An append stream ends as soon as the
+//! state is no longer `Leading` with the term in which the stream was opened.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,11 +154,11 @@ async fn follow(
 }
 
 /// The time until the leader counts its quorum as lost, which happens once the last answer of a
-/// majority (`quorum_age_ms`) is older than the longest election timeout. If the quorum is lost
+/// majority (`quorum_age_ms`) is older than the lease. If the quorum is lost
 /// already, returns the time until the next check. Never zero, because the caller's loop would then
 /// starve the other tasks.
 fn until_lost(quorum_age_ms: Option<u64>, timing: Timing) -> Duration {
-    let left = quorum_age_ms.and_then(|age| (timing.election_ms_max + 1).checked_sub(age));
+    let left = quorum_age_ms.and_then(|age| (timing.lease_ms() + 1).checked_sub(age));
     Duration::from_millis(left.filter(|left| *left > 0).unwrap_or(timing.heartbeat_ms))
 }
 
@@ -187,7 +187,7 @@ fn decide(
     if progress.get().applied_term != status.term {
         return Leadership::Not(refusal::nothing_committed());
     }
-    if quorum_age_ms > timing.election_ms_max {
+    if quorum_age_ms > timing.lease_ms() {
         return Leadership::Not(refusal::no_quorum());
     }
     match transfer {
@@ -266,11 +266,11 @@ mod tests {
         };
         let rest = |age| until_lost(age, timing).as_millis();
         assert_eq!(
-            (rest(Some(0)), rest(Some(300)), rest(Some(800))),
-            (801, 501, 1)
+            (rest(Some(0)), rest(Some(300)), rest(Some(4000))),
+            (4001, 3701, 1)
         );
         assert_eq!(
-            (rest(Some(801)), rest(Some(5000)), rest(None)),
+            (rest(Some(4001)), rest(Some(5000)), rest(None)),
             (100, 100, 100),
             "a lost quorum is rechecked"
         );

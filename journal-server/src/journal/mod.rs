@@ -233,7 +233,12 @@ impl Group {
         let admission = shared.admission.clone();
         let watch_leader = async move {
             let reluctance = || admission.reluctance();
-            tokio::join!(biased; watched.elect_first_leader(reluctance), watched.watch_leader(reluctance));
+            tokio::join!(
+                biased;
+                watched.elect_first_leader(reluctance),
+                watched.watch_leader(reluctance),
+                watched.run_election_timer(),
+            );
         };
         shared
             .tasks

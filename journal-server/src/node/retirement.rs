@@ -35,13 +35,13 @@ use crate::journal::{Group, Leadership};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::process::fatal::{ExitReason, FatalError};
-use crate::raft::{Dial, Role};
+use crate::raft::{Dial, Role, lease};
 use crate::refusal::{Reason, Refusal};
 use crate::state::{Catalogue, Command, MemberChange, Stage};
 
-/// A node retires on request only after this many election timeouts without a leader, so never
-/// during an election.
-const ELECTIONS: u32 = 3;
+/// A node retires on request only after this many leases without a leader, so never during an
+/// election.
+const LEASES: u32 = 3;
 /// Interval at which the node notes its leaders.
 const NOTE_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause between two rounds of probes, and the longest wait for an answer. An old majority that
@@ -133,7 +133,7 @@ impl Retirement {
     /// repaired or trimmed.
     fn note_leaders(&self) {
         let Some(groups) = self.groups() else { return };
-        let quorum_age_ms_max = self.config.raft.election_max.as_millis() as u64;
+        let quorum_age_ms_max = lease(self.config.raft.election_max).as_millis() as u64;
         let leader = |group: &Group| {
             let status = group.status();
             let is_seen = match status.role {
@@ -198,7 +198,7 @@ impl Retirement {
         }
         survey.lost_voters(cluster_id).map_err(not_ready)?;
         let without_leader = survey.without_leader(cluster_id).unwrap_or_default();
-        if without_leader < ELECTIONS * self.config.raft.election_max {
+        if without_leader < LEASES * lease(self.config.raft.election_max) {
             return Err(not_ready(format!(
                 "the cluster may have had a leader {without_leader:.1?} ago"
             )));

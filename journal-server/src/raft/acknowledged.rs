@@ -1,10 +1,12 @@
 //! Records what followers acknowledged to a leader, so that the leader can detect that a follower
 //! has lost entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::quarantine::QuarantinedNodes;
 use super::types::{self, Vote};
@@ -25,6 +27,8 @@ struct Follower {
     /// entries that were acknowledged then.
     term: u64,
     last: Option<journal_log::LogId>,
+    /// When the follower last accepted a request with all its writes synced.
+    answered: Option<Instant>,
     quarantined: bool,
 }
 
@@ -34,6 +38,20 @@ impl Acknowledged {
             everywhere,
             ..Acknowledged::default()
         }
+    }
+
+    pub(super) fn note_answer(&self, follower: u64) {
+        self.inner.lock().entry(follower).or_default().answered = Some(Instant::now());
+    }
+
+    /// The followers that have accepted a request within this time.
+    pub(super) fn answered_within(&self, time: Duration) -> BTreeSet<u64> {
+        let is_recent = |at: Instant| at.elapsed() < time;
+        let inner = self.inner.lock();
+        let recent = inner
+            .iter()
+            .filter(|(_, follower)| follower.answered.is_some_and(is_recent));
+        recent.map(|(node, _)| *node).collect()
     }
 
     pub(super) fn matched(&self, follower: u64, term: u64, upto: journal_log::LogId) {

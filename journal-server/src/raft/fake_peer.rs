@@ -130,7 +130,10 @@ impl peer_server::Peer for FakePeer {
                 let reply = match kind {
                     // Echo the group id in the field `term`, so that the caller can match the
                     // answer to its request.
-                    Some(control_request::Kind::Heartbeat(heartbeat)) => {
+                    Some(
+                        control_request::Kind::Heartbeat(heartbeat)
+                        | control_request::Kind::Append(heartbeat),
+                    ) => {
                         let matched = |upto| {
                             append_entries_reply::Outcome::Matched(peer::Matched {
                                 upto: Some(upto),

@@ -1,11 +1,11 @@
 //! The first election of a group, after its creation or after a restart of all its nodes (ADR 41).
 //!
-//! Suspicion needs a leader that this process has heard. Without one, openraft would wait for an
+//! Suspicion needs a leader that this process has heard. Without one, a voter would wait for an
 //! election timeout: the founders of a new group split the vote, because each votes for itself, and
 //! a restarted node only waits. So a voter that has heard no leader polls the others. If a majority
 //! answers and none leads, the best voter begins a pre-vote.
 //!
-//! Safety depends on none of this, because openraft's timer would begin the same pre-vote a little
+//! Safety depends on none of this, because the election timer would begin the same pre-vote a little
 //! later. A voter that hears a leader refuses the pre-vote, so a node that restarts beside a
 //! working majority deposes no leader.
 
@@ -20,8 +20,8 @@ use super::types::is_majority;
 use super::{Replica, Role};
 
 impl Replica {
-    /// Polls the voters until this node has heard a leader or leads, or until openraft's timers
-    /// have taken over.
+    /// Polls the voters until this node has heard a leader or leads, or until the election timer
+    /// has taken over.
     pub async fn elect_first_leader(&self, reluctance: impl Fn() -> u32) {
         let has_had_leader = self.log.last().is_some_and(|last| last.term > 0);
         if has_had_leader {
@@ -35,7 +35,8 @@ impl Replica {
                 return;
             }
             let mut others = self.voters(status);
-            if others.remove(&self.node) {
+            // The election timer serves a sole voter at once.
+            if others.remove(&self.node) && !others.is_empty() {
                 let ask = |node| async move { Some((node, self.ask(status, node).await?)) };
                 let answers = join_all(others.into_iter().map(ask)).await;
                 let mut replies: BTreeMap<u64, PollReply> = answers.into_iter().flatten().collect();

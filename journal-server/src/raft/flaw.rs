@@ -1,6 +1,6 @@
-//! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs`, `suspicion.rs` and
-//! `journal/condition.rs`, to prove that it would find them. Only the feature `testing` compiles
-//! this module.
+//! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs`, `suspicion.rs`,
+//! `network.rs` and `journal/condition.rs`, to prove that it would find them. Only the feature
+//! `testing` compiles this module.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -25,6 +25,8 @@ pub enum Flaw {
     QueueIgnored,
     /// A conditional append looks only at committed entries.
     UncommittedIgnored,
+    /// A leader gives a heartbeat up after 160 ms.
+    ShortHeartbeatDeadline,
 }
 
 thread_local! {

@@ -13,7 +13,7 @@ use openraft::raft::{
 };
 use openraft::storage::{Snapshot, SnapshotMeta};
 use proto::peer::{self, append_entries_reply::Outcome};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Replica;
 use super::forks::Forks;
@@ -130,14 +130,58 @@ impl Replica {
             })
     }
 
-    /// Handles one append request outside a replication stream, such as a heartbeat.
+    /// Handles a heartbeat. openraft answers only once all earlier writes are synced. If that takes
+    /// long and this node follows the sender, the answer is `Heard` instead, so that slow disks do
+    /// not cost the leader its lease.
+    ///
+    /// This is safe because `Heard` acknowledges no entry and confirms no read. It only renews the
+    /// lease, on which no guarantee depends (`confirm.rs`).
     pub async fn heartbeat(
         &self,
         request: peer::AppendEntries,
     ) -> Result<peer::AppendEntriesReply, String> {
+        let request = self.accept(request)?;
+        let vote = types::segment_vote(&request.vote);
+        let mut answer = std::pin::pin!(self.answer(request));
+        loop {
+            if let Ok(reply) = timeout(self.heartbeat / 4, &mut answer).await {
+                return reply;
+            }
+            // The vote need not be synced yet, and this node need not know yet that it has won.
+            let follows = |own: journal_log::Vote| own.term == vote.term && own.node == vote.node;
+            if self.log.vote().is_some_and(follows) {
+                return Ok(peer::AppendEntriesReply {
+                    term: vote.term,
+                    outcome: Some(Outcome::Heard(peer::Heard {})),
+                    has_readers: false,
+                });
+            }
+        }
+    }
+
+    /// Handles one append request outside a replication stream.
+    pub async fn append(
+        &self,
+        request: peer::AppendEntries,
+    ) -> Result<peer::AppendEntriesReply, String> {
+        self.answer(self.accept(request)?).await
+    }
+
+    /// Checks a request, compares the histories in it, and notes the contact with its sender.
+    fn accept(
+        &self,
+        request: peer::AppendEntries,
+    ) -> Result<AppendEntriesRequest<TypeConfig>, String> {
         let request = request_in(self.group, self.peers.forks(), request)
             .map_err(|error| error.to_string())?;
         self.contact.note(&request, Instant::now());
+        Ok(request)
+    }
+
+    async fn answer(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<peer::AppendEntriesReply, String> {
         let term = types::segment_vote(&request.vote).term;
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
@@ -459,13 +503,13 @@ mod tests {
         }
     }
 
-    fn open_log(disk: &FaultDisk) -> (Log, JoinHandle<()>) {
+    fn open_log(disk: &FaultDisk, options: Options) -> (Log, JoinHandle<()>) {
         let ids = Ids {
             cluster: 1,
             node: 1,
             group: 1,
         };
-        let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, Options::default());
+        let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, options);
         let Ok(Opened::Ready { log, writer, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
@@ -477,7 +521,11 @@ mod tests {
 
     /// Node 1 of a group of three, started from its disk, and the thread of its log writer.
     async fn follower(disk: &FaultDisk) -> (Arc<Replica>, JoinHandle<()>) {
-        let (log, writer) = open_log(disk);
+        follower_with(disk, Options::default()).await
+    }
+
+    async fn follower_with(disk: &FaultDisk, options: Options) -> (Arc<Replica>, JoinHandle<()>) {
+        let (log, writer) = open_log(disk, options);
         let sender_identity = SenderIdentity {
             cluster: ClusterId(1),
             node: NodeId(1),
@@ -573,7 +621,7 @@ mod tests {
             entries: vec![founding(), blank(1, 1), blank(1, 2), blank(1, 3), trim],
             ..Default::default()
         };
-        replica.heartbeat(request.clone()).await.unwrap();
+        replica.append(request.clone()).await.unwrap();
         replica
             .progress
             .watch()
@@ -590,9 +638,61 @@ mod tests {
             entries: Vec::new(),
             ..request
         };
-        replica.heartbeat(again).await.unwrap();
+        replica.append(again).await.unwrap();
         let progress = replica.progress.get();
         assert_eq!((progress.start, progress.tail, progress.applied), (3, 5, 5));
+        replica.shutdown().await;
+        replica.log().close();
+    }
+
+    /// A disk that syncs nothing while the test holds the lock.
+    #[derive(Debug, Default)]
+    struct Stall(futures::lock::Mutex<()>);
+
+    impl journal_log::SyncWatch for Stall {
+        fn watch(&self, sync: &mut dyn FnMut() -> std::io::Result<()>) -> std::io::Result<()> {
+            let _running = futures::executor::block_on(self.0.lock());
+            sync()
+        }
+
+        fn begins(&self) -> Box<dyn Send> {
+            Box::new(())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stalled_disk_hears_its_leader_and_acknowledges_nothing() {
+        let stall = Arc::new(Stall::default());
+        let options = Options {
+            sync_watch: Some(stall.clone()),
+            ..Options::default()
+        };
+        let (replica, _) = follower_with(&FaultDisk::new(7), options).await;
+        let request = |vote| peer::AppendEntries {
+            group_id: 1,
+            vote,
+            ..Default::default()
+        };
+
+        let stalled = stall.0.lock().await;
+        let heard = replica.heartbeat(request(vote(2, 2))).await.unwrap();
+        assert_eq!(heard.outcome, Some(Outcome::Heard(peer::Heard {})));
+        let append = replica.append(request(vote(2, 2)));
+        let deposed = replica.heartbeat(request(vote(1, 3)));
+        let mut append = std::pin::pin!(append);
+        let mut deposed = std::pin::pin!(deposed);
+        let either = futures::future::select(&mut append, &mut deposed);
+        let early = timeout(replica.heartbeat, either).await;
+        assert!(early.is_err(), "both must wait for the disk");
+
+        drop(stalled);
+        let append = append.await.unwrap().outcome;
+        assert!(matches!(append, Some(Outcome::Matched(_))), "{append:?}");
+        let deposed = deposed.await.unwrap().outcome;
+        assert!(
+            matches!(deposed, Some(Outcome::HigherVote(_))),
+            "{deposed:?}"
+        );
         replica.shutdown().await;
         replica.log().close();
     }
@@ -623,7 +723,7 @@ mod tests {
                 .collect(),
             ..Default::default()
         };
-        replica.heartbeat(request).await.unwrap();
+        replica.append(request).await.unwrap();
         replica
             .progress
             .watch()
@@ -652,7 +752,7 @@ mod tests {
     #[tokio::test]
     async fn a_founder_takes_entries_from_where_its_journal_begins() {
         let disk = FaultDisk::new(7);
-        let (log, writer) = open_log(&disk);
+        let (log, writer) = open_log(&disk, Options::default());
         let voters = members()
             .nodes()
             .map(|(node, member)| (*node, member.clone()))
@@ -679,7 +779,7 @@ mod tests {
             entries: vec![blank(1, 5000)],
             ..Default::default()
         };
-        let reply = replica.heartbeat(first).await.unwrap();
+        let reply = replica.append(first).await.unwrap();
         assert!(
             matches!(reply.outcome, Some(Outcome::Matched(_))),
             "{reply:?}"
@@ -704,7 +804,7 @@ mod tests {
         };
         let entries = vec![founding(), blank(2, 1), blank(2, 2)];
         replica
-            .heartbeat(append(vote(2, 2), None, entries))
+            .append(append(vote(2, 2), None, entries))
             .await
             .unwrap();
         let last = Some(LogId::new(2, 2));
@@ -737,10 +837,10 @@ mod tests {
             ("no leader", append(candidate, last, vec![blank(2, 3)])),
         ];
         for (what, request) in refused {
-            assert!(replica.heartbeat(request).await.is_err(), "{what}");
+            assert!(replica.append(request).await.is_err(), "{what}");
         }
         let reply = replica
-            .heartbeat(append(vote(2, 2), last, vec![blank(2, 3)]))
+            .append(append(vote(2, 2), last, vec![blank(2, 3)]))
             .await
             .unwrap();
         assert!(
@@ -809,17 +909,14 @@ mod tests {
         let is_matched =
             |reply: peer::AppendEntriesReply| matches!(reply.outcome, Some(Outcome::Matched(_)));
         assert!(is_matched(
-            replica
-                .heartbeat(append(1, 2, None, entries))
-                .await
-                .unwrap()
+            replica.append(append(1, 2, None, entries)).await.unwrap()
         ));
         // Node 3 leads term 3, writes to this node alone, and fails. The other nodes continue with
         // what node 2 had written in term 2.
         let prev = Some(wire(LogId::new(1, 3)));
         assert!(is_matched(
             replica
-                .heartbeat(append(3, 3, prev, vec![blank(3, 4), blank(3, 5)]))
+                .append(append(3, 3, prev, vec![blank(3, 4), blank(3, 5)]))
                 .await
                 .unwrap()
         ));
@@ -849,7 +946,7 @@ mod tests {
         );
         assert!(is_matched(
             replica
-                .heartbeat(append(4, 2, Some(wire(cut)), vec![blank(4, 11)]))
+                .append(append(4, 2, Some(wire(cut)), vec![blank(4, 11)]))
                 .await
                 .unwrap()
         ));

@@ -19,6 +19,7 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
+use super::election_timer::VoteSaves;
 use super::notices::Notices;
 use super::types::{self, Entry, LogId, TypeConfig, Vote};
 use crate::process::offload::Offload;
@@ -36,6 +37,7 @@ pub struct LogStore {
     progress: Arc<ProgressTracker>,
     notices: Arc<Notices>,
     offload: Offload,
+    pub(super) vote_saves: Arc<VoteSaves>,
 }
 
 impl LogStore {
@@ -50,6 +52,7 @@ impl LogStore {
             progress,
             notices,
             offload,
+            vote_saves: Arc::default(),
         }
     }
 
@@ -183,9 +186,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let vote = types::segment_vote(vote);
         self.log
             .save_vote(vote, Box::new(move |result| drop(done.send(result))));
-        saved
-            .await
-            .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))
+        let saved = self.vote_saves.time(saved).await;
+        saved.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

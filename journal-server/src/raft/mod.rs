@@ -20,6 +20,7 @@ pub(crate) use is_planted;
 
 mod acknowledged;
 mod confirm;
+mod election_timer;
 #[cfg(test)]
 pub(crate) mod fake_peer;
 mod feed;
@@ -73,6 +74,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use self::confirm::LeaderClaim;
+use self::election_timer::VoteSaves;
 use self::log_store::LogStore;
 use self::network::{MemberConnections, Network};
 use self::notices::Notices;
@@ -93,13 +95,29 @@ type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// and payload.
 pub type Proposal = (u64, Kind, u32, Stamp, Bytes);
 
-/// Raft's timings. A follower without contact to a leader calls an election after a random time
-/// between the two limits.
+/// The shortest lease. It outlasts the pauses of a starved machine, and round trips of a second.
+/// Most failovers do not wait for it (`suspicion.rs`).
+const LEASE_MIN: Duration = Duration::from_secs(4);
+
+/// How long a follower refuses other candidates after its leader's last request, and how long a
+/// leader serves after a majority's last answer. No guarantee depends on it.
+pub fn lease(election_max: Duration) -> Duration {
+    LEASE_MIN.max(election_max)
+}
+
+/// Raft's timings. A voter without a leader calls an election after a random time between the two
+/// limits, once the lease has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat_ms: u64,
     pub election_ms_min: u64,
     pub election_ms_max: u64,
+}
+
+impl Timing {
+    pub fn lease_ms(self) -> u64 {
+        lease(Duration::from_millis(self.election_ms_max)).as_millis() as u64
+    }
 }
 
 /// The parts that a group's replica is built from.
@@ -134,9 +152,12 @@ pub struct Replica {
     notices: Arc<Notices>,
     /// Each tail reader holds a clone.
     readers: Arc<()>,
-    /// The longest election timeout. A leader waits this long for each answer that confirms its
-    /// leadership.
+    vote_saves: Arc<VoteSaves>,
+    /// The shortest election timeout.
+    election_min: Duration,
+    /// The longest election timeout, which also scales the times of the suspicion.
     election_timeout: Duration,
+    lease: Duration,
     heartbeat: Duration,
 }
 
@@ -225,6 +246,7 @@ impl Replica {
             lost,
         };
         let store = LogStore::new(log.clone(), progress.clone(), notices.clone(), offload);
+        let vote_saves = store.vote_saves.clone();
         let raft = Raft::new(
             node,
             Arc::new(config(group, timing)?),
@@ -253,7 +275,10 @@ impl Replica {
             contact,
             notices,
             readers: Arc::default(),
+            vote_saves,
+            election_min: Duration::from_millis(timing.election_ms_min),
             election_timeout,
+            lease: lease(election_timeout),
             heartbeat: Duration::from_millis(timing.heartbeat_ms),
         })
     }
@@ -507,7 +532,7 @@ impl Replica {
         let caught_up = caught_up.map(|(id, _)| *id);
         // A node counts as caught up only if it also answers, because it may have died after it
         // received the log.
-        let answering = self.answering();
+        let answering = self.answering(&status);
         let caught_up = caught_up
             .filter(|node| answering.contains(node))
             .chain([self.node])
@@ -520,19 +545,12 @@ impl Replica {
         }
     }
 
-    /// The nodes that have answered this leader recently.
-    fn answering(&self) -> BTreeSet<u64> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let answer_ages = metrics
-            .heartbeat
-            .iter()
-            .flatten()
-            .filter_map(|(node, at)| Some((*node, at.as_ref()?.elapsed())));
-        answer_ages
-            .filter(|(_, ago)| *ago < 2 * self.election_timeout)
-            .map(|(node, _)| node)
-            .collect()
+    /// The members that have answered this leader recently. openraft's own record does not serve,
+    /// because it also counts `Heard`, and a change of members must not rely on a hung disk.
+    fn answering(&self, status: &ReplicaStatus) -> BTreeSet<u64> {
+        let mut answering = self.acknowledged.answered_within(2 * self.election_timeout);
+        answering.retain(|node| status.nodes.contains_key(node));
+        answering
     }
 
     pub async fn add_learner(&self, node: u64, member: Member) -> Result<(), CommandError> {
@@ -722,16 +740,19 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
     let config = openraft::Config {
         cluster_name: format!("journal-{group}"),
         heartbeat_interval: heartbeat,
-        election_timeout_min: timing.election_ms_min,
-        election_timeout_max: timing.election_ms_max,
+        // openraft takes the longest timeout for its lease, too. Its timer would therefore make
+        // every start and every split vote take seconds, so `election_timer.rs` replaces it.
+        enable_elect: false,
+        election_timeout_min: timing.lease_ms() - 1,
+        election_timeout_max: timing.lease_ms(),
         // Skip the heartbeat after recent replication, because replication also shows that the
         // leader is alive.
         heartbeat_min_interval: Some(heartbeat),
         // A leader that has lost its quorum pauses its heartbeats for this long. Otherwise, in a
         // partial partition, the followers that still hear this leader would never call an
-        // election. The pause must cover a follower's leader lease (the time in which it still
-        // trusts the leader), plus its election timeout, plus one tick to notice the timeout.
-        quorum_loss_probe_interval: Some(timing.election_ms_max * 5 / 2),
+        // election. The pause must cover a follower's lease, plus its election timeout, plus one
+        // tick to notice the timeout.
+        quorum_loss_probe_interval: Some(timing.lease_ms() * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
         // A restarted leader must win a new election. If it simply resumed its old term, it could
@@ -801,9 +822,11 @@ mod tests {
         );
         assert_eq!(
             config.quorum_loss_probe_interval,
-            Some(2500),
+            Some(10_000),
             "an old leader could block elections"
         );
+        assert!(!config.enable_elect, "two timers would call elections");
+        assert_eq!(config.election_timeout_max, 4000, "this is the lease");
         assert_eq!(
             config.enable_pre_vote,
             Some(true),

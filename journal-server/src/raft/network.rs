@@ -1,6 +1,7 @@
 //! The outgoing side of openraft's network. Replication is pipelined on a peer's bulk connection,
 //! with a window for flow control. Snapshots use that connection, too. All other calls use the
-//! peer's control streams.
+//! peer's control streams. Every call waits for [`LONG_DEADLINE`], whatever openraft suggests,
+//! because a late answer is better than none.
 //!
 //! Quarantine: if a follower's log holds less than the follower acknowledged to this leader, the
 //! follower has lost entries. Those entries may have been committed because of its acknowledgement.
@@ -10,11 +11,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
+use journal_client::LONG_DEADLINE;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -31,18 +32,13 @@ use tokio_util::sync::CancellationToken;
 use super::acknowledged::Acknowledged;
 use super::feed::{Feed, PIPELINE, Window, request_out};
 use super::forks::Forks;
+use super::is_planted;
 use super::notices::{Announcer, Notices};
 use super::peers::{Peer, Peers};
-use super::runtime::VOTE_TIMEOUT;
 use super::state_machine::SnapshotData;
 use super::types::{self, TypeConfig, Vote};
 use crate::state::Member;
 use journal_log::{self, Log};
-
-/// A stream with requests in flight is closed after this long without a reply. openraft itself
-/// would wait for ever. The same timeout applies to opening a stream.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connections to the other members of one group. openraft creates each [`Link`] once per
 /// leadership, and keeps it when the member's address changes. So a link looks up its connection
@@ -154,11 +150,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
         let prev = rpc.prev_log_id;
         let last = rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id);
-        Ok(match self.heartbeat(rpc, option.hard_ttl()).await? {
+        Ok(match self.append(rpc).await? {
             Ok(upto) if upto == last => AppendEntriesResponse::Success,
             Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
@@ -175,7 +171,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Rpc<AppendResults<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -183,10 +179,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         match self.lane {
             Lane::Bulk => Box::pin(self.replicate(input)),
             Lane::Heartbeat => Box::pin(async move {
-                let ttl = option.hard_ttl();
-                let results = stream::unfold((self, input), move |(link, mut input)| async move {
+                let results = stream::unfold((self, input), |(link, mut input)| async move {
                     let request = input.next().await?;
-                    let result = link.heartbeat(request, ttl).await;
+                    let result = link.heartbeat(request).await;
                     Some((result, (link, input)))
                 });
                 Ok(results.boxed())
@@ -205,7 +200,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let request = control_request::Kind::Vote(self.vote_out(&rpc));
         match self
             .peer()
-            .control(request, VOTE_TIMEOUT)
+            .control(request, LONG_DEADLINE)
             .await
             .map_err(unreachable)?
         {
@@ -217,7 +212,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
         self.acknowledged
             .check_election(&rpc.vote, self.target)
@@ -225,7 +220,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let request = control_request::Kind::PreVote(self.vote_out(&rpc));
         match self
             .peer()
-            .control(request, option.hard_ttl())
+            .control(request, LONG_DEADLINE)
             .await
             .map_err(unreachable)?
         {
@@ -257,7 +252,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             .map_err(|error| failed(error.to_string()))?;
         let peer = self.peer();
         let mut client = peer.bulk();
-        let call = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.snapshot(peer.stamped(request)));
+        let call = tokio::time::timeout(LONG_DEADLINE, client.snapshot(peer.stamped(request)));
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
@@ -274,7 +269,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
         let request = control_request::Kind::Transfer(peer::TransferRequest {
             group_id: self.group,
@@ -284,7 +279,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         });
         match self
             .peer()
-            .control(request, option.hard_ttl())
+            .control(request, LONG_DEADLINE)
             .await
             .map_err(unreachable)?
         {
@@ -310,31 +305,54 @@ impl Link {
         }
     }
 
-    /// Sends one append request over the control stream.
+    /// Sends a heartbeat. openraft takes any success only as a sign of life.
     async fn heartbeat(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        ttl: Duration,
     ) -> Rpc<StreamAppendResult<TypeConfig>> {
+        let call = self.call(control_request::Kind::Heartbeat, rpc);
+        let reply = if is_planted!(ShortHeartbeatDeadline) {
+            let deadline = std::time::Duration::from_millis(160);
+            let reply = tokio::time::timeout(deadline, call).await;
+            reply.map_err(unreachable)??
+        } else {
+            call.await?
+        };
+        match reply.outcome {
+            Some(append_entries_reply::Outcome::Heard(_)) => Ok(Ok(None)),
+            _ => self.reply_in(reply),
+        }
+    }
+
+    /// Sends one append request, and waits until the follower has synced it.
+    async fn append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Rpc<StreamAppendResult<TypeConfig>> {
+        let reply = self.call(control_request::Kind::Append, rpc).await?;
+        self.reply_in(reply)
+    }
+
+    async fn call(
+        &mut self,
+        kind: fn(peer::AppendEntries) -> control_request::Kind,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Rpc<peer::AppendEntriesReply> {
         self.refuse_quarantined()?;
         let histories = if std::mem::take(&mut self.is_compared) {
             Vec::new()
         } else {
             self.forks.of(self.group)
         };
-        let request = control_request::Kind::Heartbeat(peer::AppendEntries {
+        let request = kind(peer::AppendEntries {
             histories,
             ..request_out(self.group, rpc)
         });
-        match self
-            .peer()
-            .control(request, ttl)
-            .await
-            .map_err(unreachable)?
-        {
+        let reply = self.peer().control(request, LONG_DEADLINE).await;
+        match reply.map_err(unreachable)? {
             control_reply::Kind::Heartbeat(reply) => {
                 self.is_compared = true;
-                self.reply_in(reply)
+                Ok(reply)
             }
             _ => Err(unreachable("the reply to a heartbeat is of another kind")),
         }
@@ -396,7 +414,7 @@ impl Link {
             let first_reply = replies.message().await?;
             Ok((replies, first_reply))
         };
-        let (replies, first_reply) = match tokio::time::timeout(IDLE_TIMEOUT, opening).await {
+        let (replies, first_reply) = match tokio::time::timeout(LONG_DEADLINE, opening).await {
             Ok(opened) => opened.map_err(|status: tonic::Status| broken(&status))?,
             Err(_) => {
                 return Err(unreachable(
@@ -415,7 +433,7 @@ impl Link {
                 let given_up = given_up?;
                 let result = loop {
                     let waits = window.in_flight.load(Ordering::Relaxed) > 0;
-                    match tokio::time::timeout(IDLE_TIMEOUT, replies.message()).await {
+                    match tokio::time::timeout(LONG_DEADLINE, replies.message()).await {
                         Ok(Ok(Some(reply))) => {
                             if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_)))
                             {
@@ -488,7 +506,7 @@ impl Link {
             group_id: self.group,
         });
         let Ok(control_reply::Kind::Confirm(reply)) =
-            self.peer().control(request, IDLE_TIMEOUT).await
+            self.peer().control(request, LONG_DEADLINE).await
         else {
             return None;
         };
@@ -506,7 +524,7 @@ impl Link {
             entries: Vec::new(),
             leader_commit: None,
         };
-        let acknowledged = self.heartbeat(empty, IDLE_TIMEOUT).await;
+        let acknowledged = self.append(empty).await;
         Some(matches!(acknowledged, Ok(Ok(Some(upto))) if upto == own).then_some(own))
     }
 
@@ -582,6 +600,7 @@ impl Link {
         Ok(match outcome {
             Outcome::Matched(matched) => {
                 let upto = types::maybe_id_in(matched.upto).map_err(unreachable)?;
+                self.acknowledged.note_answer(self.target);
                 if let Some(upto) = &upto {
                     self.acknowledged
                         .matched(self.target, term, types::segment_id(upto));
@@ -616,6 +635,7 @@ impl Link {
                 )));
             }
             Outcome::Refused(why) => return Err(unreachable(why)),
+            Outcome::Heard(_) => return Err(unreachable("the reply acknowledges nothing")),
             Outcome::Opened(_) => {
                 return Err(unreachable("the follower sent a second opening reply"));
             }
@@ -636,6 +656,7 @@ fn vote_reply_in(reply: peer::VoteReply) -> Rpc<VoteResponse<TypeConfig>> {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::time::Duration;
 
     use local_cluster::eventually;
 
@@ -801,7 +822,7 @@ mod tests {
             .unwrap();
         // The connection stays open, but no reply comes. Paused time skips the wait.
         tokio::time::pause();
-        let result = tokio::time::timeout(2 * IDLE_TIMEOUT, results.next()).await;
+        let result = tokio::time::timeout(2 * LONG_DEADLINE, results.next()).await;
         assert!(matches!(
             result.expect("the stream must time out"),
             Some(Err(_))

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use journal_client::LONG_DEADLINE;
 use journal_client::transport::Channel;
 use parking_lot::Mutex;
 use proto::NodeId;
@@ -52,9 +53,6 @@ impl SenderIdentity {
 /// Limits the calls that wait for one control stream of a peer. The limit is high because the Raft
 /// timers of all groups fire at the same tick, so all groups send their heartbeats at once.
 const CONTROL_QUEUE: usize = 1024;
-/// Limits how long opening a control stream may take. After a timeout, the next call tries to open
-/// the stream again.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits the size of a message between nodes, in bytes. Messages carry entries, so the largest
 /// entry must fit, together with the message's other fields.
 pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
@@ -297,7 +295,7 @@ impl ControlTask {
         });
         let mut client = client(self.channel.clone());
         let open = client.control(stamped(self.handshake, ReceiverStream::new(requests)));
-        let mut replies = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
+        let mut replies = match tokio::time::timeout(LONG_DEADLINE, open).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Err(format!("{}: {}", status.code(), status.message())),
             Err(_) => return Err("the control stream cannot be opened in time".to_owned()),

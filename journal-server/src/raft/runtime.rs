@@ -12,6 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use journal_client::LONG_DEADLINE;
 use openraft::TokioRuntime;
 use openraft::type_config::async_runtime::AsyncRuntime;
 use rand::TryRngCore;
@@ -59,12 +60,6 @@ pub(super) fn next_seed() -> u64 {
     z ^ (z >> 31)
 }
 
-/// How long a candidate waits for a vote. The timeout is long because a vote is written to disk
-/// before it is granted, and all disks may be slow at the same time. A late vote still counts until
-/// the candidate begins its next campaign. With slow disks, that campaign begins late too, because
-/// it needs a majority of pre-votes, and a node answers a pre-vote only after it has finished
-/// writing its vote.
-pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by
 /// `on_grid`.
 const TICK_MIN: Duration = Duration::from_millis(2);
@@ -86,7 +81,7 @@ thread_local! {
 /// would tick at its own random phase. With it the ticks coincide, so a process with many groups
 /// wakes once for all of them, and sends their heartbeats in one write. The grid begins at its
 /// first use, so that different nodes tick at different moments.
-fn on_grid(deadline: Instant) -> Instant {
+pub(super) fn on_grid(deadline: Instant) -> Instant {
     let began = match GRID.get() {
         Grid::Off => return deadline,
         Grid::Since(began) => began,
@@ -179,17 +174,16 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    /// openraft wraps its calls to other nodes in this timeout, and would wait for a vote only for
-    /// the shortest election timeout. Storage that is slower than that would prevent every
-    /// election. So this function raises every timeout to at least `VOTE_TIMEOUT`, the longest that
-    /// any call needs. The module `network` applies its own timeout to each kind of call. (openraft
-    /// also uses this timeout to wait for its core task after that task has stopped, but that wait
-    /// ends at once, so the longer timeout does no harm.)
+    /// openraft wraps its calls to other nodes in this timeout. It would wait for a vote only for
+    /// the shortest election timeout, and for a heartbeat only for one interval. Slow disks would
+    /// then prevent every election, and a distant follower would never count as alive. So this
+    /// function raises every timeout to the long deadline. (openraft also uses this timeout to wait
+    /// for its core task after that task has stopped, but that wait ends at once.)
     fn timeout<R, F: Future<Output = R> + Send>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(VOTE_TIMEOUT), future)
+        TokioRuntime::timeout(duration.max(LONG_DEADLINE), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(

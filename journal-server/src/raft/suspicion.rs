@@ -1,8 +1,8 @@
 //! Fast failover: the followers elect a new leader as soon as a majority of them suspects the old
 //! one (ADR 41).
 //!
-//! openraft's own timers wait for the leader's lease and then for an election timeout, about two
-//! seconds in all. They keep running, and take over whenever this module does nothing.
+//! The election timer waits for the leader's lease, and calls an election after about five seconds.
+//! It keeps running, and takes over whenever this module does nothing.
 //!
 //! 1. **Suspect.** A follower asks its leader whether it still leads: at once if a peer's
 //!    connection has broken, and otherwise after a heartbeat is overdue. It suspects the leader if
@@ -32,7 +32,7 @@ use super::flaw::wrong_suspicion;
 use super::types::{self, is_majority};
 use super::{Replica, ReplicaStatus, Role};
 
-/// The time from one poll to the next. It is short, because it adds to every failover.
+/// The time from one poll to the next, at first. It is short, because it adds to every failover.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// Limits the elections that one node begins for one suspicion. A second one follows only a split
 /// vote.
@@ -198,13 +198,20 @@ impl Replica {
         true
     }
 
-    /// Polls the voters until a leader is heard, or until openraft's timers are due.
+    /// Polls the voters until a leader is heard, or until the election timer is due.
     async fn elect(&self, term: u64, leader: u64, reluctance: &impl Fn() -> u32) {
-        let until = Instant::now() + 2 * self.election_timeout;
+        let began = Instant::now();
+        // The best candidate must not give up before a more patient voter agrees.
+        let until = began + self.lease + self.election_timeout;
         let mut campaigns = Vec::new();
         while Instant::now() < until && campaigns.len() < CAMPAIGNS_MAX {
             let status = &self.status();
-            let next = Instant::now() + POLL_EVERY;
+            let pause = if began.elapsed() < self.election_timeout {
+                POLL_EVERY
+            } else {
+                self.heartbeat / 2
+            };
+            let next = Instant::now() + pause;
             let others = self
                 .voters(status)
                 .into_iter()
@@ -265,7 +272,7 @@ impl Replica {
 }
 
 /// How long a node waits for an answer, given the slowest answer of the last minute. A busy machine
-/// is not a dead one, so the wait grows with that time, until only the timers are left.
+/// is not a dead one, so the wait grows with that time, until only the timer is left.
 ///
 /// This is also the rate limit. A leader that was suspected for its silence, and then answers after
 /// all, has taken two of the shortest waits. So silence deposes a leader that still runs at most
@@ -273,7 +280,7 @@ impl Replica {
 fn patience(slowest: Duration, election_timeout: Duration) -> Duration {
     let shortest = election_timeout / 8;
     if slowest >= 2 * shortest {
-        election_timeout
+        super::lease(election_timeout) / 2
     } else {
         shortest.max(2 * slowest)
     }
@@ -492,7 +499,7 @@ mod tests {
             |slowest| patience(Duration::from_millis(slowest), Duration::from_secs(1)).as_millis();
         assert_eq!(
             [0, 60, 100, 249, 250, 5000].map(wait),
-            [125, 125, 200, 498, 1000, 1000]
+            [125, 125, 200, 498, 2000, 2000]
         );
     }
 }

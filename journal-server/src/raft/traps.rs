@@ -30,7 +30,7 @@
 //!   - A pipelined stream of our own, with four in flight (`raft/network.rs`).
 //!   - Test: `requests_in_flight_are_bounded`.
 //! - A lost reply blocks a stream forever.
-//!   - The stream is closed if entries in flight get no reply for two seconds.
+//!   - The stream is closed if entries in flight get no reply for ten seconds.
 //!   - Test: `a_stream_without_answers_is_closed`.
 //! - The connection of an abandoned stream still polls for requests, and consumes requests that are
 //!   meant for the next stream.
@@ -60,12 +60,23 @@
 //!   first write its vote to disk.
 //!   - A vote may take 10 s, and a late vote still counts (`raft/runtime.rs`, `raft/network.rs`).
 //!   - Test: `an_election_succeeds_with_slow_disks`.
+//! - A heartbeat must be answered within one interval, and its answer waits for the follower's
+//!   disk. So a leader on slow disks or far from its followers would lose its lease.
+//!   - A heartbeat may take 10 s, and a follower that waits for its disk answers `Heard`
+//!     (`raft/runtime.rs`, `raft/ingress.rs`).
+//!   - Test: `a_stalled_disk_hears_its_leader_and_acknowledges_nothing`; the slow worlds, which
+//!     find the planted bug `ShortHeartbeatDeadline`.
+//! - The longest election timeout is also the lease, so a long lease would delay the first leader
+//!   and the retry after a split vote.
+//!   - openraft's timer is off, and our own calls the elections (`raft/election_timer.rs`).
+//!   - Test: `openraft_settings_with_unsuitable_defaults_are_set`,
+//!     `an_election_succeeds_with_slow_disks`.
 //! - openraft opens a stream for every heartbeat.
 //!   - All heartbeats of all groups share one control stream per peer (`raft/peers.rs`).
 //!   - Test: `the_heartbeats_of_all_groups_share_one_stream`.
 //! - A leader without a quorum does not step down.
-//!   - The leader ends its clients' append streams when no majority has answered for one election
-//!     timeout (`journal/leadership.rs`).
+//!   - The leader ends its clients' append streams when no majority has answered for one lease
+//!     (`journal/leadership.rs`).
 //!   - Test: `a_leader_cut_off_from_its_followers_is_replaced`.
 //! - A new leader does not know the tail.
 //!   - The leader serves only after its first entry is committed (`journal/leadership.rs`).
@@ -189,8 +200,8 @@
 //!     never goes back.
 //! - `quorum_loss_probe_interval` is off by default: a leader that receives no replies keeps
 //!   sending heartbeats, which delay the election of a new leader.
-//!   - We set it, so that such a leader stays silent for two and a half election timeouts, which
-//!     lets a follower call an election (`raft/mod.rs`).
+//!   - We set it, so that such a leader stays silent for two and a half leases, which lets a
+//!     follower call an election (`raft/mod.rs`).
 //!   - Test: the same; `a_leader_that_can_only_send_is_replaced`.
 //! - `quorum_loss_probe_interval` stops only heartbeats. The leader still reopens its replication
 //!   streams every second, and each request on them delays the election, too.
@@ -229,7 +240,7 @@
 //!   - Test: `a_removed_node_reports_it_and_redirects_clients`,
 //!     `a_cluster_grows_and_shrinks_under_load`.
 //! - Entries in flight to a slow follower delay a purge for as long as they are in flight.
-//!   - A stream is closed after two seconds without an answer, which drops its entries in flight
+//!   - A stream is closed after ten seconds without an answer, which drops its entries in flight
 //!     (`raft/network.rs`); a follower that lacks trimmed entries gets a snapshot.
 //!   - Test: followers that are away: `a_node_behind_a_trim_gets_a_snapshot`,
 //!     `a_follower_behind_a_trim_gets_a_snapshot`; slow followers: none, because the only effect is

@@ -1,0 +1,139 @@
+//! The election timer, which replaces openraft's own (ADR 41).
+//!
+//! After each silence of a random length, a voter asks openraft for a pre-vote. openraft ignores
+//! that while the leader's lease holds. So a leader keeps its long lease, and a group without a
+//! leader waits only for the short timeout.
+//!
+//! Safety depends on none of this, because Raft is safe whenever an election begins.
+
+use std::time::Duration;
+
+use journal_client::LONG_DEADLINE;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::runtime::{next_seed, on_grid};
+use super::{Replica, Role};
+
+/// An election takes this many saves of a vote, one after the other: the candidate's, the voters',
+/// and the winner's.
+const SAVES_PER_ELECTION: u32 = 3;
+
+/// What the saves of this node's vote say about the election that caused them.
+#[derive(Debug, Default)]
+pub(super) struct VoteSaves(watch::Sender<Save>);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Save {
+    #[default]
+    None,
+    Running,
+    /// If the other disks are as slow as this one, the election is decided at this time.
+    Done {
+        decided_by: Instant,
+    },
+}
+
+impl VoteSaves {
+    /// Runs a save, and notes how long it takes.
+    pub async fn time<T>(&self, save: impl Future<Output = T>) -> T {
+        let began = Instant::now();
+        self.0.send_replace(Save::Running);
+        let result = save.await;
+        // A single long stall must not keep the group without a leader three times as long.
+        let allowance = LONG_DEADLINE.min(SAVES_PER_ELECTION * began.elapsed());
+        let decided_by = Instant::now() + allowance;
+        self.0.send_replace(Save::Done { decided_by });
+        result
+    }
+}
+
+impl Replica {
+    /// Calls elections until Raft stops.
+    pub async fn run_election_timer(&self) {
+        let mut changes = self.watch_status();
+        let mut saves = self.vote_saves.0.subscribe();
+        let mut status = self.status();
+        let mut last_event = Instant::now();
+        let mut timeout = self.random_timeout();
+        loop {
+            let save = *saves.borrow_and_update();
+            let is_sole_voter = !status.configs.is_empty()
+                && status.configs.iter().flatten().all(|it| *it == self.node);
+            let due = || {
+                let heard = self.contact.heard().map(|(_, at)| at);
+                let since = silent_since(last_event, heard, save)?;
+                if is_sole_voter {
+                    Some(since + self.heartbeat / 4)
+                } else {
+                    Some(on_grid(since + timeout))
+                }
+            };
+            let wake = due().filter(|_| status.role != Role::Leader);
+            tokio::select! {
+                biased;
+                runs = changes.changed() => {
+                    if !runs {
+                        return;
+                    }
+                    if status.role == Role::Leader {
+                        last_event = Instant::now();
+                    }
+                    status = self.status();
+                    continue;
+                }
+                _ = saves.changed() => continue,
+                () = sleep_until(wake.unwrap_or(last_event)), if wake.is_some() => {}
+            }
+            if due().is_none_or(|due| due > Instant::now()) {
+                continue;
+            }
+            // A sole voter needs no pre-vote, and need not respect the lease of a removed leader.
+            let with_pre_vote = !is_sole_voter;
+            if self.raft.trigger().elect(with_pre_vote).await.is_err() {
+                return;
+            }
+            last_event = Instant::now();
+            timeout = self.random_timeout();
+        }
+    }
+
+    fn random_timeout(&self) -> Duration {
+        let spread = self.election_timeout.saturating_sub(self.election_min);
+        self.election_min + spread * (next_seed() % 1000) as u32 / 1000
+    }
+}
+
+/// When the silence begins: at the timer's own last event, at a leader's last request, or when the
+/// last election should be decided, whichever is latest. There is no silence while a vote is being
+/// saved, because another call would give up the election that this vote belongs to.
+fn silent_since(last_event: Instant, heard: Option<Instant>, save: Save) -> Option<Instant> {
+    let since = heard.map_or(last_event, |heard| heard.max(last_event));
+    match save {
+        Save::None => Some(since),
+        Save::Running => None,
+        Save::Done { decided_by } => Some(since.max(decided_by)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_save_gives_its_election_time_but_not_without_limit() {
+        for (took, allowance) in [(0, 0), (2, 6), (60, 10)] {
+            let saves = VoteSaves::default();
+            let started = Instant::now();
+            let since = || silent_since(started, None, *saves.0.borrow());
+            assert_eq!(since(), Some(started));
+            let save = async {
+                assert_eq!(since(), None, "no election begins during a save");
+                tokio::time::sleep(Duration::from_secs(took)).await;
+            };
+            saves.time(save).await;
+            let expected = started + Duration::from_secs(took + allowance);
+            assert_eq!(since(), Some(expected));
+        }
+    }
+}
