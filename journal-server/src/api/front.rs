@@ -20,6 +20,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use journal_client::LONG_DEADLINE;
 use journal_client::tls::{Handshakes, Reloading, log_refused};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
@@ -37,14 +38,9 @@ use crate::process::metrics;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A connection that sends nothing for this long after it was opened is closed, because idle
-/// connections must not use up the file descriptors that the logs need.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass
 /// it.
 const FIRST_BYTES_BUFFER: usize = 24;
-/// Longest time for the TLS handshake of a connection.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long connections may send their last answers at a stop. It is short, because the journals
 /// are closed by then, and because every stop waits for all of it: the streams of other nodes never
 /// end.
@@ -174,7 +170,8 @@ impl Front {
             Err(why) => return refuse(&why),
         };
         let mut io = BufReader::with_capacity(FIRST_BYTES_BUFFER, io);
-        match tokio::time::timeout(FIRST_BYTES_TIMEOUT, io.fill_buf()).await {
+        // Silent connections must not use up the file descriptors that the logs need.
+        match tokio::time::timeout(LONG_DEADLINE, io.fill_buf()).await {
             Ok(Ok(bytes)) if !bytes.is_empty() => {}
             _ => return,
         }
@@ -199,21 +196,25 @@ impl Front {
                 )
             }
         });
+        let streams_max = if is_peer {
+            PEER_STREAMS
+        } else {
+            CLIENT_STREAMS
+        };
         let mut builder = auto::Builder::new(executor.clone());
         builder
             .http2()
             .timer(TokioTimer::new())
-            .max_concurrent_streams(if is_peer {
-                PEER_STREAMS
-            } else {
-                CLIENT_STREAMS
-            })
+            .max_concurrent_streams(streams_max)
+            // h2 reads all buffered frames before it accepts a call, and by default closes the
+            // connection at the 21st cancelled one. A node finds more than that after a pause.
+            .max_pending_accept_reset_streams(streams_max as usize)
             .initial_stream_window_size(window_bytes.min(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(window_bytes)
             // These keep-alives can be rare, because the connecting end sends its own more often.
             // That end must notice a dead connection quickly, because its calls would hang.
             .keep_alive_interval(Some(Duration::from_secs(5)))
-            .keep_alive_timeout(Duration::from_secs(2));
+            .keep_alive_timeout(LONG_DEADLINE);
         builder.http1().timer(TokioTimer::new());
         let connection = builder
             .serve_connection(TokioIo::new(io), service)
@@ -283,7 +284,7 @@ async fn handshake(
 ) -> Result<(BoxedIo, Caller), BoxError> {
     let config = tokio::task::spawn_blocking(move || tls.current()).await?;
     let accept = tokio_rustls::TlsAcceptor::from(config).accept(io);
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, accept).await??;
+    let stream = tokio::time::timeout(LONG_DEADLINE, accept).await??;
     let caller = {
         let (_, connection) = stream.get_ref();
         let certificate = connection
@@ -458,12 +459,85 @@ mod tests {
     use http_body_util::{BodyExt, Full};
     use journal_client::tls::{Identity, Tls};
     use journal_client::{Cluster, Settings, TcpConnector};
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
     use crate::api::clients::one_client;
     use crate::process::health::Health;
     use crate::view::live::LiveView;
+
+    /// A front that serves only pages, and allows four handshakes at once.
+    fn front(tls: Option<Arc<Reloading<rustls::ServerConfig>>>) -> Front {
+        let connector = Arc::new(TcpConnector::new(None, false).unwrap());
+        let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
+        Front {
+            routes: None,
+            pages: Pages {
+                health: Health::default(),
+                metrics: crate::process::metrics::handle(),
+                live_view: LiveView::new(cluster.admin()),
+                gate: None,
+                rules: Rules::open(None),
+            },
+            tls,
+            clients: Arc::default(),
+            handshakes: Arc::new(Handshakes::new(4)),
+            unverified: Arc::default(),
+            rules: Rules::open(Some(Vec::new())),
+        }
+    }
+
+    fn connect(front: &Front, graceful: &GracefulShutdown) -> DuplexStream {
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let accepted = Accepted {
+            io: Box::new(server),
+            address: ([10, 0, 0, 1], 1).into(),
+            has_tls: false,
+        };
+        tokio::spawn(front.clone().serve(accepted, graceful.watcher()));
+        client
+    }
+
+    /// All frames are written before the node reads the first, as if it had been paused.
+    #[tokio::test]
+    async fn a_hundred_cancelled_calls_do_not_close_the_connection() {
+        const HEADERS: u8 = 1;
+        const RST_STREAM: u8 = 3;
+        const SETTINGS: u8 = 4;
+        const GOAWAY: u8 = 7;
+        const END_STREAM_AND_HEADERS: u8 = 5;
+        /// `GET http://a/` in HPACK.
+        const GET: &[u8] = &[0x82, 0x86, 0x84, 0x01, 0x01, b'a'];
+        const CANCEL: &[u8] = &[0, 0, 0, 8];
+        const LAST_CALL: u32 = 201;
+        let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+            let start = [0, 0, payload.len() as u8, kind, flags];
+            [&start[..], &stream.to_be_bytes()[..], payload].concat()
+        };
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        bytes.extend(frame(SETTINGS, 0, 0, &[]));
+        for stream in (1..LAST_CALL).step_by(2) {
+            bytes.extend(frame(HEADERS, END_STREAM_AND_HEADERS, stream, GET));
+            bytes.extend(frame(RST_STREAM, 0, stream, CANCEL));
+        }
+        bytes.extend(frame(HEADERS, END_STREAM_AND_HEADERS, LAST_CALL, GET));
+
+        let graceful = GracefulShutdown::new();
+        let mut client = connect(&front(None), &graceful);
+        client.write_all(&bytes).await.unwrap();
+        loop {
+            let length_and_kind = client.read_u32().await.unwrap();
+            let _flags = client.read_u8().await.unwrap();
+            let stream = client.read_u32().await.unwrap();
+            let mut payload = vec![0; (length_and_kind >> 8) as usize];
+            client.read_exact(&mut payload).await.unwrap();
+            let kind = length_and_kind as u8;
+            assert_ne!(kind, GOAWAY, "{}", String::from_utf8_lossy(&payload));
+            if (kind, stream) == (HEADERS, LAST_CALL) {
+                break;
+            }
+        }
+    }
 
     /// Handshakes need a limit, because each uses a file descriptor. Silent sockets that reach the
     /// limit must not keep a new connection out.
@@ -484,37 +558,10 @@ mod tests {
             identity: Some(Identity { cert, key }),
             server_name: None,
         };
-        let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-        let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
-        let front = Front {
-            routes: None,
-            pages: Pages {
-                health: Health::default(),
-                metrics: crate::process::metrics::handle(),
-                live_view: LiveView::new(cluster.admin()),
-                gate: None,
-                rules: Rules::open(None),
-            },
-            tls: Some(Arc::new(
-                Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap(),
-            )),
-            clients: Arc::default(),
-            handshakes: Arc::new(Handshakes::new(4)),
-            unverified: Arc::default(),
-            rules: Rules::open(Some(Vec::new())),
-        };
+        let tls = Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap();
+        let front = front(Some(Arc::new(tls)));
         let graceful = GracefulShutdown::new();
-        let connect = || {
-            let (client, server) = tokio::io::duplex(64);
-            let accepted = Accepted {
-                io: Box::new(server),
-                address: ([10, 0, 0, 1], 1).into(),
-                has_tls: false,
-            };
-            tokio::spawn(front.clone().serve(accepted, graceful.watcher()));
-            client
-        };
-        let mut silent: Vec<_> = (0..5).map(|_| connect()).collect();
+        let mut silent: Vec<_> = (0..5).map(|_| connect(&front, &graceful)).collect();
         assert_eq!(silent[0].read(&mut [0]).await.unwrap(), 0);
         for newer in &mut silent[1..] {
             assert!(
