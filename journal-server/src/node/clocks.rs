@@ -32,7 +32,7 @@ use crate::process::env::WallClock;
 
 /// A leader stamps entries with its own clock while that differs from the majority's by at most
 /// this many milliseconds. Its own clock is more exact, because the others' are known only to
-/// within a round trip, which takes up to a second.
+/// within a round trip, which counts only if it takes less than this.
 const TOLERANCE_MS: u64 = 2000;
 
 /// Both clocks of this node at one moment.

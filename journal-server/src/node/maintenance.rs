@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal_client::LONG_DEADLINE;
 use journal_service::level::Support;
 use proto::peer::{control_reply, control_request};
 use proto::{NodeId, Trouble};
@@ -17,6 +18,7 @@ use crate::node::changes::Changes;
 use crate::node::clocks::Now;
 use crate::node::gauges::Gauges;
 use crate::node::history::Sample;
+use crate::node::peer_disks::SILENCE;
 use crate::node::readiness::{self, Readiness};
 use crate::process::disk::{Disk, DiskHealth};
 use crate::process::health::Check;
@@ -56,12 +58,17 @@ pub async fn run(
             let id = *id;
             groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
+                let began = Instant::now();
                 let asked = Now::of(&own_groups.shared().env.wall_clock);
                 if let Ok(control_reply::Kind::Health(health)) =
-                    peer.control(health, EXCHANGE_INTERVAL * 2).await
+                    peer.control(health, LONG_DEADLINE).await
                 {
                     node.removal.on_report(&health);
-                    node.clocks.lock().on_answer(id, asked, health.time_ms);
+                    // A clock is known only to within the round trip, so a late answer would make
+                    // a right clock seem to be ahead.
+                    if began.elapsed() < SILENCE {
+                        node.clocks.lock().on_answer(id, asked, health.time_ms);
+                    }
                     // If a peer reports that this node is quarantined, believe it, provided that
                     // the peer has applied at least as much of the catalogue as this node. Believe
                     // it even if other peers have applied more and report no quarantine, because
