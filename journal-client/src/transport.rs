@@ -2,9 +2,13 @@
 //!
 //! [`Connector`] is the interface for opening connections: [`TcpConnector`] is TCP with or without
 //! TLS, and a simulator provides another implementation. [`channel`] puts HTTP/2 on top, with the
-//! settings that all connections of this project share: no Nagle delay, a keep-alive that detects a
-//! dead peer within 1.5 seconds, and flow-control windows that bound the bytes in flight to a slow
-//! reader. All servers bind their TCP sockets with [`listen`].
+//! settings that all connections of this project share: no Nagle delay, keep-alive pings, and
+//! flow-control windows that bound the bytes in flight to a slow reader. All servers bind their TCP
+//! sockets with [`listen`].
+//!
+//! The kernel tells a dead path from a slow process, because the kernel of a starved or frozen
+//! process still acknowledges packets. So only TCP has short timeouts. Whatever needs the peer's
+//! process, such as a TLS handshake or the answer to a ping, may take [`LONG_DEADLINE`].
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,11 +26,15 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
+use crate::LONG_DEADLINE;
 pub use crate::channel::Channel;
 use crate::tls::{CertificateStatus, PresentsCertificate, Reloading, Role, Tls, TlsError};
 
-/// TCP user timeout: a connection whose peer acknowledges nothing for this long is closed.
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
+/// TCP user timeout of a connection to a node: the connection is closed if the node's kernel
+/// acknowledges nothing for this long. That allows three retransmissions of a lost packet.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The TCP user timeout of [`TcpConnector::patient`].
+const PATIENT_USER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A connection: bytes in, bytes out.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -46,6 +54,7 @@ pub trait Connector: Send + Sync + 'static {
 pub struct TcpConnector {
     security: Security,
     local_address: Option<IpAddr>,
+    user_timeout: Duration,
 }
 
 enum Security {
@@ -64,6 +73,10 @@ impl TcpConnector {
 
     /// Like [`TcpConnector::new`], for servers with this role.
     pub fn to(role: Role, tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
+        let user_timeout = match role {
+            Role::Node | Role::Listed(_) => TCP_USER_TIMEOUT,
+            Role::Adapter => PATIENT_USER_TIMEOUT,
+        };
         let security = match (tls, plaintext) {
             (Some(tls), _) => Security::Tls(Arc::new(Reloading::new(tls, move |tls| {
                 tls.client_config(role.clone())
@@ -74,7 +87,18 @@ impl TcpConnector {
         Ok(TcpConnector {
             security,
             local_address: None,
+            user_timeout,
         })
+    }
+
+    /// Gives a dead path 15 s instead of 2 s, as connections to adapters always do. Use this where
+    /// the peer may stop reading, because the TCP user timeout also ends a connection whose
+    /// receive window stays closed, or where a new connection loses much work.
+    pub fn patient(self) -> Self {
+        TcpConnector {
+            user_timeout: PATIENT_USER_TIMEOUT,
+            ..self
+        }
     }
 
     /// Connections leave from this address. With `None`, the kernel chooses one by its routes.
@@ -102,8 +126,11 @@ impl Connector for TcpConnector {
         if let Security::PlaintextOnLoopback = self.security {
             refuse_beyond_loopback(address, &resolved)?;
         }
-        let stream = connect_to_any(address, &resolved, self.local_address).await?;
-        prepare(&stream)?;
+        // A connect needs one round trip, and its retry loses no work.
+        let connect_timeout = self.user_timeout / 2;
+        let stream =
+            connect_to_any(address, &resolved, self.local_address, connect_timeout).await?;
+        prepare(&stream, self.user_timeout)?;
         let Security::Tls(config) = &self.security else {
             return Ok(Box::new(stream));
         };
@@ -126,14 +153,14 @@ impl Connector for TcpConnector {
 /// Sets the socket options. A peer that lost power does not close its connections, but the user of
 /// the socket must still get an error within seconds. The TCP user timeout raises this error while
 /// data is being sent, and TCP keep-alive raises it while the connection is idle.
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn prepare(stream: &TcpStream, user_timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, TCP_USER_TIMEOUT / 3)?;
-    sockopt::set_tcp_keepintvl(stream, TCP_USER_TIMEOUT / 3)?;
+    sockopt::set_tcp_keepidle(stream, PATIENT_USER_TIMEOUT / 3)?;
+    sockopt::set_tcp_keepintvl(stream, PATIENT_USER_TIMEOUT / 3)?;
     Ok(sockopt::set_tcp_user_timeout(
         stream,
-        TCP_USER_TIMEOUT.as_millis() as u32,
+        user_timeout.as_millis() as u32,
     )?)
 }
 
@@ -147,6 +174,7 @@ pub struct ChannelOptions {
     /// `stream_window` bytes of this window. Other streams are blocked only when slow readers have
     /// used up the whole window.
     pub connection_window: u32,
+    /// An idle connection gets a ping after this time, which also starts the TCP user timeout.
     pub keep_alive_interval: Duration,
     /// A peer that does not answer a keep-alive ping for this long counts as dead.
     pub keep_alive_timeout: Duration,
@@ -160,8 +188,8 @@ impl Default for ChannelOptions {
             stream_window: 2 << 20,
             connection_window: 64 << 20,
             keep_alive_interval: Duration::from_millis(500),
-            keep_alive_timeout: Duration::from_secs(1),
-            connect_timeout: Duration::from_secs(1),
+            keep_alive_timeout: LONG_DEADLINE,
+            connect_timeout: LONG_DEADLINE,
         }
     }
 }
@@ -247,12 +275,17 @@ fn refuse_beyond_loopback(address: &str, resolved: &[SocketAddr]) -> io::Result<
 /// answer.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
 
-/// Connects to the first address that accepts.
+/// Connects to the first address that accepts. Each has `timeout` for that.
 async fn connect_to_any(
     address: &str,
     resolved: &[SocketAddr],
     from: Option<IpAddr>,
+    timeout: Duration,
 ) -> io::Result<TcpStream> {
+    let connect = |to| async move {
+        let connected = tokio::time::timeout(timeout, connect_from(from, to)).await;
+        connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    };
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,
         format!("{address} resolves to no IP address"),
@@ -260,7 +293,7 @@ async fn connect_to_any(
     let mut resolved = resolved.iter().copied();
     let mut trying = FuturesUnordered::new();
     loop {
-        trying.extend(resolved.next().map(|to| connect_from(from, to)));
+        trying.extend(resolved.next().map(connect));
         if trying.is_empty() {
             return Err(last);
         }
@@ -378,9 +411,8 @@ mod tests {
         }
         let there = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [silent, there.local_addr().unwrap()];
-        let connected = connect_to_any("both:1", &addresses, None);
-        let connected =
-            tokio::time::timeout(ChannelOptions::default().connect_timeout, connected).await;
+        let connected = connect_to_any("both:1", &addresses, None, 2 * LONG_DEADLINE);
+        let connected = tokio::time::timeout(LONG_DEADLINE, connected).await;
         assert_eq!(
             connected
                 .expect("the second address was not tried")
@@ -389,6 +421,34 @@ mod tests {
                 .unwrap(),
             addresses[1]
         );
+        let alone = connect_to_any("gone:1", &[silent], None, Duration::from_millis(50)).await;
+        assert_eq!(alone.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    /// The listener's process accepts nothing and reads nothing, so only its kernel answers. A
+    /// closed receive window stands in for a dead path, because the same timeout ends both.
+    #[tokio::test]
+    async fn the_kernel_ends_a_connection_only_if_it_takes_no_bytes() {
+        use tokio::io::AsyncWriteExt;
+
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = frozen.local_addr().unwrap().to_string();
+        let to_nodes = TcpConnector::new(None, false).unwrap();
+        let patient = TcpConnector::new(None, false).unwrap().patient();
+        let mut pinged = to_nodes.connect(&address).await.unwrap();
+        pinged.write_all(b"ping").await.unwrap();
+        let flood = async |connector: &TcpConnector| {
+            let mut connection = connector.connect(&address).await.unwrap();
+            let mut endless = tokio::io::repeat(0);
+            let copied = tokio::io::copy(&mut endless, &mut connection).await;
+            copied.unwrap_err().kind()
+        };
+        tokio::select! {
+            biased;
+            kind = flood(&patient) => panic!("the patient connection has ended first: {kind}"),
+            kind = flood(&to_nodes) => assert_eq!(kind, io::ErrorKind::TimedOut),
+        }
+        pinged.write_all(b"ping").await.unwrap();
     }
 
     #[tokio::test]

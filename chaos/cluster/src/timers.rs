@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use journal_client::Settings;
-use journal_client::transport::ChannelOptions;
 
 /// How soon the nodes take a silence or a slow sync for a fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,21 +44,13 @@ impl Timers {
     pub fn client_settings(self) -> Settings {
         let defaults = Settings::default();
         match self {
-            Timers::Calm | Timers::Short => {
-                let silence = Duration::from_secs(5);
-                Settings {
-                    // Covers a failover by the timers alone: the leader's lease, an election
-                    // timeout, and a split vote.
-                    leader_timeout: Duration::from_secs(30),
-                    attempt_timeout: silence,
-                    channel: ChannelOptions {
-                        keep_alive_timeout: silence,
-                        connect_timeout: silence,
-                        ..defaults.channel
-                    },
-                    ..defaults
-                }
-            }
+            Timers::Calm | Timers::Short => Settings {
+                // Covers a failover by the timers alone: the leader's lease, an election timeout,
+                // and a split vote.
+                leader_timeout: Duration::from_secs(30),
+                attempt_timeout: Duration::from_secs(5),
+                ..defaults
+            },
             Timers::Production => defaults,
         }
     }

@@ -13,7 +13,6 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use etcd_replica::config::{self, Place, Url};
@@ -22,7 +21,7 @@ use etcd_server::front::connection::{Certificates, Stream, admitted, certificate
 use etcd_server::front::passed;
 use journal_client::tls::{FrontTls, Identity, Reloading, is_valid_for, log_refused};
 use journal_client::transport::Io;
-use journal_client::{Connector, TcpConnector};
+use journal_client::{Connector, LONG_DEADLINE, TcpConnector};
 use journal_server::identity::{self, NodeFile};
 use proto::JournalId;
 use rustls::ClientConfig;
@@ -44,9 +43,6 @@ pub const METRICS: u8 = 2;
 /// The protocol (ALPN) of connections to a node.
 pub const NODE_PROTOCOL: &[u8] = b"h2";
 
-/// Time limit of the DNS lookups that admit a peer.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
-
 /// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes
 /// of other members.
 pub struct Peers {
@@ -59,11 +55,22 @@ pub struct Peers {
     /// `ETCD_JOURNAL_ENDPOINTS`.
     separate_nodes: Vec<String>,
     directory: Directory,
-    tcp: TcpConnector,
+    to_nodes: TcpConnector,
+    to_etcd: TcpConnector,
 }
 
 impl Peers {
     pub fn new(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
+        Peers::with(settings, TcpConnector::new(None, true)?)
+    }
+
+    /// For the switch, whose attempt is lost with a connection.
+    pub fn patient(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
+        Peers::with(settings, TcpConnector::new(None, true)?.patient())
+    }
+
+    fn with(settings: &Settings, to_nodes: TcpConnector) -> anyhow::Result<Arc<Peers>> {
+        let local_address = settings.config.peers.local_address;
         let mut server = settings.config.peers.tls.clone();
         let mut client = settings.config.peers.tls.clone();
         let own =
@@ -96,8 +103,10 @@ impl Peers {
                 .map(Arc::new),
             checks_address: settings.checks_peer_address,
             directory: Directory::of(settings),
-            tcp: TcpConnector::new(None, true)?
-                .with_local_address(settings.config.peers.local_address),
+            to_nodes: to_nodes.with_local_address(local_address),
+            to_etcd: TcpConnector::new(None, true)?
+                .patient()
+                .with_local_address(local_address),
         }))
     }
 
@@ -113,7 +122,7 @@ impl Peers {
         if let Some(certificate) = security.certificate {
             let peers = self.clone();
             let checked = tokio::task::spawn_blocking(move || peers.check(&certificate, address));
-            let checked = timeout(ANSWER_MAX, checked)
+            let checked = timeout(LONG_DEADLINE, checked)
                 .await
                 .unwrap_or(Ok(Err("the peer's names cannot be looked up")))?;
             checked
@@ -199,8 +208,12 @@ impl Peers {
     /// Connects to a peer port. Without a `protocol`, the connection reaches stock etcd, if that
     /// runs there.
     pub async fn open(&self, url: &Url, protocol: Option<&[u8]>) -> io::Result<Box<dyn Io>> {
+        let tcp = match protocol {
+            Some(_) => &self.to_nodes,
+            None => &self.to_etcd,
+        };
         let stream: Box<dyn Io> = match &url.place {
-            Place::Tcp(address) => self.tcp.connect(address).await?,
+            Place::Tcp(address) => tcp.connect(address).await?,
             Place::Unix(path) => Box::new(UnixStream::connect(path).await?),
         };
         if !url.tls {

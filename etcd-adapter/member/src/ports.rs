@@ -14,16 +14,15 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Duration;
 
 use etcd_replica::config::Url;
 use etcd_replica::failover::tunnel::GREETING;
 use etcd_server::front::connection::{Stream, TLS_FIRST_BYTE};
 use etcd_server::front::listen::{ACCEPT_AGAIN, ClientListener, Role, connections_max};
 use etcd_server::front::passed;
-use journal_client::Backoff;
 use journal_client::tls::Handshakes;
 use journal_client::transport::Io;
+use journal_client::{Backoff, LONG_DEADLINE};
 use parking_lot::Mutex;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
@@ -33,8 +32,6 @@ use tokio::time::{sleep, timeout};
 use super::peers::{NODE_PROTOCOL, PLAIN, Peers, TLS};
 use super::settings::Settings;
 
-/// Time for a peer to send enough bytes to be routed.
-const FIRST_BYTES_MAX: Duration = Duration::from_secs(5);
 /// The most bytes that are peeked at: one TLS record, which holds the ClientHello.
 const PEEK_BYTES: usize = 5 + (16 << 10);
 /// Connections that may wait for stock etcd.
@@ -136,7 +133,7 @@ impl Ports {
 
     async fn route(&self, mut stream: Stream, url: &Url) -> io::Result<()> {
         let peeked = timeout(
-            FIRST_BYTES_MAX,
+            LONG_DEADLINE,
             self.unrouted.run(stream.address(), peek(&mut stream)),
         );
         let (protocol, has_tls) = peeked.await???;
@@ -323,7 +320,7 @@ mod tests {
             polls += 1;
             peeking.as_mut().poll(cx)
         });
-        timeout(FIRST_BYTES_MAX, counted).await.unwrap_err();
-        assert!((5..20).contains(&polls), "{polls}");
+        timeout(LONG_DEADLINE, counted).await.unwrap_err();
+        assert!((5..30).contains(&polls), "{polls}");
     }
 }

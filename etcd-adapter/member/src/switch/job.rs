@@ -127,7 +127,7 @@ pub async fn run<T: DeserializeOwned>(member: &context::Member, order: Order) ->
 /// The main function of that child process.
 pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin())?;
-    let peers = Peers::new(settings)?;
+    let peers = Peers::patient(settings)?;
     let directory = Directory::of(settings);
     let nodes = Arc::new(Nodes {
         peers,

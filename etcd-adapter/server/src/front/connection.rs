@@ -22,6 +22,7 @@ use etcd_replica::metrics::traffic::CountingIo;
 use etcd_replica::process::drain::{Drain, SPREAD};
 use futures::future::BoxFuture;
 use http::{Request, Response, header};
+use journal_client::LONG_DEADLINE;
 use journal_client::tls::{FrontTls, Handshakes, Reloading, TlsError, log_refused};
 use journal_client::transport::Io;
 use rustls::pki_types::CertificateDer;
@@ -36,9 +37,6 @@ use super::{access, http1};
 use crate::api::{Services, Unary, is_of_service};
 use crate::gateway;
 
-/// Time for the TLS handshake. Limits how long a client may hold a connection without completing
-/// it.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Timeout for receiving a client's first bytes.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
 /// Once the drain has begun, a client that has sent nothing yet gets only this long to send its
@@ -284,7 +282,7 @@ impl Stream {
 }
 
 /// Prepares an accepted connection. If the listener has `tls`, completes the handshake within
-/// `HANDSHAKE_MAX`, or logs why it failed. With `also_plain`, the client's first byte decides
+/// [`LONG_DEADLINE`], or logs why it failed. With `also_plain`, the client's first byte decides
 /// whether there is a handshake.
 pub async fn admitted(
     stream: Stream,
@@ -312,7 +310,7 @@ pub async fn admitted(
             .map_err(io::Error::other)?;
         tokio_rustls::TlsAcceptor::from(config).accept(stream).await
     };
-    let secured = tokio::time::timeout(HANDSHAKE_MAX, HANDSHAKES.run(address, secured)).await;
+    let secured = tokio::time::timeout(LONG_DEADLINE, HANDSHAKES.run(address, secured)).await;
     let secured = secured
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
         .and_then(|secured| secured);

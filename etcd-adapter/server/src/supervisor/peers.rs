@@ -79,7 +79,9 @@ impl StandbyAdapters {
             peers: config.peers.clone(),
             has_users: AtomicBool::new(false),
             tls: tls.map(Arc::new),
-            tcp: TcpConnector::new(None, true)?.with_local_address(config.peers.local_address),
+            tcp: TcpConnector::new(None, true)?
+                .patient()
+                .with_local_address(config.peers.local_address),
             known: Mutex::default(),
             needed: watch::Sender::new(false),
         };
