@@ -321,15 +321,19 @@ async fn a_missing_client_certificate_is_suggested_as_the_reason() {
 
 #[tokio::test]
 async fn an_unconfirmed_change_has_its_own_exit_code() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut options = Options::default();
+    let Some(disks) = local_cluster::SlowDiskLibrary::preload(&mut options).unwrap() else {
+        return crate::support::skipped("no C compiler");
+    };
+    let cluster = Cluster::start(options).await.unwrap();
     let tool = Tool {
         endpoints: cluster.endpoints().join(","),
     };
-    // Pause two of the three nodes. Their sockets still take the request, but no majority can
-    // confirm the change.
-    (0..2).for_each(|number| cluster.node(number).pause());
+    // The leader takes the request, but no disk can commit the change.
+    for node in cluster.nodes() {
+        disks.slow_down(node, local_cluster::PATIENCE).unwrap();
+    }
     let unknown = tool.run(&["members", "promote", "n3"], "");
-    (0..2).for_each(|number| cluster.node(number).resume());
     let error = String::from_utf8_lossy(&unknown.stderr).into_owned();
     assert_eq!(unknown.status.code(), Some(4), "{error}");
     assert!(

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::nodes::{ClusterChannel, Nodes};
+use super::probes::Probes;
 use super::{Cluster, Settings};
 use crate::backoff::Backoff;
 use crate::checkpoint::Registered;
@@ -489,7 +490,7 @@ impl Admin {
     }
 
     /// Calls the node `only`. If `only` is `None`, calls one node after another and follows their
-    /// leader hints.
+    /// leader hints, but skips the nodes that are silent.
     pub(super) async fn ask<T, F>(
         &self,
         only: Option<&str>,
@@ -503,14 +504,26 @@ impl Admin {
         let mut backoff = Backoff::LEADER;
         let mut hint = only.map(str::to_owned);
         let mut round_robin = self.nodes.addresses().into_iter().cycle();
+        let mut probes = Probes::new(&self.nodes, &self.settings);
         loop {
             let hinted = hint.take();
             let address = match only {
                 Some(only) => only.to_owned(),
-                None => hinted
-                    .clone()
-                    .or_else(|| round_robin.next())
-                    .expect("some node is configured"),
+                None => {
+                    let preferred = hinted.clone().or_else(|| round_robin.next());
+                    let preferred = preferred.expect("some node is configured");
+                    match probes.first_to_answer(preferred).await {
+                        Ok(address) => address,
+                        Err(error) => {
+                            let wait = backoff.next_delay();
+                            if Instant::now() + wait >= deadline {
+                                return Err(error);
+                            }
+                            tokio::time::sleep(wait).await;
+                            continue;
+                        }
+                    }
+                }
             };
             let timeout = self.settings.admin_timeout;
             let (error, nothing_happened) =

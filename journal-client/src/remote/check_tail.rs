@@ -9,13 +9,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use proto::Position;
 use proto::journal as wire;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::leader::{Failure, Leader};
+use super::leader::{Failure, Leader, no_answer};
 use super::near::{self, Near, NearNode};
 use crate::backoff::Backoff;
 use crate::error::Error;
@@ -109,6 +110,7 @@ impl CheckTail {
     async fn rounds(self: Arc<Self>, mut asking: TaskGuard) {
         let mut callers = Vec::new();
         let mut backoff = Backoff::LEADER;
+        let mut last_error = None;
         loop {
             {
                 let mut state = self.callers.lock();
@@ -120,13 +122,15 @@ impl CheckTail {
                 }
             }
             let seen = self.leader.highest_tail();
-            let failure = match self.attempt().await {
+            let attempt = self.expiring(&mut callers, last_error.as_ref(), self.attempt());
+            let failure = match attempt.await {
                 Ok(tail) => {
                     let answer = not_below(tail, seen);
                     for caller in callers.drain(..) {
                         let _ = caller.answer.send(answer.clone());
                     }
                     backoff.reset();
+                    last_error = None;
                     continue;
                 }
                 Err(failure) => failure,
@@ -149,6 +153,39 @@ impl CheckTail {
                 self.leader.metrics.retries.increment(1);
                 tokio::time::sleep(wait).await;
             }
+            last_error = Some(failure.error);
+        }
+    }
+
+    /// Awaits an attempt, which may outlast its `callers` and those that wait for the next one.
+    /// Fails each of them at its deadline, with the error of the last attempt if that has failed.
+    async fn expiring<T>(
+        &self,
+        callers: &mut Vec<Caller>,
+        last_error: Option<&Error>,
+        attempt: impl Future<Output = T>,
+    ) -> T {
+        let limit = self.leader.leader_timeout.max(self.leader.attempt_timeout);
+        // Both lists are in the order of arrival, and `callers` came first.
+        let mut oldest = callers.first().map(|caller| caller.since);
+        tokio::pin!(attempt);
+        loop {
+            let deadline = oldest.unwrap_or_else(Instant::now) + limit;
+            if let Ok(outcome) = tokio::time::timeout_at(deadline, &mut attempt).await {
+                return outcome;
+            }
+            let error = last_error.cloned().unwrap_or_else(|| no_answer(limit));
+            let mut state = self.callers.lock();
+            for list in [&mut *callers, &mut state.waiting] {
+                let expired = list.partition_point(|caller| caller.since.elapsed() >= limit);
+                for caller in list.drain(..expired) {
+                    let _ = caller.answer.send(Err(error.clone()));
+                }
+            }
+            oldest = callers
+                .first()
+                .or(state.waiting.first())
+                .map(|caller| caller.since);
         }
     }
 
@@ -191,17 +228,17 @@ impl CheckTail {
         } else {
             NEAR_ROUND_TRIPS
         };
-        let from_leader = async {
-            tokio::time::sleep(near.round_trip * patience).await;
-            self.ask_leader().await
-        };
-        let (reply, is_near_slow) = tokio::select! {
-            biased;
-            reply = near::check_tail(&self.leader, &near.address) => match reply {
-                Ok(reply) => (Ok(reply), false),
-                Err(_) => (self.ask_leader().await, true),
+        let from_near = near::check_tail(&self.leader, &near.address).fuse();
+        tokio::pin!(from_near);
+        let head_start = tokio::time::timeout(near.round_trip * patience, &mut from_near);
+        let (reply, is_near_slow) = match head_start.await {
+            Ok(Ok(reply)) => (Ok(reply), false),
+            // A failure of the near node must not discard the call to the leader.
+            Ok(Err(_)) | Err(_) => tokio::select! {
+                biased;
+                Ok(reply) = &mut from_near => (Ok(reply), false),
+                reply = self.ask_leader() => (reply, true),
             },
-            reply = from_leader => (reply, true),
         };
         self.contact.lock().is_near_slow = is_near_slow;
         reply

@@ -5,11 +5,58 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto::journal as wire;
 use proto::journal::describe_request::Which;
-use tokio::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 
+use super::Settings;
+use super::leader::{answer_of, no_answer};
 use super::nodes::Nodes;
 use crate::error::{Error, Reason};
-use crate::refusal::error_of_status;
+
+/// One question to all nodes. A silent minority gets `attempt_timeout`. If the majority is silent,
+/// too, then all machines may be slow, and the calls are kept until `leader_timeout`.
+pub(super) struct Round<'a> {
+    nodes: &'a Nodes,
+    settings: &'a Settings,
+    which: Which,
+    majority: usize,
+    /// Number of calls that have ended.
+    ended: watch::Sender<usize>,
+}
+
+impl<'a> Round<'a> {
+    /// `asked` is the number of nodes that will be asked.
+    pub fn new(nodes: &'a Nodes, settings: &'a Settings, which: Which, asked: usize) -> Self {
+        Round {
+            nodes,
+            settings,
+            which,
+            majority: asked / 2 + 1,
+            ended: watch::Sender::new(0),
+        }
+    }
+
+    pub async fn ask(&self, address: &str) -> Result<wire::DescribeReply, Error> {
+        let began = Instant::now();
+        let request = wire::DescribeRequest {
+            which: Some(self.which.clone()),
+        };
+        let call = async { answer_of(self.nodes.writing(address)?.describe(request)).await };
+        let given_up = async {
+            sleep(self.settings.attempt_timeout).await;
+            let mut ended = self.ended.subscribe();
+            let by_majority = ended.wait_for(|ended| *ended >= self.majority);
+            drop(timeout_at(began + self.settings.leader_timeout, by_majority).await);
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = call => reply,
+            () = given_up => Err(no_answer(Duration::from_secs(began.elapsed().as_secs()))),
+        };
+        self.ended.send_modify(|ended| *ended += 1);
+        reply
+    }
+}
 
 /// Asks all nodes, and returns the first description. Fails with "no such journal" only if a
 /// majority of the nodes report that, because a single node may not have applied the journal's
@@ -17,20 +64,19 @@ use crate::refusal::error_of_status;
 pub(super) async fn first_to_describe(
     nodes: &Nodes,
     which: Which,
-    attempt_timeout: Duration,
+    settings: &Settings,
 ) -> Result<wire::DescribeReply, Error> {
     let addresses = nodes.addresses();
-    let majority = addresses.len() / 2 + 1;
+    let round = &Round::new(nodes, settings, which, addresses.len());
     let mut replies: FuturesUnordered<_> = addresses
         .into_iter()
-        .map(|address| {
-            let request = wire::DescribeRequest {
-                which: Some(which.clone()),
+        .map(|address| async move {
+            let reply = round.ask(&address).await;
+            let checked = |reply: wire::DescribeReply| {
+                nodes.check_cluster(&reply.cluster_id)?;
+                Ok(reply)
             };
-            async move {
-                let reply = describe(nodes, &address, request, attempt_timeout).await;
-                (address, reply)
-            }
+            (address, reply.and_then(checked))
         })
         .collect();
     let mut errors = Vec::new();
@@ -52,27 +98,7 @@ pub(super) async fn first_to_describe(
         }
     }
     match absent.pop() {
-        Some(refusal) if absent.len() + 1 >= majority => Err(Error::Refused(refusal)),
+        Some(refusal) if absent.len() + 1 >= round.majority => Err(Error::Refused(refusal)),
         _ => Err(Error::Unavailable(errors.join("; "))),
-    }
-}
-
-async fn describe(
-    nodes: &Nodes,
-    address: &str,
-    request: wire::DescribeRequest,
-    attempt_timeout: Duration,
-) -> Result<wire::DescribeReply, Error> {
-    let mut client = nodes.writing(address)?;
-    match tokio::time::timeout(attempt_timeout, client.describe(request)).await {
-        Ok(Ok(reply)) => {
-            let reply = reply.into_inner();
-            nodes.check_cluster(&reply.cluster_id)?;
-            Ok(reply)
-        }
-        Ok(Err(status)) => Err(error_of_status(&status)),
-        Err(_) => Err(Error::Unavailable(format!(
-            "no answer in {attempt_timeout:?}"
-        ))),
     }
 }

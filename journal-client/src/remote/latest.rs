@@ -6,15 +6,13 @@
 
 use futures::future::join_all;
 use proto::JournalName;
-use proto::journal as wire;
 use proto::journal::describe_request::Which;
 
-use super::nodes::Nodes;
+use super::describe::Round;
 use super::{Cluster, RemoteJournal, description};
 use crate::error::{Error, Reason};
 use crate::identity::JournalIdentity;
 use crate::journal::Description;
-use crate::refusal::error_of_status;
 
 impl Cluster {
     /// Asks every known node for the journal of this name, whatever cluster the node belongs to.
@@ -22,8 +20,8 @@ impl Cluster {
     /// journal with the highest generation. The caller decides whether it may use the result. The
     /// journal has a client of its own, which stays with the journal's cluster.
     ///
-    /// Asks once, and takes at most
-    /// [`Settings::attempt_timeout`](super::Settings::attempt_timeout). Fails with
+    /// Asks once. Takes at most [`Settings::attempt_timeout`](super::Settings::attempt_timeout),
+    /// or `leader_timeout` if a majority of the nodes is silent. Fails with
     /// [`Reason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such
     /// a journal.
     pub async fn latest(
@@ -44,12 +42,9 @@ impl Cluster {
     ) -> Result<(RemoteJournal, Description), Error> {
         let addresses = self.nodes.addresses();
         let asking = self.nodes.fresh();
-        let answers = join_all(
-            addresses
-                .iter()
-                .map(|address| self.describe_at(&asking, address, name)),
-        )
-        .await;
+        let which = Which::Name(name.as_str().to_owned());
+        let round = Round::new(&asking, &self.settings, which, addresses.len());
+        let answers = join_all(addresses.iter().map(|address| round.ask(address))).await;
         let unless_foreign = |description: Description| match cluster_id {
             Some(id) if id != description.cluster_id => {
                 Err(Error::Unavailable("it is in another cluster".into()))
@@ -58,7 +53,7 @@ impl Cluster {
         };
         let answers: Vec<_> = answers
             .into_iter()
-            .map(|answer| answer.and_then(unless_foreign))
+            .map(|answer| answer.and_then(description).and_then(unless_foreign))
             .collect();
         let found: Vec<&Description> = answers.iter().flatten().collect();
         let Some(best) = best(&found, own) else {
@@ -76,24 +71,6 @@ impl Cluster {
                 .journal_with_id(best.id),
             best.clone(),
         ))
-    }
-
-    async fn describe_at(
-        &self,
-        nodes: &Nodes,
-        address: &str,
-        name: &JournalName,
-    ) -> Result<Description, Error> {
-        let request = wire::DescribeRequest {
-            which: Some(Which::Name(name.as_str().to_owned())),
-        };
-        let mut client = nodes.writing(address)?;
-        let timeout = self.settings.attempt_timeout;
-        match tokio::time::timeout(timeout, client.describe(request)).await {
-            Ok(Ok(reply)) => description(reply.into_inner()),
-            Ok(Err(status)) => Err(error_of_status(&status)),
-            Err(_) => Err(Error::Unavailable(format!("no answer in {timeout:?}"))),
-        }
     }
 }
 

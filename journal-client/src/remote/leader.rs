@@ -4,6 +4,10 @@
 //! the named node until a call to it fails. The client then marks that node as failed, and avoids
 //! it for the rest of the term. The client tries the failed node again in that term only if a
 //! majority of the nodes still name that node as the leader, or if no node names another leader.
+//!
+//! Slowness discards no call to the leader. While the leader is silent, the client asks the other
+//! nodes, and gives the call up only if they name another leader, or after [`LONG_DEADLINE`]. Those
+//! questions have a rate limit, so that they do not starve a slow machine further.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -17,11 +21,12 @@ use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
 use proto::{JournalId, Position};
 use tokio::sync::watch;
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, Instant, timeout, timeout_at};
 use tonic::{Response, Status};
 
 use super::marks::Marks;
 use super::nodes::{ClusterChannel, Nodes};
+use crate::LONG_DEADLINE;
 use crate::backoff::Backoff;
 use crate::error::{Error, Reason, Refusal};
 use crate::metrics::Metrics;
@@ -52,15 +57,50 @@ struct State {
     unready: Option<(String, Instant)>,
     /// When the member list was last requested. `None` if a refresh is due now.
     refreshed: Option<Instant>,
-    /// When the other nodes were last asked whether a silent leader was replaced.
-    asked_others: Option<Instant>,
+    /// The rate limit of [`Leader::ask_others`]. `None` before the first question.
+    asking: Option<Asking>,
+    /// The last leader that a node has named for the newest term, and that term.
+    named: Option<(u64, String)>,
+    /// The calls of [`Leader::describe`], by address. A closed channel belongs to a finished call.
+    describing: BTreeMap<String, Describing>,
+}
+
+/// Receives the outcome of a call that several callers share.
+type Describing = watch::Receiver<Option<Result<wire::DescribeReply, Error>>>;
+
+/// A rate limit (leaky bucket): about a second of questions every [`ASK_OTHERS_EVERY`], and then
+/// one every [`ASK_OTHERS_SLOWLY`]. It spans calls, because a leader with a slow disk falls silent
+/// again after each answer.
+#[derive(Clone, Copy)]
+struct Asking {
+    /// The earliest time for the next question.
+    next: Instant,
+    /// When the questions so far would be over, had they all been asked slowly.
+    drained: Instant,
+}
+
+impl Asking {
+    /// The state after a question at `now`.
+    fn after(before: Option<Asking>, now: Instant) -> Asking {
+        let drained = before.map_or(now, |before| before.drained.max(now)) + ASK_OTHERS_SLOWLY;
+        let excess = (drained - now).saturating_sub(ASK_OTHERS_SLOWLY * BURST);
+        Asking {
+            next: now + excess.max(ASK_OTHERS_EVERY),
+            drained,
+        }
+    }
 }
 
 /// A leader that has not answered for this long may be frozen or cut off, so the client asks the
 /// other nodes. They need more than twice this time to replace such a leader.
 pub(super) const SILENT: Duration = Duration::from_millis(200);
-/// Interval at which the other nodes are asked then.
-pub(super) const ASK_OTHERS_EVERY: Duration = Duration::from_millis(50);
+/// Interval at which the other nodes are asked then, so that a failover is noticed soon.
+const ASK_OTHERS_EVERY: Duration = Duration::from_millis(50);
+/// The interval once the silence has outlasted a fast failover, or keeps coming back.
+const ASK_OTHERS_SLOWLY: Duration = Duration::from_millis(250);
+/// Number of questions by which the client may be ahead of the slow interval. It lasts for a second
+/// at the fast one.
+const BURST: u32 = 16;
 
 /// Interval at which a running client refreshes the member list. A separate call is needed, because
 /// append and tail streams do not carry the list.
@@ -191,56 +231,56 @@ impl Leader {
             || self.nodes.addresses(),
             |address| vec![address.to_owned()],
         );
-        let leader = self.clone();
-        tokio::spawn(async move {
-            for address in addresses {
-                // `describe` records what it learns, so the answer itself is not needed.
-                let _ = leader.describe(&address).await;
-            }
-        });
+        for address in addresses {
+            self.begin_describe(&address);
+        }
     }
 
-    /// Asks all nodes but the `silent` leader who leads, in the background. A newer term wakes
-    /// every call and stream that waits for that leader.
-    pub fn ask_others(self: &Arc<Self>, silent: &str) {
-        {
+    /// Asks all nodes but the `silent` leader who leads, in the background, unless the rate limit
+    /// forbids it. A newer term wakes every call and stream that waits for that leader. Returns
+    /// when to call this again.
+    pub fn ask_others(self: &Arc<Self>, silent: &str) -> Instant {
+        let now = Instant::now();
+        let asking = {
             let mut state = self.state.lock();
-            if state
-                .asked_others
-                .is_some_and(|at| at.elapsed() < ASK_OTHERS_EVERY)
-            {
-                return;
+            if let Some(asking) = state.asking.filter(|asking| now < asking.next) {
+                return asking.next;
             }
-            state.asked_others = Some(Instant::now());
+            let asking = Asking::after(state.asking, now);
+            state.asking = Some(asking);
+            asking
+        };
+        for address in self.nodes.addresses() {
+            if address != silent {
+                self.begin_describe(&address);
+            }
         }
-        for address in self
-            .nodes
-            .addresses()
-            .into_iter()
-            .filter(|address| address != silent)
-        {
-            let leader = self.clone();
-            tokio::spawn(async move { drop(leader.describe(&address).await) });
-        }
+        asking.next
     }
 
-    /// Awaits a call to the node at `address`, which may be repeated. Gives the call up if it is
-    /// slow, and a later term has a leader.
+    /// Awaits a call to the leader at `address`, which may be repeated. Gives the call up only if
+    /// it is slow and there is another leader, or after [`LONG_DEADLINE`].
     pub async fn unless_replaced<T>(
         self: &Arc<Self>,
         address: &str,
-        call: impl Future<Output = T>,
-    ) -> Option<T> {
+        call: impl Future<Output = Result<T, Error>>,
+    ) -> Option<Result<T, Error>> {
         let term = self.newest_term();
+        let began = Instant::now();
         let replaced = async {
             tokio::time::sleep(SILENT).await;
             loop {
-                self.ask_others(address);
-                if timeout(ASK_OTHERS_EVERY, self.newer_than(term))
-                    .await
-                    .is_ok()
-                {
+                let next = self.ask_others(address);
+                if timeout_at(next, self.newer_than(term)).await.is_ok() {
                     return;
+                }
+                // The address may come from a node that is behind, so that the real leader's term
+                // is not new to this client. This waits until the other nodes have been asked,
+                // because an older answer may be behind, too.
+                if began.elapsed() >= self.attempt_timeout
+                    && self.named().is_some_and(|named| named != address)
+                {
+                    return self.failed(address);
                 }
             }
         };
@@ -248,14 +288,21 @@ impl Leader {
             biased;
             answer = call => Some(answer),
             () = replaced => None,
+            () = tokio::time::sleep(LONG_DEADLINE) => Some(Err(no_answer(LONG_DEADLINE))),
         }
+    }
+
+    /// The leader of the newest term, as the last node that knew it has named it.
+    fn named(&self) -> Option<String> {
+        let (term, address) = self.state.lock().named.clone()?;
+        (term == self.newest_term()).then_some(address)
     }
 
     // ---- finding the leader -----------------------------------------------------------------
 
     /// The leader's address: the cached address if there is one, otherwise the result of asking the
     /// nodes.
-    pub async fn find(&self) -> Result<String, Error> {
+    pub async fn find(self: &Arc<Self>) -> Result<String, Error> {
         if let Some(address) = self.known() {
             return Ok(address);
         }
@@ -348,7 +395,7 @@ impl Leader {
     /// from an older term nor marked as failed. If there is no such hint, returns the hint with the
     /// highest term. Stops waiting for further replies once a majority has named the same leader,
     /// and soon after a majority has replied at all.
-    async fn search(&self) -> Result<String, Error> {
+    async fn search(self: &Arc<Self>) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
         let mut replies: FuturesUnordered<_> = addresses
@@ -368,10 +415,19 @@ impl Leader {
             let wait = if replied >= majority {
                 ASK_OTHERS_EVERY
             } else {
-                2 * self.attempt_timeout
+                self.attempt_timeout
             };
-            let Ok(Some((address, reply))) = timeout(wait, replies.next()).await else {
-                break;
+            let (address, reply) = match timeout(wait, replies.next()).await {
+                Ok(Some(next)) => next,
+                Ok(None) => break,
+                Err(_) => {
+                    // On slow machines, the answers may always arrive between two searches.
+                    if let Some(leader) = self.named().filter(|_| replied == 0) {
+                        return Ok(leader);
+                    }
+                    errors.push(format!("{} more: {}", replies.len(), no_answer(wait)));
+                    break;
+                }
             };
             replied += usize::from(reply.is_ok());
             let reply = match reply {
@@ -414,12 +470,45 @@ impl Leader {
         }
     }
 
-    pub async fn describe(&self, address: &str) -> Result<wire::DescribeReply, Error> {
+    /// Asks a node to describe the journal. All callers share one call to each node, which goes on
+    /// if they stop waiting. So the answer may be older than this call.
+    async fn describe(self: &Arc<Self>, address: &str) -> Result<wire::DescribeReply, Error> {
+        let mut describing = self.begin_describe(address);
+        let outcome = describing.wait_for(Option::is_some).await;
+        let outcome = outcome.ok().and_then(|outcome| outcome.clone());
+        outcome.unwrap_or_else(|| Err(Error::Unavailable("the runtime is shutting down".into())))
+    }
+
+    /// Begins the shared call to a node, unless it is under way. It records what it learns.
+    fn begin_describe(self: &Arc<Self>, address: &str) -> Describing {
+        let mut state = self.state.lock();
+        state
+            .describing
+            .retain(|_, call| call.has_changed().is_ok());
+        if let Some(describing) = state.describing.get(address) {
+            return describing.clone();
+        }
+        let (outcome, describing) = watch::channel(None);
+        let address = address.to_owned();
+        state.describing.insert(address.clone(), describing.clone());
+        drop(state);
+        let leader = self.clone();
+        tokio::spawn(async move {
+            let described = leader.describe_within(&address, LONG_DEADLINE).await;
+            outcome.send_replace(Some(described));
+        });
+        describing
+    }
+
+    /// Like [`Leader::describe`], with a call of its own.
+    pub async fn describe_within(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Result<wire::DescribeReply, Error> {
         let which = Some(wire::describe_request::Which::Id(self.id.0));
         let mut client = self.nodes.writing(address)?;
-        let reply = self
-            .attempt(client.describe(wire::DescribeRequest { which }))
-            .await?;
+        let reply = within(limit, client.describe(wire::DescribeRequest { which })).await?;
         self.nodes.check_cluster(&reply.cluster_id)?;
         self.described_tail.fetch_max(reply.tail, Ordering::Relaxed);
         // Recording a newer term makes the client leave the current leader. So record the term only
@@ -432,25 +521,21 @@ impl Leader {
         // stale.
         if reply.term >= self.newest_term() {
             self.nodes.update_members(&reply.nodes);
+            if let Some(leader) = reply.leader.as_ref().filter(|it| !it.address.is_empty()) {
+                self.state.lock().named = Some((reply.term, leader.address.clone()));
+            }
         }
         Ok(reply)
     }
 
     // ---- calls -----------------------------------------------------------------------------
 
-    /// Awaits one attempt of a call, within `attempt_timeout`.
+    /// Awaits a call that another node can serve as well, within `attempt_timeout`.
     pub async fn attempt<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Error> {
-        match timeout(self.attempt_timeout, call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(error_of_status(&status)),
-            Err(_) => Err(Error::Unavailable(format!(
-                "no answer in {:?}",
-                self.attempt_timeout
-            ))),
-        }
+        within(self.attempt_timeout, call).await
     }
 
     /// Sends an idempotent call that only the leader answers. Retries at the current leader until
@@ -494,7 +579,7 @@ impl Leader {
         let address = self.find().await.map_err(Failure::later)?;
         let client = self.nodes.writing(&address).map_err(Failure::later)?;
         match self
-            .unless_replaced(&address, self.attempt(call(client)))
+            .unless_replaced(&address, answer_of(call(client)))
             .await
             .ok_or_else(Failure::replaced)?
         {
@@ -524,6 +609,25 @@ impl Leader {
             retry_at_once,
         }
     }
+}
+
+pub(super) async fn answer_of<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Error> {
+    let response = call.await.map_err(|status| error_of_status(&status))?;
+    Ok(response.into_inner())
+}
+
+pub(super) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Error> {
+    let answer = timeout(limit, answer_of(call)).await;
+    answer.unwrap_or_else(|_| Err(no_answer(limit)))
+}
+
+pub(super) fn no_answer(limit: Duration) -> Error {
+    Error::Unavailable(format!("no answer in {limit:?}"))
 }
 
 /// A failed attempt.

@@ -15,6 +15,7 @@ mod leader;
 mod marks;
 mod near;
 mod nodes;
+mod probes;
 mod queue;
 mod retired;
 mod run;
@@ -55,9 +56,12 @@ use crate::transport::{ChannelOptions, Connector, InvalidAddress};
 /// Client settings. The defaults are for a cluster within one region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// How long to keep retrying after transient refusals, or while nodes do not answer.
+    /// How long to keep retrying after transient refusals, or while nodes do not answer. An unsent
+    /// entry or an unanswered tail check then fails. Other calls first finish their
+    /// attempt, which may take [`LONG_DEADLINE`](crate::LONG_DEADLINE).
     pub leader_timeout: Duration,
-    /// How long to wait for one node's answer before another node is asked.
+    /// How long to wait for one node's answer before another node is asked. A call to the leader
+    /// goes on meanwhile.
     pub attempt_timeout: Duration,
     /// Like `attempt_timeout`, for calls that change the cluster.
     pub admin_timeout: Duration,
@@ -141,8 +145,7 @@ impl Cluster {
         let deadline = begun + self.settings.leader_timeout;
         let mut backoff = Backoff::LEADER;
         loop {
-            let first =
-                first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout);
+            let first = first_to_describe(&self.nodes, which.clone(), &self.settings);
             let error = match first.await {
                 // A closed journal has its name only until its replacement is published, and the
                 // node that answered may not have applied that yet.
@@ -267,8 +270,7 @@ impl ReadJournal for RemoteJournal {
 
     async fn describe(&self) -> Result<Description, Error> {
         let which = Which::Id(self.leader.id.0);
-        let timeout = self.settings.attempt_timeout;
-        let reply = first_to_describe(&self.leader.nodes, which, timeout).await?;
+        let reply = first_to_describe(&self.leader.nodes, which, &self.settings).await?;
         description(reply)
     }
 

@@ -242,7 +242,7 @@ async fn measure(leader: Arc<Leader>, near: Near) {
 
 /// `history` has the last measurements of each node.
 async fn find(
-    leader: &Leader,
+    leader: &Arc<Leader>,
     history: &mut BTreeMap<String, VecDeque<Duration>>,
 ) -> Option<NearNode> {
     let leaders_address = leader.find().await.ok()?;
@@ -279,7 +279,9 @@ async fn round_trip(leader: &Leader, address: &str) -> Option<Duration> {
     let mut fastest = Duration::MAX;
     for _ in 0..CALLS {
         let began = Instant::now();
-        leader.describe(address).await.ok()?;
+        // A shared call may have begun earlier, and would make the node seem nearer than it is.
+        let described = leader.describe_within(address, leader.attempt_timeout);
+        described.await.ok()?;
         fastest = fastest.min(began.elapsed());
     }
     Some(fastest)

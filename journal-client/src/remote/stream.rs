@@ -13,7 +13,7 @@ use proto::journal::append_reply::Outcome;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Streaming;
 
-use super::leader::{ASK_OTHERS_EVERY, Failure, Leader, SILENT};
+use super::leader::{Failure, Leader, SILENT};
 use super::queue::{End, Next, Queue, Requests};
 use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
@@ -81,17 +81,8 @@ pub(super) async fn open(
             )),
         }
     };
-    let opening = tokio::time::timeout(leader.attempt_timeout, opening);
-    let opened = match leader
-        .unless_replaced(&address, opening)
-        .await
-        .ok_or_else(Failure::replaced)?
-    {
-        Ok(opened) => opened,
-        Err(_) => Err(Error::Unavailable(format!(
-            "{address} did not open an append stream in time"
-        ))),
-    };
+    let opened = leader.unless_replaced(&address, opening).await;
+    let opened = opened.ok_or_else(Failure::replaced)?;
     let (replies, term, opened) = opened.map_err(|error| leader.classify(&address, error))?;
     if term < leader.newest_term() {
         // The node does not know yet that there is a newer leader.
@@ -204,10 +195,8 @@ impl AppendStream {
                 () = &mut check => {
                     let now = Instant::now();
                     let is_silent = self.queue.unanswered() && now - *silent_since.get_or_insert(now) >= SILENT;
-                    if is_silent {
-                        leader.ask_others(&self.address);
-                    }
-                    check.as_mut().reset(now + if is_silent { ASK_OTHERS_EVERY } else { SILENT });
+                    let next = if is_silent { leader.ask_others(&self.address) } else { now + SILENT };
+                    check.as_mut().reset(next);
                 }
                 () = &mut leave_timeout => {
                     return End::Lost(format!(

@@ -13,7 +13,7 @@ use proto::journal::tail_reply::Kind;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::leader::{Failure, Leader};
+use super::leader::{Failure, Leader, answer_of, no_answer};
 use super::run::RunReader;
 use crate::backoff::Backoff;
 use crate::error::{Error, Reason, TailError};
@@ -117,6 +117,13 @@ struct Source {
     left: Option<String>,
 }
 
+/// The address of the node to read from.
+enum Chosen {
+    Leader(String),
+    /// A node that the reader leaves soon if it is silent, because others can serve as well.
+    Other(String),
+}
+
 /// What happened on a source.
 enum Event {
     Run(Run),
@@ -212,8 +219,25 @@ impl RemoteTail {
     /// Opens a stream at the reader's next position, on the node that `choose` picks.
     async fn connect(&mut self) -> Result<(), Error> {
         let term = self.leader.newest_term();
-        let address = self.choose().await?;
-        match self.open(&address).await {
+        let leader = self.leader.clone();
+        let from = self.reader.next;
+        let (address, opened) = match self.choose().await {
+            Chosen::Leader(address) => {
+                let opened = leader
+                    .unless_replaced(&address, open(&leader, &address, from))
+                    .await;
+                (
+                    address,
+                    opened.unwrap_or_else(|| Err(Failure::replaced().error)),
+                )
+            }
+            Chosen::Other(address) => {
+                let limit = leader.attempt_timeout;
+                let opened = tokio::time::timeout(limit, open(&leader, &address, from)).await;
+                (address, opened.unwrap_or_else(|_| Err(no_answer(limit))))
+            }
+        };
+        match opened {
             Ok(replies) => {
                 self.leader.metrics.tails.increment(1);
                 let follows_leader = self.prefer == TailFrom::Leader;
@@ -245,32 +269,18 @@ impl RemoteTail {
         }
     }
 
-    async fn open(&mut self, address: &str) -> Result<Streaming<wire::TailReply>, Error> {
-        let request = wire::TailRequest {
-            journal_id: self.leader.id.0,
-            from: self.reader.next.0,
-            mark: self.leader.marks.last(),
-        };
-        let mut client = self.leader.nodes.reading(address)?;
-        let opened = self
-            .leader
-            .unless_replaced(address, self.leader.attempt(client.tail(request)))
-            .await;
-        opened.unwrap_or_else(|| Err(Failure::replaced().error))
-    }
-
     /// Chooses the node to read from. Avoids the node that failed last, unless it is the only node.
-    async fn choose(&mut self) -> Result<String, Error> {
+    async fn choose(&mut self) -> Chosen {
         let usable = |address: &String| self.avoid.as_ref() != Some(address);
         match &self.prefer {
             TailFrom::Leader | TailFrom::Nearest => {
                 if let Ok(address) = self.leader.find().await
                     && usable(&address)
                 {
-                    return Ok(address);
+                    return Chosen::Leader(address);
                 }
             }
-            TailFrom::Node(address) if usable(address) => return Ok(address.clone()),
+            TailFrom::Node(address) if usable(address) => return self.as_chosen(address),
             TailFrom::Node(_) => {}
         }
         let addresses = self.leader.nodes.addresses();
@@ -281,8 +291,29 @@ impl RemoteTail {
             0 => &addresses[0],
             n => others[turn % n],
         };
-        Ok(chosen.clone())
+        self.as_chosen(chosen)
     }
+
+    fn as_chosen(&self, address: &str) -> Chosen {
+        if self.leader.known().as_deref() == Some(address) {
+            Chosen::Leader(address.to_owned())
+        } else {
+            Chosen::Other(address.to_owned())
+        }
+    }
+}
+
+async fn open(
+    leader: &Leader,
+    address: &str,
+    from: Position,
+) -> Result<Streaming<wire::TailReply>, Error> {
+    let request = wire::TailRequest {
+        journal_id: leader.id.0,
+        from: from.0,
+        mark: leader.marks.last(),
+    };
+    answer_of(leader.nodes.reading(address)?.tail(request)).await
 }
 
 /// Searches for the leader until one is known, beginning after `delay`.

@@ -72,7 +72,7 @@ async fn entries_not_sent_to_a_dead_leader_go_to_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_leader_is_left_within_three_seconds() {
+async fn a_silent_leader_is_left_at_the_long_deadline() {
     let world = World::new(3);
     let journal = world.journal();
     journal.append(entry("before")).await.unwrap();
@@ -82,10 +82,9 @@ async fn a_silent_leader_is_left_within_three_seconds() {
     assert_unknown(&sent);
     world.elect(Some(2));
     journal.append(entry("after")).await.unwrap();
-    // The outage consists of the keep-alive interval (0.5 s), the keep-alive timeout (1 s), and one
-    // attempt at a node that does not answer (1 s).
-    let gap = begun.elapsed();
-    assert!(gap < Duration::from_millis(2900), "{gap:?}");
+    // No node names another leader meanwhile, so only the unanswered ping ends the stream.
+    let late = begun.elapsed().checked_sub(journal_client::LONG_DEADLINE);
+    assert!(late.unwrap() < Duration::from_secs(1), "{late:?}");
     assert_eq!(world.texts(), ["before", "after"]);
 }
 

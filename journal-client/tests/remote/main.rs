@@ -10,6 +10,7 @@ mod counting;
 mod learning;
 mod reading;
 mod single_calls;
+mod slowness;
 mod transfers;
 mod world;
 

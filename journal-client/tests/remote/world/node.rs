@@ -60,6 +60,13 @@ impl Service {
         }
     }
 
+    async fn take_time(&self) {
+        let takes = self.script(|script| script.answer_takes);
+        if !takes.is_zero() {
+            tokio::time::sleep(takes).await;
+        }
+    }
+
     fn cluster(&self) -> &'static str {
         self.script(|script| script.cluster).unwrap_or("scripted")
     }
@@ -366,6 +373,7 @@ impl wire::journal_server::Journal for Service {
         self.exists(request.into_inner().journal_id)?;
         let term = self.leads()?;
         add(&self.node().counts.checks, 1);
+        self.take_time().await;
         let reply = self.world.with_log(|log| wire::CheckTailReply {
             tail: log.tail,
             start: log.start,
@@ -413,6 +421,7 @@ impl wire::journal_server::Journal for Service {
     ) -> Result<Response<wire::DescribeReply>, Status> {
         use wire::describe_request::Which;
         add(&self.node().counts.describes, 1);
+        self.take_time().await;
         match request.into_inner().which {
             Some(Which::Id(id)) => self.exists(id)?,
             Some(Which::Name(name)) => {
@@ -420,7 +429,7 @@ impl wire::journal_server::Journal for Service {
                     return Err(Refusal::new(Reason::NoSuchJournal, name).into());
                 }
             }
-            None => return Err(Status::invalid_argument("which?")),
+            None => return Err(Refusal::new(Reason::Invalid, "which?").into()),
         }
         let address = |number: usize| wire::NodeAddress {
             node_id: number as u64 + 1,
