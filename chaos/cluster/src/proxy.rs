@@ -1,18 +1,21 @@
 //! A TCP proxy that injects network faults. One proxy carries the connections that one node opens
 //! to one other node.
 //!
-//! There are three faults. The first two can be set separately for each direction of the traffic:
+//! There are four faults. The first two can be set separately for each direction of the traffic:
 //!
 //! - *held*: bytes wait until the link heals, and then arrive if the receiver still listens. A TCP
 //!   connection behaves like this when the network drops packets, because TCP retransmits them;
 //! - *delayed*: everything arrives later, in order, with unchanged throughput;
-//! - *cut* (both directions): existing connections are reset, and new ones too.
+//! - *cut* (both directions): existing connections are reset, and new ones too;
+//! - *black hole*: the kernel drops every packet of the side that dials. Unlike on a held link,
+//!   that side's TCP gets no acknowledgements.
 //!
 //! Bytes are never changed, reordered or dropped from the middle of a connection, because TCP does
 //! not do that either.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +42,7 @@ pub struct Link {
     /// The opposite direction, on the same connections.
     pub inbound: Flow,
     pub cut: bool,
+    pub black_hole: bool,
 }
 
 /// A listening socket that forwards connections to another address. Dropping the proxy resets the
@@ -110,9 +114,11 @@ impl Drop for Proxy {
 async fn accept(listener: TcpListener, target: SocketAddr, link: Arc<watch::Sender<Link>>) {
     // When this task ends, it drops the set and so closes all connections.
     let mut connections = JoinSet::new();
+    let mut black_hole = std::pin::pin!(black_hole(listener.as_fd(), link.subscribe()));
     loop {
         tokio::select! {
             biased;
+            () = &mut black_hole => return,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => {
@@ -138,6 +144,10 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     // as a reset, not as an orderly shutdown.
     let _ = client.set_zero_linger();
     let _ = server.set_zero_linger();
+    let Ok(socket) = client.as_fd().try_clone_to_owned() else {
+        return;
+    };
+    let black_hole = black_hole(socket.as_fd(), link.clone());
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     let mut both = JoinSet::new();
@@ -149,11 +159,52 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     }));
     tokio::select! {
         biased;
+        () = black_hole => {}
         _ = link.wait_for(|link| link.cut) => {}
         // Without a cut, wait for both directions. Each one ends with an orderly shutdown when its
         // sender closes.
         _ = async { while both.join_next().await.is_some() {} } => {}
     }
+}
+
+/// Drops the packets for the socket while the link is a black hole. Ends with the proxy.
+async fn black_hole(socket: BorrowedFd<'_>, mut link: watch::Receiver<Link>) {
+    loop {
+        for (is_hole, option) in [
+            (true, libc::SO_ATTACH_FILTER),
+            (false, libc::SO_DETACH_FILTER),
+        ] {
+            if link
+                .wait_for(|link| link.black_hole == is_hole)
+                .await
+                .is_err()
+            {
+                return;
+            }
+            set_filter(socket, option);
+        }
+    }
+}
+
+/// Attaches or detaches a socket filter that accepts no packet. That needs no privilege.
+#[allow(unsafe_code)]
+fn set_filter(socket: BorrowedFd<'_>, option: libc::c_int) {
+    let mut accept_nothing = libc::sock_filter {
+        code: (libc::BPF_RET | libc::BPF_K) as u16,
+        jt: 0,
+        jf: 0,
+        k: 0,
+    };
+    let program = libc::sock_fprog {
+        len: 1,
+        filter: &raw mut accept_nothing,
+    };
+    let size = size_of_val(&program) as libc::socklen_t;
+    let program = (&raw const program).cast();
+    // SAFETY: the program and its instruction outlive the call, and the kernel copies them.
+    let result =
+        unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, option, program, size) };
+    assert_eq!(result, 0, "{}", io::Error::last_os_error());
 }
 
 fn reset(stream: &TcpStream) {

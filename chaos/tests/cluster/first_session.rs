@@ -4,7 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
-use local_cluster::{Cluster, Options, PATIENCE, Ports, eventually, get, sibling_program};
+use local_cluster::{
+    Cluster, Options, PATIENCE, Ports, SlowDiskLibrary, eventually, get, sibling_program,
+};
 use serde_json::Value;
 
 /// Runs the command-line tool `journal` against the endpoints of a cluster.
@@ -322,8 +324,8 @@ async fn a_missing_client_certificate_is_suggested_as_the_reason() {
 #[tokio::test]
 async fn an_unconfirmed_change_has_its_own_exit_code() {
     let mut options = Options::default();
-    let Some(disks) = local_cluster::SlowDiskLibrary::preload(&mut options).unwrap() else {
-        return crate::support::skipped("no C compiler");
+    let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
+        return crate::support::skipped("no C compiler to build the slow disk");
     };
     let cluster = Cluster::start(options).await.unwrap();
     let tool = Tool {
@@ -331,7 +333,7 @@ async fn an_unconfirmed_change_has_its_own_exit_code() {
     };
     // The leader takes the request, but no disk can commit the change.
     for node in cluster.nodes() {
-        disks.slow_down(node, local_cluster::PATIENCE).unwrap();
+        disks.slow_down(node, PATIENCE).unwrap();
     }
     let unknown = tool.run(&["members", "promote", "n3"], "");
     let error = String::from_utf8_lossy(&unknown.stderr).into_owned();

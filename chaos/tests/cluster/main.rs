@@ -18,6 +18,7 @@ mod checkpoints;
 mod closed;
 mod conformance;
 mod counter;
+mod dead_path;
 mod disk_full;
 mod exchange;
 mod file_flipped;
