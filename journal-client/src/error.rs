@@ -60,6 +60,9 @@ pub enum Reason {
     /// The condition of [`Journal::appender_at`](crate::Journal::appender_at) does not hold, or
     /// cannot be checked. Read the journal, then try again.
     Conflict,
+    /// A majority has just confirmed the leader, but the tail is not certain until a follower has
+    /// synced the newest entries.
+    Syncing,
 }
 
 impl Reason {
@@ -77,6 +80,7 @@ impl Reason {
                 | Reason::WrongCluster
                 | Reason::NotReady
                 | Reason::Rate
+                | Reason::Syncing
         )
     }
 
@@ -94,6 +98,7 @@ impl Reason {
                 | Reason::ShuttingDown
                 | Reason::WrongCluster
                 | Reason::NotReady
+                | Reason::Syncing
         )
     }
 }

@@ -135,6 +135,12 @@ pub trait Journal: ReadJournal {
     /// is rejected as [`Reason::Invalid`](crate::Reason::Invalid).
     async fn appender_at(&self, at: Position) -> Result<Box<dyn Appender>, Error>;
 
+    /// Succeeds if a majority confirms the journal's leader. Makes one attempt. Unlike
+    /// [`ReadJournal::check_tail`] it waits for no disk, so it tells a slow journal from a lost one.
+    async fn check_leader(&self) -> Result<(), Error> {
+        self.check_tail().await.map(drop)
+    }
+
     /// Trims the entries below `before`. Returns the new `start`, which may be higher than asked.
     /// A `before` above the tail is refused.
     async fn trim(&self, before: Position) -> Result<Position, Error>;

@@ -141,7 +141,7 @@ pub fn never_sent(status: &Status) -> bool {
 }
 
 /// Maps each `Reason` to its wire counterpart. Conversions in both directions use this table.
-const REASONS: [(Reason, wire::Reason); 21] = [
+const REASONS: [(Reason, wire::Reason); 22] = [
     (Reason::Unspecified, wire::Reason::Unspecified),
     (Reason::NotLeader, wire::Reason::NotLeader),
     (Reason::Moved, wire::Reason::Moved),
@@ -163,6 +163,7 @@ const REASONS: [(Reason, wire::Reason); 21] = [
     (Reason::Closed, wire::Reason::Closed),
     (Reason::Forked, wire::Reason::Forked),
     (Reason::Conflict, wire::Reason::Conflict),
+    (Reason::Syncing, wire::Reason::Syncing),
 ];
 
 impl From<Reason> for wire::Reason {
@@ -191,7 +192,8 @@ fn code_of(reason: Reason) -> Code {
         | Reason::Moved
         | Reason::NoQuorum
         | Reason::ShuttingDown
-        | Reason::NotReady => Code::Unavailable,
+        | Reason::NotReady
+        | Reason::Syncing => Code::Unavailable,
         Reason::OutOfSpace | Reason::Quota | Reason::Rate => Code::ResourceExhausted,
         Reason::TooLarge | Reason::BadChecksum | Reason::Invalid => Code::InvalidArgument,
         Reason::StreamEnded | Reason::Conflict => Code::Aborted,

@@ -1,8 +1,15 @@
 //! Disks that still work, but are a thousand times slower.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use local_cluster::{Options, SlowDiskLibrary, Timers, eventually, let_pass};
+use futures::StreamExt;
+use journal_client::transport::{ChannelOptions, channel};
+use journal_client::{Journal, ReadJournal, Reason, Refusal, TailFrom, TcpConnector};
+use local_cluster::{Cluster, Options, SlowDiskLibrary, Timers, eventually, let_pass};
+use proto::Position;
+use proto::journal::CheckTailRequest;
+use proto::journal::journal_client::JournalClient;
 
 use crate::metrics::metric_value;
 use crate::support::{ClusterTest, append, skipped};
@@ -75,6 +82,60 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
     test.wait_for_other_leader(slow).await;
     disks.speed_up(&test, slow);
     test.end().await;
+}
+
+/// A follower with a reader may deliver what the leader has synced, so a tail check waits for it.
+#[tokio::test]
+async fn the_leader_is_confirmed_while_tail_checks_wait_for_followers() {
+    let mut options = Options::default();
+    let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
+        return skipped("no C compiler to build the slow disk");
+    };
+    let cluster = Cluster::start(options).await.unwrap();
+    let journal = cluster.journal("syncing").await.unwrap();
+    let leader = cluster.leader_of(journal.id()).await.unwrap();
+    let (_, follower) = cluster.others(leader).next().unwrap();
+    let from_follower = TailFrom::Node(follower.endpoint().to_string());
+    let mut tail = journal.tail_at(Position(1), from_follower).await.unwrap();
+    let first = append(&journal, "first").await.unwrap();
+    while tail.next().await.unwrap().unwrap().to <= first {}
+    let connector = Arc::new(TcpConnector::new(None, false).unwrap());
+    let address = cluster.node(leader).endpoint().to_string();
+    let channel = channel(&address, connector, &ChannelOptions::default()).unwrap();
+    let request = CheckTailRequest {
+        journal_id: journal.id().0,
+        no_wait: true,
+        ..Default::default()
+    };
+    let is_syncing = async || {
+        let answer = JournalClient::new(channel.clone())
+            .check_tail(request)
+            .await;
+        let refusal = answer.err().and_then(|status| Refusal::of_status(&status));
+        refusal.is_some_and(|refusal| refusal.reason == Reason::Syncing)
+    };
+
+    for (_, follower) in cluster.others(leader) {
+        disks.slow_down(follower, Duration::from_secs(2)).unwrap();
+    }
+    let appends = async {
+        loop {
+            append(&journal, "slow").await.unwrap();
+        }
+    };
+    let checks = async {
+        eventually("the leader waits for a sync", is_syncing)
+            .await
+            .unwrap();
+        let (tail, confirmed) = tokio::join!(biased; journal.check_tail(), journal.check_leader());
+        confirmed.unwrap();
+        assert!(tail.unwrap().tail > first.next());
+    };
+    tokio::select! {
+        biased;
+        () = appends => {}
+        () = checks => {}
+    }
 }
 
 #[tokio::test]

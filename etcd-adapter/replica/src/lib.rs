@@ -141,7 +141,7 @@ impl Replica {
             .with_state(|state| Some(&state.leader()) == self.member_id.get())
     }
 
-    /// Whether the journal answered recently, which means that it has a leader.
+    /// Whether a majority has recently confirmed the journal's leader. Its disks may still stall.
     pub fn has_leader(&self) -> bool {
         let lost_after = self
             .config
@@ -149,19 +149,13 @@ impl Replica {
             .election_timeout
             .max(Duration::from_secs(1))
             * LEADER_LOST_AFTER;
-        !self.is_offline
-            && self
-                .reads
-                .last_answer()
-                .is_some_and(|answer| answer.at.elapsed() < lost_after)
+        !self.is_offline && self.reads.leaderless_for() < lost_after
     }
 
     /// Whether the journal has stopped answering, or is closed. This may be no more than an
     /// election.
     pub fn has_lost_journal(&self) -> bool {
-        self.reads
-            .last_answer()
-            .is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
+        self.reads.leaderless_for() > JOURNAL_LOST_AFTER
     }
 
     /// What a recovery must know about this copy.

@@ -10,8 +10,12 @@
 //! is applied ([`Proposer::confirm_read`]). That entry is first sent after the read arrived, so it
 //! follows every write that was acknowledged before the read. If the entry is not applied within 50
 //! ms, the read falls back to a request.
+//!
+//! A request may wait for the nodes' disks. Meanwhile this adapter asks whether the journal still
+//! has a leader, so that slow disks end no watch. That answer confirms no read.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ use journal_client::{Error, Journal};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::end::End;
@@ -88,6 +92,8 @@ struct State {
     /// latest answer takes its place.
     behind: Option<(Position, Instant)>,
     last_answer: Option<JournalAnswer>,
+    /// When this adapter last heard that a majority has confirmed the journal's leader.
+    leader_confirmed: Instant,
     stopped: bool,
     failed_over: bool,
 }
@@ -124,6 +130,7 @@ impl ReadConfirmation {
                 term: answer.term,
                 at: Instant::now(),
             }),
+            leader_confirmed: Instant::now(),
             stopped: false,
             failed_over: false,
         };
@@ -161,7 +168,7 @@ impl ReadConfirmation {
             state.waiting.push(answer);
         }
         self.shared.wake.notify_one();
-        match tokio::time::timeout_at(deadline, confirmed).await {
+        match timeout_at(deadline, confirmed).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) if self.shared.state.lock().failed_over => Err(Unconfirmed::FailedOver),
             Ok(Err(_)) => Err(Unconfirmed::Stopped),
@@ -211,6 +218,11 @@ impl ReadConfirmation {
         self.shared.state.lock().last_answer
     }
 
+    /// The time since a majority last confirmed the journal's leader, with or without a tail.
+    pub fn leaderless_for(&self) -> Duration {
+        self.shared.state.lock().leader_confirmed.elapsed()
+    }
+
     /// The lag: how long this adapter has known of entries that it has yet to apply. Outages of the
     /// journal do not count.
     pub fn behind_for(&self) -> Option<Duration> {
@@ -241,15 +253,22 @@ impl ReadConfirmation {
     }
 
     async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> End {
+        let mut began = Instant::now();
         loop {
-            let _ = timeout(IDLE_EVERY, self.awaited()).await;
+            // The time of a slow request counts, so that it does not lengthen the silence twice.
+            let _ = timeout_at(began + IDLE_EVERY, self.awaited()).await;
             let applied = {
                 let state = &mut *self.shared.state.lock();
                 state.requested.append(&mut state.waiting);
                 state.applied
             };
-            let began = Instant::now();
-            match journal.check_tail().await {
+            began = Instant::now();
+            let checked = tokio::select! {
+                biased;
+                checked = journal.check_tail() => checked,
+                never = self.check_leader(&*journal) => match never {},
+            };
+            match checked {
                 Ok(answer) => {
                     if answer.tail < applied {
                         return End::Shorter {
@@ -283,6 +302,20 @@ impl ReadConfirmation {
         }
     }
 
+    /// Runs beside a request for the tail. If that is slow, has the leader confirmed about as often
+    /// as an idle adapter does.
+    async fn check_leader(&self, journal: &dyn Journal) -> Infallible {
+        let confirmed = self.shared.state.lock().leader_confirmed;
+        let mut due = Instant::now().max(confirmed + IDLE_EVERY) + IDLE_EVERY / 4;
+        loop {
+            sleep_until(due).await;
+            due = Instant::now() + IDLE_EVERY;
+            if journal.check_leader().await.is_ok() {
+                self.shared.state.lock().leader_confirmed = Instant::now();
+            }
+        }
+    }
+
     /// Returns once a read waits. A wake-up alone does not show that, because it may be left over
     /// from a read that is answered. If this adapter then asked for the tail, the next read would
     /// wait for two requests, and leave another such wake-up.
@@ -307,6 +340,7 @@ impl ReadConfirmation {
         {
             state.behind = None;
         }
+        state.leader_confirmed = now;
         state.last_answer = Some(JournalAnswer {
             tail: answer.tail,
             term,

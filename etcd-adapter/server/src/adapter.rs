@@ -596,7 +596,8 @@ async fn begin(
         refused = Some((tried, why));
     };
     health.progress.enter(Step::Finding);
-    let replacement = finder.replacement(replica.clone(), record, health.progress.clone());
+    let journal = background.journal.clone();
+    let replacement = finder.replacement(replica.clone(), journal, record, health.progress.clone());
     let stop = stop.clone();
     background.tasks.spawn(async move {
         stop.run_until_cancelled(replacement)

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::leader::{Failure, Leader, no_answer};
 use super::near::{self, Near, NearNode};
 use crate::backoff::Backoff;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::journal::Tail;
 
 /// The near node is asked only if the leader has answered this client within this time. So a client
@@ -104,6 +104,25 @@ impl CheckTail {
         }
         let answer = answered.await;
         answer.unwrap_or_else(|_| Err(Error::Unavailable("the runtime is shutting down".into())))
+    }
+
+    /// See [`Journal::check_leader`](crate::Journal::check_leader). The request is not shared,
+    /// because the shared one may be waiting for a disk.
+    pub async fn check_leader(&self) -> Result<(), Error> {
+        let request = wire::CheckTailRequest {
+            journal_id: self.leader.id.0,
+            follower_may_answer: false,
+            mark: self.leader.marks.last(),
+            no_wait: true,
+        };
+        let answer = self
+            .leader
+            .ask_once(&|mut client| async move { client.check_tail(request).await })
+            .await;
+        match answer.map_err(|failure| failure.error) {
+            Err(Error::Refused(refusal)) if refusal.reason == Reason::Syncing => Ok(()),
+            answer => answer.map(drop),
+        }
     }
 
     /// Sends requests until no caller waits.
@@ -264,6 +283,7 @@ impl CheckTail {
             journal_id: self.leader.id.0,
             follower_may_answer: false,
             mark,
+            no_wait: false,
         };
         let (address, reply) = self
             .leader

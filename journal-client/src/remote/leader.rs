@@ -339,6 +339,10 @@ impl Leader {
     /// leader. Returns true if the client adopts that node as the leader. It never adopts a node
     /// that is marked as failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
+        if refusal.reason == Reason::Syncing {
+            // A majority has just confirmed this leader.
+            return false;
+        }
         if refusal.reason == Reason::NotReady
             && refusal.leader.is_none()
             && self.may_become_ready(address)

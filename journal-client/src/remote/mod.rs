@@ -301,6 +301,10 @@ impl Journal for RemoteJournal {
         ))
     }
 
+    async fn check_leader(&self) -> Result<(), Error> {
+        self.check_tail.check_leader().await
+    }
+
     async fn trim(&self, before: Position) -> Result<Position, Error> {
         // Trimming is idempotent, so this call may be repeated.
         let request = wire::TrimRequest {

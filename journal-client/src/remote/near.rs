@@ -296,6 +296,7 @@ pub(super) async fn check_tail(
         journal_id: leader.id.0,
         follower_may_answer: true,
         mark: leader.marks.last(),
+        no_wait: false,
     };
     leader
         .attempt(leader.nodes.writing(address)?.check_tail(request))

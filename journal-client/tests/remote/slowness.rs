@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Error, Journal, ReadJournal, TailFrom, TrimPolicy};
+use journal_client::{Error, Journal, ReadJournal, Reason, TailFrom, TrimPolicy};
 use proto::Position;
 use tokio::time::{Instant, sleep};
 
@@ -132,4 +132,21 @@ async fn a_dropped_connection_costs_no_timeout() {
     let begun = Instant::now();
     journal.check_tail().await.unwrap();
     assert!(begun.elapsed() < Duration::from_millis(100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_waits_for_syncs_is_kept_but_gives_no_tail() {
+    let world = World::new(3);
+    let journal = world.journal();
+    journal.check_tail().await.unwrap();
+    world.script(0, |script| script.syncing = true);
+    journal.check_leader().await.unwrap();
+    let refused = journal.check_tail().await;
+    assert!(matches!(refused, Err(Error::Refused(why)) if why.reason == Reason::Syncing));
+    assert!(
+        read(&world.counts(1).describes) <= 1,
+        "it was searched again"
+    );
+    world.elect(None);
+    journal.check_leader().await.unwrap_err();
 }

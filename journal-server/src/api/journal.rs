@@ -100,7 +100,9 @@ impl journal_server::Journal for JournalService {
                 .open()?
                 .group(&extensions, Action::Read, request.journal_id)?
         };
-        let confirmed @ ConfirmedTail { start, tail, term } = if request.follower_may_answer {
+        let confirmed @ ConfirmedTail { start, tail, term } = if request.no_wait {
+            group.check_tail_without_waiting().await?
+        } else if request.follower_may_answer {
             group.check_tail_anywhere().await?
         } else {
             group.check_tail().await?

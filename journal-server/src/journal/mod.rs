@@ -57,6 +57,8 @@ pub struct Group {
     leadership: leadership::Handle,
     checks: check::Handle,
     follower_checks: check::Handle,
+    /// These have rounds of their own, because those of `checks` may all be waiting for a disk.
+    no_wait_checks: check::Handle,
     intake: Mutex<Intake>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
@@ -218,7 +220,13 @@ impl Group {
         );
         let (checks, check_task) = check::new(
             replica.clone(),
-            |it| async move { it.check_tail().await },
+            // Give up before the client does, so that it learns the reason.
+            |it| async move { it.check_tail(journal_client::LONG_DEADLINE * 3 / 4).await },
+            stop.clone(),
+        );
+        let (no_wait_checks, no_wait_check_task) = check::new(
+            replica.clone(),
+            |it| async move { it.check_tail(Duration::ZERO).await },
             stop.clone(),
         );
         let (follower_checks, follower_check_task) = check::new(
@@ -229,6 +237,7 @@ impl Group {
         shared.tasks.spawn(leadership_task);
         shared.tasks.spawn(check_task);
         shared.tasks.spawn(follower_check_task);
+        shared.tasks.spawn(no_wait_check_task);
         let watched = replica.clone();
         let admission = shared.admission.clone();
         let watch_leader = async move {
@@ -275,6 +284,7 @@ impl Group {
             leadership,
             checks,
             follower_checks,
+            no_wait_checks,
             intake: Mutex::default(),
             undecided: Arc::new(AtomicU64::new(0)),
             proposals: Arc::default(),
@@ -370,11 +380,20 @@ impl Group {
 
     /// The linearizable tail (ReadIndex). Concurrent callers share one quorum round.
     pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
+        self.check_tail_by(&self.checks).await
+    }
+
+    /// Like [`Group::check_tail`], but refuses with `Syncing` instead of waiting for a disk.
+    pub async fn check_tail_without_waiting(&self) -> Result<ConfirmedTail, Refusal> {
+        self.check_tail_by(&self.no_wait_checks).await
+    }
+
+    async fn check_tail_by(&self, checks: &check::Handle) -> Result<ConfirmedTail, Refusal> {
         drop(self.hold_open()?);
         if let Leadership::Not(refusal) | Leadership::Transferring(refusal) = self.leadership() {
             return Err(refusal);
         }
-        let tail = self.checks.check_tail().await?;
+        let tail = checks.check_tail().await?;
         drop(self.hold_open()?);
         Ok(tail)
     }

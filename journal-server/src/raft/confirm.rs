@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use journal_client::Backoff;
 use proto::peer::{self, control_reply, control_request};
 
 use super::acknowledged::Acknowledged;
@@ -49,26 +50,34 @@ impl LeaderClaim<'_> {
             .copied()
             .filter(|id| *id != self.node)
             .collect();
-        let mut answers: FuturesUnordered<_> = voters
-            .into_iter()
-            // Do not ask a quarantined voter. It has lost entries, so it may also have lost the
-            // record of its vote for a later leader.
-            .filter(|id| !self.acknowledged.is_quarantined(*id))
-            .filter_map(|id| Some((id, status.nodes.get(&id)?.address.as_str())))
-            .map(async |(id, address)| {
-                // Below, an answer counts only if the voter's log still holds what the voter has
-                // acknowledged. Read the acknowledged position before the request is sent, because
-                // entries that the voter acknowledges later may rightly be missing from the answer.
-                let acknowledged = self.acknowledged.last_of(id, status.term);
-                (id, acknowledged, self.ask(id, address).await)
-            })
-            .collect();
+        let ask = async |id: u64, mut backoff: Option<Backoff>| {
+            if let Some(backoff) = &mut backoff {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+            // Below, an answer counts only if the voter's log still holds what the voter has
+            // acknowledged. Read the acknowledged position before the request is sent, because
+            // entries that the voter acknowledges later may rightly be missing from the answer.
+            let acknowledged = self.acknowledged.last_of(id, status.term);
+            (id, backoff, acknowledged, self.ask(id, status).await)
+        };
+        // Do not ask a quarantined voter. It has lost entries, so it may also have lost the record
+        // of its vote for a later leader.
+        let may_ask = |id: &u64| !self.acknowledged.is_quarantined(*id);
+        let mut awaited: BTreeSet<u64> = voters.into_iter().filter(may_ask).collect();
+        let mut answers: FuturesUnordered<_> = awaited.iter().map(|id| ask(*id, None)).collect();
         let mut confirmed_by = BTreeSet::from([self.node]);
         while !is_majority(&status.configs, &confirmed_by) {
-            let Some((id, acknowledged, answer)) = answers.next().await else {
+            if awaited.is_empty() {
+                return Err(refusal::no_quorum());
+            }
+            let Some((id, backoff, acknowledged, answer)) = answers.next().await else {
                 return Err(refusal::no_quorum());
             };
+            awaited.remove(&id);
             let Some(peer::ConfirmReply { term, last }) = answer else {
+                // Ask again while another voter's first answer is awaited, because that voter may
+                // be frozen, and this one may have lost only its connection.
+                answers.push(ask(id, backoff.or(Some(Backoff::CALL))));
                 continue;
             };
             if term > status.term {
@@ -78,7 +87,7 @@ impl LeaderClaim<'_> {
                 term: id.term,
                 position: id.position,
             });
-            if acknowledged <= last {
+            if acknowledged <= last && may_ask(&id) {
                 confirmed_by.insert(id);
             }
         }
@@ -90,7 +99,8 @@ impl LeaderClaim<'_> {
     }
 
     /// `None` if the node gave no valid answer in time.
-    async fn ask(&self, id: u64, address: &str) -> Option<peer::ConfirmReply> {
+    async fn ask(&self, id: u64, status: &ReplicaStatus) -> Option<peer::ConfirmReply> {
+        let address = &status.nodes.get(&id)?.address;
         let request = control_request::Kind::Confirm(peer::ConfirmRequest {
             group_id: self.group,
         });
@@ -210,6 +220,28 @@ mod tests {
         assert_eq!(scene.confirm().await, Ok(()));
         scene.others[0].fall_silent();
         assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum));
+    }
+
+    #[tokio::test]
+    async fn a_voter_that_failed_is_asked_again_while_another_is_frozen() {
+        let mut scene = Scene::new(2, &[&[1, 2, 3]]).await;
+        let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let frozen = Member::separate("n3".to_owned(), frozen.local_addr().unwrap().to_string());
+        scene.status.nodes.insert(3, frozen);
+        let claim = LeaderClaim {
+            group: 1,
+            node: 1,
+            peers: &scene.peers,
+            acknowledged: &scene.acknowledged,
+            timeout: journal_client::LONG_DEADLINE,
+        };
+        let returns = async {
+            // This question follows that of the confirmation on the same stream.
+            assert_eq!(claim.ask(2, &scene.status).await, None);
+            scene.promised(2, TERM);
+        };
+        let (confirmed, ()) = tokio::join!(biased; claim.confirm(&scene.status, || TERM), returns);
+        assert_eq!(confirmed, Ok(()));
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use journal_client::LONG_DEADLINE;
 use journal_log::LogId;
 use proto::peer::{self, control_reply, control_request};
 
@@ -54,15 +55,23 @@ impl Replica {
         let Some((leader, member)) = leader else {
             return Err(refusal::not_leader(None));
         };
-        let check = tokio::time::timeout(
-            self.election_timeout,
-            self.ask_leader(leader, &member.address),
-        )
-        .await;
-        check
-            .ok()
-            .flatten()
-            .ok_or_else(|| refusal::not_leader(Some(member.address)))
+        let check = tokio::time::timeout(LONG_DEADLINE, self.ask_leader(leader, &member.address));
+        let tail = tokio::select! {
+            biased;
+            tail = check => tail.ok().flatten(),
+            // Later checks wait for this one, so a frozen leader must not hold it.
+            () = self.stops_following(leader) => None,
+        };
+        tail.ok_or_else(|| refusal::not_leader(Some(member.address)))
+    }
+
+    async fn stops_following(&self, leader: u64) {
+        let mut changes = self.watch_status();
+        while changes.changed().await {
+            if self.status().leader.is_none_or(|(now, _)| now != leader) {
+                return;
+            }
+        }
     }
 
     async fn ask_leader(&self, leader: u64, address: &str) -> Option<ConfirmedTail> {
@@ -72,7 +81,7 @@ impl Replica {
         let reply = self
             .peers
             .get(leader, address)
-            .control(request, self.election_timeout)
+            .control(request, LONG_DEADLINE)
             .await;
         let Ok(control_reply::Kind::LeaderTail(reply)) = reply else {
             return None;

@@ -356,8 +356,8 @@ impl Replica {
 
     /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership,
     /// which proves that no later leader committed anything before this call. Then this node's
-    /// committed tail is returned.
-    pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
+    /// committed tail is returned. If that needs a follower's sync, waits for at most `sync_wait`.
+    pub async fn check_tail(&self, sync_wait: Duration) -> Result<ConfirmedTail, Refusal> {
         let status = self.status();
         if status.role != Role::Leader {
             return Err(refusal::not_leader(
@@ -376,7 +376,7 @@ impl Replica {
             node: self.node,
             peers: &self.peers,
             acknowledged: &self.acknowledged,
-            timeout: self.election_timeout,
+            timeout: journal_client::LONG_DEADLINE,
         };
         // A follower may have delivered what this leader has announced: see `notices.rs`. Later
         // notices concern no caller of this round, and waiting for them would add a round trip
@@ -395,10 +395,9 @@ impl Replica {
             let settled = self
                 .notices
                 .settled(status.term, announced_tail, &self.progress);
-            // Give up before the client does, so that it learns the reason.
             let why = "no follower has synced the newest entries, and one that is silent may have delivered them";
-            let settled = tokio::time::timeout(self.election_timeout * 3 / 4, settled).await;
-            settled.map_err(|_| Refusal::new(Reason::NoQuorum, why))?;
+            let settled = tokio::time::timeout(sync_wait, settled).await;
+            settled.map_err(|_| Refusal::new(Reason::Syncing, why))?;
         }
         // Read the tail only after the confirmation. More entries may have been committed
         // meanwhile, and a follower may already have reported that higher tail to a client, who

@@ -93,14 +93,16 @@ impl Notices {
     }
 
     /// Waits until every position below `announced_tail` is committed here, or is known to be
-    /// delivered nowhere.
+    /// delivered nowhere. Also returns once a later leader has committed an entry, after which the
+    /// caller must not answer.
     pub async fn settled(&self, term: u64, announced_tail: u64, progress: &ProgressTracker) {
         let mut progress = progress.watch();
         let mut announced = self.announced.subscribe();
         loop {
             let needed =
                 announced_tail.min(tail_after(announced.borrow_and_update().highest(term)));
-            if progress.borrow_and_update().tail >= needed {
+            let now = *progress.borrow_and_update();
+            if now.tail >= needed || now.tail_term > term {
                 return;
             }
             tokio::select! {

@@ -182,6 +182,10 @@ impl ReadJournal for JournalProbe {
 
 #[async_trait]
 impl Journal for JournalProbe {
+    async fn check_leader(&self) -> Result<(), Error> {
+        self.journal.check_leader().await
+    }
+
     async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
         self.journal.append(entry).await
     }

@@ -16,8 +16,8 @@ use anyhow::{Context, bail};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, ReadJournal, Reason,
-    Settings, TailError, TailFrom, TcpConnector,
+    Cluster, Description, Error, Journal, JournalIdentity, LONG_DEADLINE, MemoryJournal,
+    ReadJournal, Reason, Settings, TailError, TailFrom, TcpConnector,
 };
 use proto::{Mark, Position, Trouble};
 use tokio::time::sleep;
@@ -256,9 +256,12 @@ impl Finder {
         }
         loop {
             sleep(LOOK_EVERY).await;
+            // A tail check also fails if the nodes are only slow.
+            let is_lost =
+                journal.check_tail().await.is_err() && journal.check_leader().await.is_err();
             // Reading the store cannot be cancelled, so it would keep the store locked for the next
             // start.
-            if journal.check_tail().await.is_err() && !matches!(progress.step(), Step::Reading(_)) {
+            if is_lost && !matches!(progress.step(), Step::Reading(_)) {
                 return;
             }
         }
@@ -270,6 +273,7 @@ impl Finder {
     pub async fn replacement(
         self,
         replica: Arc<Replica>,
+        journal: Arc<dyn Journal>,
         record: Record,
         progress: Arc<Progress>,
     ) -> End {
@@ -282,6 +286,14 @@ impl Finder {
             sleep(LOOK_EVERY).await;
             if !replica.has_lost_journal() {
                 progress.enter(Step::Finding);
+                continue;
+            }
+            // A look opens new connections, whose handshakes would slow starved machines further.
+            // So it waits while the old connections show an open journal with a leader.
+            let is_led = |it: Description| !it.closed && it.leader.is_some();
+            if replica.reads.leaderless_for() < LONG_DEADLINE
+                && journal.describe().await.is_ok_and(is_led)
+            {
                 continue;
             }
             let step = match self.latest(Some(&own)).await {

@@ -44,6 +44,8 @@ pub struct FaultyJournal {
     silenced: watch::Sender<u64>,
     /// Traffic is held in both directions, and delivered once the hold ends.
     held: watch::Sender<bool>,
+    /// Tail checks wait, as for the followers' disks, but a majority confirms the leader.
+    syncing: watch::Sender<bool>,
     /// Appends reach the journal, but no entries reach the adapter.
     tails_paused: watch::Sender<bool>,
     /// The tail streams pause again after they have delivered the next run (batch of entries).
@@ -79,6 +81,7 @@ impl FaultyJournal {
             corrupts_put: Arc::default(),
             silenced: watch::Sender::new(0),
             held: watch::Sender::new(false),
+            syncing: watch::Sender::new(false),
             tails_paused: watch::Sender::new(false),
             pauses_after_run: Arc::default(),
             shorter: Arc::default(),
@@ -105,6 +108,10 @@ impl FaultyJournal {
 
     pub fn hold(&self, held: bool) {
         self.held.send_replace(held);
+    }
+
+    pub fn stall_tail_checks(&self, syncing: bool) {
+        self.syncing.send_replace(syncing);
     }
 
     pub fn pause_tails(&self, tails_paused: bool) {
@@ -210,6 +217,7 @@ impl ReadJournal for FaultyJournal {
 
     async fn check_tail(&self) -> Result<Tail, Error> {
         self.wait_while_held().await;
+        let _ = self.syncing.subscribe().wait_for(|syncing| !syncing).await;
         let actual = self.journal.check_tail().await?;
         if self.shorter.load(Ordering::SeqCst) {
             Err(Error::Shorter {
@@ -242,6 +250,11 @@ impl ReadJournal for FaultyJournal {
 impl Journal for FaultyJournal {
     async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
         self.journal.append(entry).await
+    }
+
+    async fn check_leader(&self) -> Result<(), Error> {
+        self.wait_while_held().await;
+        self.journal.check_leader().await
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {

@@ -366,6 +366,25 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     no_leader(leaderless.message().await.unwrap_err());
 }
 
+#[tokio::test]
+async fn a_stall_of_the_followers_disks_ends_no_watch() {
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("syncing"));
+    let (one, channel) = start_with(&faulty, named("one", &[ETCDS_TIMEOUTS])).await;
+    let create = proto::etcd::watch_request::RequestUnion::CreateRequest(from("k", 0));
+    let (request, _watching) = requiring_a_leader(vec![WatchRequest {
+        request_union: Some(create),
+    }]);
+    let mut watch = WatchClient::new(channel);
+    let mut watching = watch.watch(request).await.unwrap().into_inner();
+    assert!(watching.message().await.unwrap().unwrap().created);
+
+    faulty.stall_tail_checks(true);
+    // Without a leader, the watch would end within four and a half seconds.
+    let ended = tokio::time::timeout(Duration::from_secs(5), watching.message()).await;
+    assert!(ended.is_err(), "{ended:?}");
+    assert!(!one.shared.replica.is_ready());
+}
+
 /// The standby adapter is ahead of the adapter to which its forwarded clients return.
 #[tokio::test]
 async fn a_returning_client_reads_no_older_state_than_at_the_standby() {

@@ -89,6 +89,8 @@ pub struct Script {
     pub unready: bool,
     /// Delays the answers to CheckTail while this is set.
     pub hold_checks: bool,
+    /// Refuses CheckTail with `Syncing` while this is set.
+    pub syncing: bool,
     /// How long each answer to Describe or CheckTail takes.
     pub answer_takes: Duration,
     /// Answers CheckTail with this tail.

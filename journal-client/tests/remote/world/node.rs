@@ -372,6 +372,9 @@ impl wire::journal_server::Journal for Service {
     ) -> Result<Response<wire::CheckTailReply>, Status> {
         self.exists(request.into_inner().journal_id)?;
         let term = self.leads()?;
+        if self.script(|script| script.syncing) {
+            return Err(Refusal::new(Reason::Syncing, "no follower has synced").into());
+        }
         add(&self.node().counts.checks, 1);
         self.take_time().await;
         let reply = self.world.with_log(|log| wire::CheckTailReply {
