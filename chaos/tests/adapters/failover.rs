@@ -133,7 +133,7 @@ async fn without_a_standby_clients_wait_for_the_restart() {
 }
 
 #[tokio::test]
-async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
+async fn each_frozen_adapter_is_killed_and_its_clients_fail_over() {
     let deployment = Deployment::separate(2).start().await.unwrap();
     let first = &deployment[0];
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(12), &[]) else {
@@ -163,11 +163,17 @@ async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
         "{report}"
     );
     assert_ne!(first.child("child"), Some(child));
+
+    first.wait_ready().await.unwrap();
+    let next = first.child("child").expect("the next process is running");
+    Signal::Stop.send_to(next);
+    let is_served = async || first.client().put("again", "served").await.is_ok();
+    eventually("a client is served again", is_served)
+        .await
+        .unwrap();
     let log = first.log_text();
-    assert!(
-        log.contains("the adapter is killed: it is frozen, and a standby adapter is ready"),
-        "{log}"
-    );
+    let early = "the adapter is killed: it is frozen, and a standby adapter is ready";
+    assert_eq!(log.matches(early).count(), 2, "{log}");
     deployment.stop().await.unwrap();
 }
 

@@ -156,6 +156,8 @@ async fn run_link(
     let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_check = Instant::now();
+    // Every report repeats the result of the last check, because the supervisor counts them.
+    let mut stuck = None;
     loop {
         tokio::select! {
             biased;
@@ -171,16 +173,11 @@ async fn run_link(
             () = status.changed.notified() => {}
             _ = ticks.tick() => {}
         }
-        let is_due = last_check.elapsed() >= liveness::EVERY;
-        let stuck = if is_due {
-            status.liveness.find_stuck()
-        } else {
-            None
-        };
-        let report = status.report(stuck);
-        if is_due {
+        if last_check.elapsed() >= liveness::EVERY {
+            stuck = status.liveness.find_stuck();
             last_check = Instant::now();
         }
+        let report = status.report(stuck.clone());
         match link.send(&report) {
             // The supervisor is not reading. Drop this report, because a later one replaces it.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

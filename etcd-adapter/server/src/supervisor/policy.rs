@@ -8,8 +8,8 @@
 //! clients to each other.
 //!
 //! A frozen adapter process owns the connections that it has accepted, so its clients can fail over
-//! only once it is killed. A silent process is killed after ten seconds, and after one and a half
-//! if all of this holds:
+//! only once it is killed. A silent process is killed after one and a half seconds if all of this
+//! holds:
 //!
 //! - It accepts clients, so that a kill helps them.
 //! - It neither uses a processor nor waits for one. So a busy machine, or long work on an entry, is
@@ -17,8 +17,14 @@
 //! - Meanwhile, a standby adapter has answered that it is ready and has applied at least as far. So
 //!   the clients can be served, and the writes that the store has not flushed yet are not the last
 //!   copy. The standby adapter need not be further, because a quiet journal has few new entries.
-//! - No process was killed in this way in the last ten minutes (a rate limit), in case the evidence
-//!   misleads.
+//!
+//! That evidence may mislead, so these kills have a rate limit. It never delays a failover.
+//! Instead, after repeated kills the clients stay at the standby adapter for longer and longer
+//! ([`Probation`]), and a process without clients is not killed early.
+//!
+//! Any other silent or stuck process is killed after ten seconds if a standby adapter is ready.
+//! Otherwise it gets a minute, because all machines may be slow, and a restart would add work. It
+//! is still killed then, because one bug can hang all adapters.
 
 use std::time::Duration;
 
@@ -34,12 +40,17 @@ use super::link::Report;
 /// reports arrive during such a pause, but no checks run either, so the pause does not count as
 /// silence.
 const SILENT_CHECKS_MAX: u32 = 20;
+/// The same limit while no standby adapter is ready: a minute.
+const SILENT_CHECKS_ALONE_MAX: u32 = 120;
+/// Consecutive reports of stuck work after which the process is killed although no standby adapter
+/// is ready. They take fifty seconds, and the first one comes after ten.
+const STUCK_REPORTS_ALONE_MAX: u32 = 250;
 /// Consecutive checks without a report, and without any work between them, after which the adapter
 /// process counts as frozen: a second and a half. Kubernetes' controllers exit if they cannot renew
 /// their lease for ten seconds.
 const FROZEN_CHECKS: u32 = 3;
-/// Minimum time between two kills of frozen processes. A process that freezes sooner is killed for
-/// its silence.
+/// The longest [`Probation`], and so the time between two kills of an adapter that always freezes.
+/// An adapter that does not freeze for this long after its probation begins anew.
 const FROZEN_KILL_EVERY: Duration = Duration::from_secs(600);
 /// How long the adapter process may be unready before its clients are sent to a ready adapter. An
 /// adapter that stays unready ends the streams that require a leader, with the error "no leader".
@@ -87,13 +98,40 @@ pub struct SupervisionPolicy {
     still: Option<(Instant, u32)>,
     /// The process is frozen, and a standby adapter can take its place.
     is_replaceable: bool,
-    /// When a frozen process was last killed. It outlives the process.
-    killed_frozen: Option<Instant>,
+    /// Number of consecutive reports of stuck work.
+    stuck: u32,
+    /// Set by the last kill of a frozen process. It outlives the process.
+    probation: Option<Probation>,
     /// Number of `Accept` and `SendAway` orders sent so far.
     orders: u64,
     /// The adapter process had to send its clients away.
     sent_away: bool,
     renewal: Option<Renewal>,
+}
+
+/// The time after the kill of a frozen process in which the clients stay at a standby adapter, as
+/// long as one serves. It is zero after a first kill, five seconds after a second one, and then
+/// doubles (backoff).
+#[derive(Clone, Copy)]
+struct Probation {
+    length: Duration,
+    ends: Instant,
+}
+
+impl Probation {
+    /// The probation for a kill at `now`.
+    fn after(last: Option<Probation>, now: Instant) -> Probation {
+        let length = match last {
+            Some(last) if now < last.ends + FROZEN_KILL_EVERY => {
+                (2 * last.length).clamp(TRUSTED_AFTER, FROZEN_KILL_EVERY)
+            }
+            _ => Duration::ZERO,
+        };
+        Probation {
+            length,
+            ends: now + length,
+        }
+    }
 }
 
 /// A planned restart: a new adapter process will replace the present one.
@@ -112,7 +150,8 @@ impl SupervisionPolicy {
             silent: 0,
             still: None,
             is_replaceable: false,
-            killed_frozen: None,
+            stuck: 0,
+            probation: None,
             orders: 0,
             sent_away: false,
             renewal: None,
@@ -122,7 +161,7 @@ impl SupervisionPolicy {
     /// The policy for the next adapter process.
     pub fn next(&self, now: Instant) -> SupervisionPolicy {
         SupervisionPolicy {
-            killed_frozen: self.killed_frozen,
+            probation: self.probation,
             ..SupervisionPolicy::begin(now)
         }
     }
@@ -131,6 +170,11 @@ impl SupervisionPolicy {
         if report.ready != self.report.ready {
             self.since = now;
         }
+        self.stuck = if report.stuck.is_some() {
+            self.stuck + 1
+        } else {
+            0
+        };
         self.report = report;
         (self.silent, self.still, self.is_replaceable) = (0, None, false);
     }
@@ -148,8 +192,10 @@ impl SupervisionPolicy {
         self.is_replaceable = checks >= FROZEN_CHECKS && caught_up.is_some_and(|at| at > since);
     }
 
-    /// Begins a planned restart.
+    /// Begins a planned restart. It ends a probation, because the operator may have fixed the cause
+    /// of the freezes.
     pub fn renew(&mut self, now: Instant) {
+        self.probation = None;
         self.renewal.get_or_insert(Renewal {
             begun: now,
             left: None,
@@ -167,23 +213,35 @@ impl SupervisionPolicy {
             || !self.report.accepts
             || self.renewal.is_some()
             || self.silent > 0
+            || self.stuck > 0
+    }
+
+    /// Whether a ready process may take its clients back from a standby adapter that serves them.
+    fn is_trusted(&self, now: Instant) -> bool {
+        let is_steady = !self.sent_away || now.duration_since(self.since) >= TRUSTED_AFTER;
+        is_steady && self.probation.is_none_or(|probation| now >= probation.ends)
     }
 
     /// Decides the next step. `other` is the time of the last "ready" answer from another adapter.
     pub fn decide(&mut self, now: Instant, other: Option<Instant>) -> Step {
-        if self.silent > SILENT_CHECKS_MAX {
+        let others_serve = other.is_some_and(|at| now.duration_since(at) < ANSWER_AGE_MAX);
+        let (silent_max, stuck_max) = if others_serve {
+            (SILENT_CHECKS_MAX, 0)
+        } else {
+            (SILENT_CHECKS_ALONE_MAX, STUCK_REPORTS_ALONE_MAX)
+        };
+        if self.silent > silent_max {
             return Step::Kill("it reports nothing any more".into());
         }
-        let may_kill = self
-            .killed_frozen
-            .is_none_or(|at| now.duration_since(at) >= FROZEN_KILL_EVERY);
-        if self.is_replaceable && self.report.accepts && may_kill {
-            self.killed_frozen = Some(now);
+        if self.is_replaceable && self.report.accepts {
+            self.probation = Some(Probation::after(self.probation, now));
             return Step::Kill("it is frozen, and a standby adapter is ready".into());
         }
         // Only `stuck` gets the process killed. An entry that merely takes long to apply
         // (`report.inside`) does not, because the next process would have to apply the same entry.
-        if let Some(stuck) = &self.report.stuck {
+        if let Some(stuck) = &self.report.stuck
+            && self.stuck > stuck_max
+        {
             return Step::Kill(format!("its work does not advance: {stuck}"));
         }
         // The adapter process has not executed the last order yet.
@@ -197,7 +255,7 @@ impl SupervisionPolicy {
             _ => None,
         };
         let others_are_better = is_ready_since(self.others_since.unwrap_or(now) + READY_TWICE);
-        let others_serve = other.is_some_and(|at| now.duration_since(at) < ANSWER_AGE_MAX);
+        let is_trusted = self.is_trusted(now);
         let step = match &mut self.renewal {
             Some(Renewal {
                 left: Some(left), ..
@@ -214,13 +272,7 @@ impl SupervisionPolicy {
             }
             Some(_) => Step::End,
             None => match (accepts, ready) {
-                (false, true)
-                    if !self.sent_away
-                        || !others_serve
-                        || now.duration_since(self.since) >= TRUSTED_AFTER =>
-                {
-                    Step::Accept
-                }
+                (false, true) if is_trusted || !others_serve => Step::Accept,
                 (true, false)
                     if now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better =>
                 {
@@ -349,7 +401,27 @@ mod tests {
                 }
                 matches!(self.policy.decide(now, caught_up), Step::Kill(_))
             };
-            (500..60_000).step_by(500).find(kills).unwrap()
+            (500..100_000).step_by(500).find(kills).unwrap()
+        }
+
+        /// The process freezes beside a standby adapter, and is replaced. Returns when that is.
+        fn freeze(&mut self, millis: u64) -> u64 {
+            assert_eq!(self.silent_from(millis, |_| (false, true)), 1500);
+            self.policy = self.policy.next(self.after(millis + 1500));
+            self.report = Report::default();
+            millis + 1500
+        }
+
+        /// The process is ready from `millis` on, while a standby adapter serves. Returns when the
+        /// process gets its clients.
+        fn clients_return(&mut self, millis: u64) -> u64 {
+            let accepts = |at: &u64| {
+                self.other = Some(*at);
+                self.at(*at, true) == Step::Accept
+            };
+            let returned = (millis..1 << 30).step_by(500).find(accepts).unwrap();
+            assert_eq!(self.at(returned, true), Step::Nothing);
+            returned
         }
     }
 
@@ -515,11 +587,25 @@ mod tests {
         }
         assert_eq!(
             scene.silent_from(100_000, |_| (false, false)),
-            10_500,
+            60_500,
             "an earlier answer does not count"
         );
         scene.report.stuck = Some("serve-1".into());
-        assert!(matches!(scene.at(120_000, true), Step::Kill(why) if why.ends_with("serve-1")));
+        scene.other = Some(169_000);
+        assert!(matches!(scene.at(170_000, true), Step::Kill(why) if why.ends_with("serve-1")));
+    }
+
+    #[test]
+    fn without_a_standby_a_stuck_process_gets_a_minute() {
+        let mut scene = Scene::serving();
+        let stuck = Some("serve-1".to_owned());
+        for millis in (10_000..100_000).step_by(200) {
+            scene.report.stuck = stuck.clone().filter(|_| millis != 50_000);
+            assert_eq!(scene.at(millis, true), Step::Nothing, "it advanced once");
+        }
+        assert!(scene.policy.needs_others());
+        assert_eq!(scene.at(100_000, true), Step::Nothing);
+        assert!(matches!(scene.at(100_200, true), Step::Kill(_)));
     }
 
     #[test]
@@ -544,7 +630,7 @@ mod tests {
         );
         assert_eq!(
             killed_after(|silence| (silence <= 3000, silence < 3000)),
-            10_500,
+            60_500,
             "it may have applied more"
         );
         assert_eq!(
@@ -567,24 +653,36 @@ mod tests {
     }
 
     #[test]
-    fn one_frozen_process_in_ten_minutes_is_killed_early() {
+    fn repeated_freezes_fail_over_at_once_and_return_later() {
         let mut scene = Scene::serving();
-        for (millis, killed_after) in [
-            (1000, 1500),
-            (60_000, 10_500),
-            (580_000, 10_500),
-            (602_000, 1500),
-        ] {
-            assert_eq!(
-                scene.silent_from(millis, |_| (false, true)),
-                killed_after,
-                "at {millis}"
-            );
-            let now = scene.after(millis + killed_after);
-            (scene.policy, scene.report) = (scene.policy.next(now), Report::default());
-            assert_eq!(scene.at(millis + killed_after, true), Step::Accept);
-            assert_eq!(scene.at(millis + killed_after, true), Step::Nothing);
+        let mut millis = 1000;
+        for seconds in [0, 5, 10, 20, 40, 80, 160, 320, 600, 600] {
+            millis = scene.freeze(millis);
+            let returned = scene.clients_return(millis);
+            assert_eq!(returned - millis, 1000 * seconds);
+            millis = returned + 60_000;
         }
+        millis = scene.freeze(millis + 540_000);
+        assert_eq!(scene.clients_return(millis), millis, "after ten minutes");
+    }
+
+    #[test]
+    fn a_probation_ends_without_a_standby_or_with_a_reload() {
+        let mut scene = Scene::serving();
+        let mut millis = scene.freeze(1000);
+        millis = scene.clients_return(millis);
+        millis = scene.freeze(millis);
+        scene.other = Some(millis);
+        assert_eq!(scene.at(millis, true), Step::Forward);
+        scene.other = None;
+        assert_eq!(scene.at(millis, true), Step::Accept);
+        assert_eq!(scene.at(millis, true), Step::Nothing);
+
+        millis = scene.freeze(millis);
+        scene.policy.renew(scene.after(millis));
+        assert_eq!(scene.at(millis, true), Step::End);
+        scene.policy = scene.policy.next(scene.after(millis));
+        assert_eq!(scene.clients_return(millis), millis);
     }
 
     /// Killing the process would not help, because the next process would have to apply the same

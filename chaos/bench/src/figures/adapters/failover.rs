@@ -264,7 +264,7 @@ async fn once(scene: &Deployment, shape: Shape, fault: Fault) -> anyhow::Result<
     }
     let answers = load.end(began, Instant::now()).await?;
     if fault == Fault::FrozenAdapter {
-        // A supervisor kills only one silent adapter process in ten minutes.
+        // After repeated freezes, a supervisor leaves its clients at the standby for minutes.
         server.kill9();
         server.start()?;
     } else if scene.has_nodes() {
