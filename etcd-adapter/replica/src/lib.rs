@@ -54,7 +54,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use proto::Position;
+use proto::{Mark, Position};
 
 use crate::config::Config;
 use crate::failover::served::ForwardedPosition;
@@ -132,6 +132,11 @@ impl Replica {
         self.forwarded
             .as_ref()
             .is_some_and(|forwarded| forwarded.is_above(self.view.applied()))
+    }
+
+    /// Identifies the history that this adapter has applied.
+    pub fn mark(&self) -> Option<Mark> {
+        self.data_directory.mark(self.journal_key)
     }
 
     /// Whether this adapter is the leader of the adapters, which does the work that exactly one

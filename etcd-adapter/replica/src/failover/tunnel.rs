@@ -5,8 +5,8 @@
 //! peer port of the standby adapter. The supervisor opens the tunnel before it accepts a client, so
 //! that every accepted client can be served. The protocol:
 //!
-//! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients
-//!    of that journal now. If it does, it adds its applied position.
+//! 1. The supervisor names the journal and its adapter's mark, and the standby adapter answers
+//!    whether it serves clients of that history now. If it does, it adds its applied position.
 //! 2. Once a client has connected, the supervisor sends the served position of its own adapter,
 //!    whether the client uses TLS, and the name in the client's verified certificate. The standby
 //!    adapter sends no response until it has applied the journal up to that position, so that the
@@ -31,7 +31,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use journal_client::transport::Io;
-use proto::Position;
+use proto::{Mark, Position};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf, split};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -70,6 +70,9 @@ pub struct TunnelRequest {
     pub journal: u64,
     /// The hashed name of the adapter that cannot serve its clients now.
     pub adapter: u64,
+    /// The history that this adapter has served, without the checksum. The default mark contradicts
+    /// no other.
+    pub mark: Mark,
 }
 
 impl TunnelRequest {
@@ -78,6 +81,7 @@ impl TunnelRequest {
         TunnelRequest {
             journal,
             adapter: xxh3_64(name.as_bytes()),
+            mark: Mark::default(),
         }
     }
 }
@@ -101,6 +105,8 @@ pub enum Answer {
          certificate, or set --peer-cert-allowed-cn"
     )]
     NotMember = 6,
+    #[error("the peer serves another history of the journal")]
+    OtherHistory = 7,
 }
 
 impl Answer {
@@ -113,6 +119,7 @@ impl Answer {
             Itself,
             NotAuthenticated,
             NotMember,
+            OtherHistory,
         ]
         .into_iter()
         .find(|it| *it as u8 == byte)
@@ -134,6 +141,9 @@ impl Tunnel {
                 GREETING,
                 request.journal.to_be_bytes(),
                 request.adapter.to_be_bytes(),
+                request.mark.position.0.to_be_bytes(),
+                request.mark.since.0.to_be_bytes(),
+                u64::from(request.mark.nonce).to_be_bytes(),
             ]
             .concat();
             io.write_all(&greeting).await?;
@@ -285,6 +295,12 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         Ok::<_, io::Error>(TunnelRequest {
             journal: io.read_u64().await?,
             adapter: io.read_u64().await?,
+            mark: Mark {
+                position: Position(io.read_u64().await?),
+                since: Position(io.read_u64().await?),
+                nonce: io.read_u64().await? as u32,
+                checksum: 0,
+            },
         })
     };
     let request = timeout(ANSWER_MAX, greeted)
@@ -472,6 +488,12 @@ mod tests {
     const REQUEST: TunnelRequest = TunnelRequest {
         journal: 7,
         adapter: 1,
+        mark: Mark {
+            position: Position(3),
+            since: Position(2),
+            nonce: 9,
+            checksum: 0,
+        },
     };
 
     /// A standby adapter that has applied the journal up to this position.

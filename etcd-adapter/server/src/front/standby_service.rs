@@ -11,7 +11,7 @@ use etcd_replica::process::drain::Drain;
 use journal_client::tls::is_valid_for;
 use journal_service::metrics::Page;
 use parking_lot::Mutex;
-use proto::{Position, Trouble};
+use proto::{Mark, Position, Trouble};
 use rustls::pki_types::CertificateDer;
 
 use super::pages::{Check, HealthSource};
@@ -95,12 +95,16 @@ impl Host for StandbyService {
         let serves = !self.own.lock().leaving().is_cancelled()
             && self.shared.replica.is_ready()
             && !self.shared.replica.is_learner();
+        let contradicts = |own: Mark| own.contradicts(&request.mark);
         if request.journal != self.ourselves.journal {
             Answer::OtherJournal
-        } else if request == self.ourselves {
+        } else if request.adapter == self.ourselves.adapter {
             Answer::Itself
         } else if let Some(refusal) = self.refusal() {
             refusal
+        } else if self.shared.replica.mark().is_some_and(contradicts) {
+            // The peer's adapter may not have met the fork yet, because it is down or starting.
+            Answer::OtherHistory
         } else if serves {
             Answer::Ready
         } else {

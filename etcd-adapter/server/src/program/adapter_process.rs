@@ -17,6 +17,7 @@ use crate::front::listen::ClientListener;
 use crate::front::listen::{OpenListeners, Role};
 use crate::supervisor::{self, Inside, Link, Order, Report};
 use anyhow::Context;
+use etcd_replica::boot;
 use etcd_replica::config::{Config, Url};
 use etcd_replica::end::End;
 use etcd_replica::env::Env;
@@ -227,6 +228,11 @@ impl AdapterProcess {
                 biased;
                 order = self.orders.recv() => order.context("the supervisor is gone")?,
                 end = adapter.failed() => {
+                    // The supervisor forwards the clients after the next report, unless it finds
+                    // the fork in the record by then.
+                    if let End::Forked(fork) = &end {
+                        boot::record_fork(config, &self.env, fork);
+                    }
                     self.status.change(|state| (state.accepts, state.adapter) = (false, None));
                     adapter.replace_store(config, end).await?;
                     return Ok(true);

@@ -13,7 +13,7 @@ use etcd_replica::failover::served::{self, ServedPosition, Writer};
 use etcd_replica::failover::tunnel::{Client, Tunnel};
 use parking_lot::Mutex;
 use proto::Position;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +44,10 @@ pub struct Failover {
     forwarded_total: AtomicU64,
     /// Limits how many clients are forwarded at once. Each forwarded client holds one permit.
     permits: Arc<Semaphore>,
+    /// The adapter has recorded a fork. Its clients are not forwarded, because they have seen
+    /// another history than the standby adapters serve. Forwarded clients lose their connections at
+    /// once, because a recall would let them go on for seconds.
+    pub is_forked: watch::Sender<bool>,
 }
 
 /// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded
@@ -78,6 +82,7 @@ impl Failover {
             // own and the tunnel. Staying within the limit leaves the file descriptors for starting
             // the next adapter process.
             permits: Arc::new(Semaphore::new(connections_max() / 2)),
+            is_forked: watch::Sender::new(false),
         }))
     }
 
@@ -121,7 +126,13 @@ impl Failover {
             tokio::spawn(async move {
                 failover.forwarded_total.fetch_add(1, Ordering::Relaxed);
                 failover.forwarded.fetch_add(1, Ordering::Relaxed);
-                if let Err(error) = failover.forward(stream, &url, tunnel, &recall).await {
+                let mut is_forked = failover.is_forked.subscribe();
+                let ended = tokio::select! {
+                    biased;
+                    _ = is_forked.wait_for(|is_forked| *is_forked) => Ok(()),
+                    ended = failover.forward(stream, &url, tunnel, &recall) => ended,
+                };
+                if let Err(error) = ended {
                     tracing::debug!("the connection of a forwarded client failed: {error}");
                 }
                 failover.forwarded.fetch_sub(1, Ordering::Relaxed);

@@ -145,7 +145,6 @@ async fn run_on(
         launch,
         listeners,
         forwarding: None,
-        is_forked: false,
         was_ready: false,
         children: 0,
         restarts,
@@ -223,9 +222,6 @@ struct Supervisor {
     failover: Arc<Failover>,
     /// Set while the supervisor accepts clients.
     forwarding: Option<Forwarding>,
-    /// The adapter has recorded a fork. Its clients are not forwarded, because they have seen
-    /// another history than the standby adapters serve.
-    is_forked: bool,
     manager: ServiceManager,
     /// An adapter process has been ready since the supervisor started.
     was_ready: bool,
@@ -573,7 +569,7 @@ impl Supervisor {
             children: self.children,
             unplanned_restarts: self.restarts.unplanned,
             at_one_place: self.restarts.at_one_place,
-            standby_adapters: if self.is_forked {
+            standby_adapters: if *self.failover.is_forked.borrow() {
                 0
             } else {
                 self.failover.standby_adapters.count() as u64
@@ -592,7 +588,7 @@ impl Supervisor {
     /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded
     /// clients from the standby adapters.
     fn accepted(&mut self, child: &mut AdapterProcess, policy: &SupervisionPolicy) {
-        self.is_forked = false;
+        self.failover.is_forked.send_if_modified(std::mem::take);
         if self.forwarding.take().is_some() {
             // `/readyz` passes only after this message, so it is sent before the service manager is
             // notified.
@@ -613,8 +609,11 @@ impl Supervisor {
 
     /// From now on the supervisor accepts clients.
     fn forward(&mut self) {
-        self.is_forked = etcd_replica::boot::is_forked(&self.config.data_dir);
-        if self.is_forked {
+        let is_forked = etcd_replica::boot::is_forked(&self.config.data_dir);
+        self.failover
+            .is_forked
+            .send_if_modified(|was| std::mem::replace(was, is_forked) != is_forked);
+        if is_forked {
             self.forwarding = None;
         } else {
             self.forwarding.get_or_insert_with(|| self.failover.begin());
@@ -675,7 +674,6 @@ mod tests {
             config,
             listeners: Vec::new(),
             forwarding: None,
-            is_forked: false,
             was_ready: true,
             children: 1,
             restarts: Restarts::new(Position::NONE),

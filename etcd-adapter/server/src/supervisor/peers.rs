@@ -247,11 +247,11 @@ impl StandbyAdapters {
             .map_err(io::Error::other)?;
         let (journal, _) = served::read(&self.data_dir)
             .ok_or_else(|| io::Error::other("this adapter's journal is not known yet"))?;
-        Tunnel::open(
-            self.connect(&url).await?,
-            TunnelRequest::by(&self.name, journal),
-        )
-        .await
+        let request = TunnelRequest {
+            mark: served::mark(&self.data_dir, journal).unwrap_or_default(),
+            ..TunnelRequest::by(&self.name, journal)
+        };
+        Tunnel::open(self.connect(&url).await?, request).await
     }
 
     async fn connect(&self, url: &Url) -> io::Result<Box<dyn Io>> {
@@ -321,7 +321,7 @@ mod tests {
             .filter(|_| url.tls);
         let _stranger = AbortOnDropHandle::new(tokio::spawn(async move {
             let (mut io, _) = admitted(listener.next().await, tls, false).await.unwrap();
-            io.read_exact(&mut [0; 24]).await.unwrap();
+            io.read_exact(&mut [0; 48]).await.unwrap();
             io.write_u8(Answer::Ready as u8).await.unwrap();
             io.write_u64(1).await.unwrap();
             io.flush().await.unwrap();

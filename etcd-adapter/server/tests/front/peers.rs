@@ -7,7 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::failover::tunnel::Answer;
+use etcd_replica::failover::served::{ServedPosition, Writer};
+use etcd_replica::failover::tunnel::{Answer, Tunnel, TunnelRequest};
 use etcd_server::adapter::Adapter;
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};
@@ -17,6 +18,7 @@ use proto::etcd::kv_client::KvClient;
 use proto::etcd::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest,
 };
+use proto::{Mark, Position};
 
 use crate::certificates::{CA, Certified, Kind, USUAL, flags, handshake};
 use crate::faulty_journal::FaultyJournal;
@@ -69,7 +71,7 @@ impl Member {
             let mut stream = connect()?;
             let mut answer = [0];
             stream
-                .write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat())
+                .write_all(&[&b"etcd-fw1"[..], &journal.to_be_bytes(), &[1; 8], &[0; 24]].concat())
                 .ok()?;
             stream.read_exact(&mut answer).ok()?;
             if answer != [Answer::NotReady as u8] {
@@ -173,6 +175,42 @@ async fn the_host_of_a_forwarded_request_without_tls_is_checked() {
     };
     assert_eq!(status(false), "HTTP/1.1 421");
     assert_eq!(status(true), "HTTP/1.1 200");
+}
+
+/// A supervisor asks for a tunnel before its own adapter has started and met the fork.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_standby_refuses_the_clients_of_another_history() {
+    let journal = MemoryJournal::new("peers");
+    let own = Member::start(&journal, |_| words("--name=own")).await;
+    let key = own.adapter.shared.replica.journal_key;
+    let mark = Mark {
+        position: Position(1),
+        since: Position(1),
+        nonce: 7,
+        checksum: 0,
+    };
+    // A journal in memory has no marks, so the standby adapter keeps this one.
+    let standby = Member::start(&journal, |dir| {
+        std::fs::create_dir(dir.join("data")).unwrap();
+        let mut served = ServedPosition::open(&dir.join("data"), key, Writer::Adapter).unwrap();
+        served.set_mark(mark);
+        served.advance(mark.position).unwrap();
+        words("--listen-peer-urls=unix://DIR/peer")
+    })
+    .await;
+    let open = async |nonce| {
+        let stream = tokio::net::UnixStream::connect(standby.dir.path().join("peer")).await?;
+        let request = TunnelRequest {
+            mark: Mark { nonce, ..mark },
+            ..TunnelRequest::by("own", key)
+        };
+        Tunnel::open(Box::new(stream), request).await.map(drop)
+    };
+    eventually("the same history is served", async || open(7).await)
+        .await
+        .unwrap();
+    let refusal = open(8).await.unwrap_err();
+    assert_eq!(refusal.to_string(), Answer::OtherHistory.to_string());
 }
 
 /// The client is forwarded at position 0. Then its own adapter, which drains, answers a last write.
