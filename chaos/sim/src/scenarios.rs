@@ -108,7 +108,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 63] = [
+    pub const ALL: [(&'static str, Scenario); 64] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -192,6 +192,7 @@ impl Scenario {
             "full-partition",
             Scenario::Adapters(etcd::Scenario::FullPartition),
         ),
+        ("overload", Scenario::Adapters(etcd::Scenario::Overload)),
         (
             "cold-starts",
             Scenario::Adapters(etcd::Scenario::ColdStarts),

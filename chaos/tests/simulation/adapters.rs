@@ -108,6 +108,11 @@ fn a_flooded_partition_fills_alone_and_reopens() {
     run_scenario("full-partition", 2);
 }
 
+#[test]
+fn overload_refuses_late_puts_and_no_renewal() {
+    run_scenario("overload", 1);
+}
+
 /// Plants bugs in adapters, and checks that the simulation reports the expected violation for each.
 #[test]
 #[ignore = "tests the simulation itself: make test-all"]

@@ -48,6 +48,8 @@ pub enum Scenario {
     ColdStarts,
     /// A partition is flooded, and an adapter loses its store meanwhile.
     FullPartition,
+    /// An adapter with a slow link gets more writes than it can send within their request timeout.
+    Overload,
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -74,6 +76,7 @@ impl Scenario {
             Scenario::LostMajority => checkpoints::lost_majority(cluster, adapters, rng).await,
             Scenario::ColdStarts => checkpoints::cold_starts(cluster, adapters, rng).await,
             Scenario::FullPartition => full_partition(adapters, rng).await,
+            Scenario::Overload => overload(cluster, adapters, rng).await,
         }
     }
 }
@@ -92,6 +95,43 @@ async fn full_partition(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Re
     sleep(ms(rng.random_range(500..4000))).await;
     adapters.machines[0].end(End::KillEmpty);
     sleep(ms(2000)).await;
+    Ok(())
+}
+
+/// The checker finds a refused put that took effect.
+async fn overload(
+    cluster: &TestCluster,
+    adapters: &mut Adapters,
+    rng: &mut StdRng,
+) -> anyhow::Result<()> {
+    let wire = &cluster.world.wire;
+    let host = adapters.machines[0].host;
+    let mut owner = adapters.client(100);
+    owner.use_endpoint(0);
+    let lease = owner.grant(60).await.context("no lease is granted")?;
+    wire.slow(host, ms(rng.random_range(250..350)));
+    let mut writers = tokio::task::JoinSet::new();
+    for writer in 0..150 {
+        let mut client = adapters.client(200 + writer);
+        client.use_endpoint(0);
+        writers.spawn(async move {
+            let began = Instant::now();
+            let outcome = client.put_with(key(1), 0, 40 << 10).await;
+            matches!(outcome, Outcome::Refused { .. }) && began.elapsed() < ms(7000)
+        });
+    }
+    sleep(ms(1000)).await;
+    let renewal = owner.keep_alive(lease).await;
+    ensure!(
+        matches!(renewal, Outcome::KeptAlive { ttl: 60, .. }),
+        "the flood holds up a renewal: {renewal:?}"
+    );
+    let is_refused_early = writers.join_all().await;
+    wire.slow(host, Duration::ZERO);
+    ensure!(
+        is_refused_early.contains(&true),
+        "no put is refused before its request timeout"
+    );
     Ok(())
 }
 

@@ -7,14 +7,13 @@
 //! acknowledges the append. A command takes effect at most once, whatever happens to connections,
 //! leaders and processes.
 //!
-//! Backpressure: commands that wait for their replies share a budget of 64 MiB. Up to 256 MiB of
-//! further commands queue for that budget. A command that finds the queue full, or whose request
-//! timeout ends in the queue, is refused with [`ProposeError::TooMany`]. Before that, a user
-//! without the role `root` must stay within a limit of its own.
-//!
-//! If the store has partitions, a client's command uses its partition's share of the write path
-//! instead of that budget (`shares.rs`), and is refused in the same way.
+//! Backpressure: a client's command uses a share of the write path, and waits in that share's queue
+//! while the share is in flight (`shares.rs`). Before that, a user without the role `root` must
+//! stay within a limit of its own. Overload is bounded by bytes and by time: a command is refused
+//! with [`ProposeError::TooMany`] if it finds the queue full, or has waited so long that it could
+//! not be answered within its request timeout (`latency.rs`).
 
+mod latency;
 mod outbox;
 mod queues;
 mod shares;
@@ -28,9 +27,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto::Position;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use latency::Latency;
 pub use outbox::AppliedEntry;
 use outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
 use queues::{Offered, Queues};
@@ -44,13 +44,11 @@ use crate::partitions::{Write, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
-/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). A caller
-/// that gives up returns its share of the budget, but a command that was sent stays in memory until
-/// it is applied. So the sent commands have a separate limit of the same size.
-const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Bytes of commands that may queue for that budget. Limited, because each command is held in
-/// memory meanwhile.
-const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
+/// Bytes of the commands that are sent and not yet applied, above which only status reports are
+/// sent. The shares keep the clients' commands far below it, but this adapter's own have no share.
+const SENT_BYTES_MAX: usize = 64 << 20;
+/// Bytes that the queues of one class of shares may hold, however much memory there is.
+const QUEUED_BYTES_MAX: usize = 256 << 20;
 /// The queues of the ordinary partitions may hold the memory for requests divided by this number,
 /// and so may those of the essential ones. A queued command keeps its request's memory. One flood
 /// then takes a sixteenth of that memory, which is well below the share of its connection (a
@@ -78,7 +76,8 @@ pub enum ProposeError {
     /// The journal or a quota refuses the command for lack of space. The command is not in the
     /// journal.
     OutOfSpace,
-    /// Too many bytes of commands wait already.
+    /// Too many bytes of commands wait already, or the command has waited too long. It was not
+    /// sent.
     TooMany,
     /// The command is longer than an entry of the journal can be.
     TooLarge,
@@ -101,9 +100,6 @@ struct Shared {
     outbox: Mutex<Outbox>,
     /// Wakes the task.
     wake: Arc<Notify>,
-    budget: Arc<Semaphore>,
-    /// Limits the commands that queue for `budget`. One permit stands for one byte.
-    queue: Semaphore,
     users: Users,
     /// Commands enter and are admitted only under the lock of `inbox`, so none slips past a stop or
     /// a failover.
@@ -119,27 +115,6 @@ impl Shared {
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
         let bytes_max = self.command_bytes_max.load(Ordering::Relaxed);
         bytes <= bytes_max || encoded_len(command) + caller.map_or(0, of_caller) <= bytes_max
-    }
-
-    /// Waits for a part of the budget of the commands without a partition.
-    async fn take_budget(
-        &self,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<SemaphorePermit<'_>, ProposeError> {
-        let permits = u32::try_from(bytes.min(WAITING_BYTES_MAX)).expect("capped");
-        if let Ok(permit) = self.budget.try_acquire_many(permits) {
-            return Ok(permit);
-        }
-        let _place = self
-            .queue
-            .try_acquire_many(permits)
-            .map_err(|_| ProposeError::TooMany)?;
-        let permit = timeout_at(deadline, self.budget.acquire_many(permits)).await;
-        permit
-            .ok()
-            .and_then(Result::ok)
-            .ok_or(ProposeError::TooMany)
     }
 }
 
@@ -160,6 +135,7 @@ struct Inbox {
     /// applies an ordinary command that it sent after the refusal.
     out_of_space: Option<Instant>,
     last_applied: Option<Instant>,
+    latency: Latency,
     stopped: bool,
     /// Clients are served by another adapter.
     failed_over: bool,
@@ -179,26 +155,27 @@ impl Proposer {
     /// Proposes a command, and waits until this adapter has applied it, for at most the request
     /// timeout. `caller` is the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
-        self.propose_for(command, caller, false, None).await
+        self.propose_for(command, caller, false, Share::of_store(false))
+            .await
     }
 
     /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has
-    /// few enough commands under way, so that users take turns. With a `share`, it then waits for
-    /// its partition's turn.
+    /// few enough commands under way, so that users take turns. It then waits for the turn of its
+    /// `share`.
     pub async fn propose_for(
         &self,
         command: Command,
         caller: Option<Caller>,
         is_limited: bool,
-        share: Option<Share>,
+        share: Share,
     ) -> ProposeResult {
-        self.ask(command, caller, is_limited, share, Waiter::WaitsUntil)
+        self.ask(command, caller, is_limited, Some(share), Waiter::WaitsUntil)
             .await
     }
 
     /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even
     /// during a failover, when another adapter serves the clients and this one refuses their
-    /// commands.
+    /// commands. It needs no share, because such commands are few.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
         self.ask(command, None, false, None, Waiter::StaysUntil)
             .await
@@ -217,19 +194,14 @@ impl Proposer {
         if !self.shared.fits(&command, caller.as_ref(), bytes) {
             return Err(ProposeError::TooLarge);
         }
-        let user_permit = match &caller {
-            Some(caller) if is_limited => Some(
+        let user_permit = match (&caller, &share) {
+            (Some(caller), Some(share)) if is_limited => Some(
                 self.shared
                     .users
-                    .admit(&caller.user, share.as_ref(), &command, bytes, deadline)
+                    .admit(&caller.user, share, &command, bytes, deadline)
                     .await?,
             ),
             _ => None,
-        };
-        let _permit = if share.is_none() {
-            Some(self.shared.take_budget(bytes, deadline).await?)
-        } else {
-            None
         };
         // The length of a kept value is not known yet, so such a command takes its partition's
         // whole share.
@@ -370,6 +342,7 @@ impl Proposer {
             let mut inbox = self.shared.inbox.lock();
             if let Some((sent, _)) = answered.last() {
                 inbox.last_applied = Some(sent.first_sent);
+                inbox.latency.observe(sent.first_sent.elapsed());
             }
             if let Some(refused) = inbox.out_of_space {
                 let needs_space = |pending: &PendingCommand| !is_urgent(&pending.command);
@@ -621,7 +594,7 @@ mod tests {
                     name: "events".into(),
                     is_essential: false,
                 };
-                Box::pin(proposer.propose_for(put, None, false, Some(share)))
+                Box::pin(proposer.propose_for(put, None, false, share))
             };
             let mut admitted = put();
             let mut queued = put();

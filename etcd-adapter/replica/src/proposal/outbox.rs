@@ -17,8 +17,8 @@ use proto::Position;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::ProposeResult;
 use super::queues::SharePermit;
+use super::{ProposeError, ProposeResult};
 use crate::name::Identity;
 use crate::partitions::Growth;
 use etcd_state::command::{Caller, Command};
@@ -58,6 +58,18 @@ impl PendingCommand {
                 Instant::now() < *until && !answer.is_closed()
             }
             Waiter::DropAfter(until) => Instant::now() < *until,
+        }
+    }
+
+    /// Whether this is a client's command, and its caller gives up before `answered`.
+    pub fn is_late(&self, answered: Instant) -> bool {
+        matches!(self.waiter, Waiter::WaitsUntil(until, _) if until < answered)
+    }
+
+    /// Drops the command, and tells its caller why.
+    pub fn refuse(self, why: ProposeError) {
+        if let Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer) = self.waiter {
+            let _ = answer.send(Err(why));
         }
     }
 }

@@ -9,12 +9,17 @@
 //! for bytes in flight and in queues, so no flood of ordinary commands can use the reserve of the
 //! essential ones. Within a class, partitions take turns (round robin).
 //!
+//! A store without partitions has two shares ([`Share::of_store`]): lease renewals are essential,
+//! and all other commands are ordinary.
+//!
 //! This module does no I/O, reads no clock, and does not know the table. A partition is a name, and
 //! has state only while it has commands. So a change of the table needs no step here: each command
 //! returns its bytes to the name under which it was admitted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+
+use etcd_http2::memory::requests::SMALL_BYTES;
 
 /// Bytes that one partition may have in flight: four full entries, which keep the journal and apply
 /// busy. A larger command is admitted when its partition has nothing else in flight.
@@ -33,6 +38,36 @@ const CALL_BYTES: usize = 2 << 10;
 pub struct Share {
     pub name: Arc<str>,
     pub is_essential: bool,
+}
+
+impl Share {
+    /// A share of a store without partitions. Its name is empty, which that of no partition is.
+    pub fn of_store(is_essential: bool) -> Share {
+        Share {
+            name: Arc::default(),
+            is_essential,
+        }
+    }
+
+    pub fn is_of_store(&self) -> bool {
+        self.name.is_empty()
+    }
+
+    /// Bytes that a command of `bytes` counts in a queue. The queues are small, so that a flood
+    /// leaves its connection the memory for lease renewals, and other partitions the memory for
+    /// large requests. Without partitions a large command need not count, because its request has
+    /// waited for a reservation, and takes nothing from its connection.
+    pub(super) fn queued_bytes(&self, bytes: usize) -> usize {
+        if self.is_of_store() && bytes > SMALL_BYTES {
+            0
+        } else {
+            bytes
+        }
+    }
+
+    fn held_bytes(&self, bytes: usize) -> usize {
+        self.queued_bytes(bytes) + CALL_BYTES
+    }
 }
 
 /// The outcome of [`Shares::offer`].
@@ -160,7 +195,7 @@ impl<T> Shares<T> {
             class.in_flight += bytes;
             return Offer::Admitted(command);
         }
-        let held = bytes + CALL_BYTES;
+        let held = share.held_bytes(bytes);
         if !partition.queue.is_empty()
             && partition.queued + held > self.queued_bytes_max.saturating_sub(class.queued)
         {
@@ -201,27 +236,21 @@ impl<T> Shares<T> {
                     .get_mut(&name)
                     .expect("a partition that awaits a turn is not idle");
                 partition.awaits_turn = false;
+                let share = Share { name, is_essential };
                 while partition
                     .queue
                     .first_key_value()
                     .is_some_and(|(_, (bytes, _))| partition.has_room(*bytes, limit))
                     && let Some((_, (bytes, command))) = partition.queue.pop_first()
                 {
-                    partition.queued -= bytes + CALL_BYTES;
-                    class.queued -= bytes + CALL_BYTES;
+                    partition.queued -= share.held_bytes(bytes);
+                    class.queued -= share.held_bytes(bytes);
                     partition.in_flight += bytes;
                     class.in_flight += bytes;
-                    admitted.push((
-                        Share {
-                            name: name.clone(),
-                            is_essential,
-                        },
-                        bytes,
-                        command,
-                    ));
+                    admitted.push((share.clone(), bytes, command));
                 }
                 if partition.is_idle() {
-                    class.partitions.remove(&name);
+                    class.partitions.remove(&share.name);
                 }
             }
         }
@@ -242,11 +271,11 @@ impl<T> Shares<T> {
         let class = &mut self.classes[usize::from(share.is_essential)];
         let take = |partition: &mut Partition<T>| {
             let (bytes, command) = partition.queue.remove(&ticket)?;
-            partition.queued -= bytes + CALL_BYTES;
+            partition.queued -= share.held_bytes(bytes);
             Some((bytes, command))
         };
         let (bytes, command) = class.change(&share.name, take)??;
-        class.queued -= bytes + CALL_BYTES;
+        class.queued -= share.held_bytes(bytes);
         Some(command)
     }
 
@@ -331,6 +360,15 @@ mod tests {
         shares.release(&ordinary("events"), 16 * KIB);
         assert!(shares.is_due());
         assert_eq!(shares.admit(), [(ordinary("events"), 16 * KIB, ())]);
+    }
+
+    #[test]
+    fn without_partitions_a_burst_of_large_commands_waits() {
+        let mut shares = Shares::new(4 * MIB);
+        for _ in 0..100 {
+            let offer = shares.offer(&Share::of_store(false), MIB, ());
+            assert_ne!(offer, Offer::Refused(()));
+        }
     }
 
     #[test]
@@ -420,7 +458,7 @@ mod tests {
                     0..50 => {
                         let share = Share {
                             is_essential: rng.random_bool(0.3),
-                            ..ordinary(rng.random_range(0..8))
+                            ..ordinary("p".repeat(rng.random_range(0..8)))
                         };
                         let bytes = 1usize << rng.random_range(7..22);
                         match shares.offer(&share, bytes, ()) {

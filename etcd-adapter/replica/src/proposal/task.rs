@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use journal_client::{AppendError, Appender, Backoff, Entry, Journal, Reason, Ticket};
 use proto::{Position, Trouble};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -19,8 +18,8 @@ use super::outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
 use super::queues::Queues;
 use super::users::Users;
 use super::{
-    Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, REQUEST_MEMORY_PER_QUEUES, Shared,
-    WAITING_BYTES_MAX, is_urgent,
+    Inbox, PARTITION_BYTES_MAX, ProposeError, Proposer, QUEUED_BYTES_MAX,
+    REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX, Shared, is_urgent,
 };
 use crate::end::End;
 use crate::metrics::Metrics;
@@ -31,6 +30,9 @@ use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on
 /// entries. A single command may be larger.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
+/// Full entries that one share can have in flight. A command that leaves its share's queue is in
+/// the last of them.
+const ENTRIES_PER_SHARE: u32 = (PARTITION_BYTES_MAX / BATCH_BYTES_MAX) as u32;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
 /// The feature level written into each entry of commands. It is enough for every command that this
@@ -126,8 +128,6 @@ impl Proposals {
             outbox: parking_lot::Mutex::new(Outbox::new(current, description.identity)),
             partitions: Queues::new(queued_bytes_max, wake.clone()),
             wake,
-            budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
-            queue: Semaphore::new(QUEUED_BYTES_MAX),
             users: Users::new(queued_bytes_max / 2),
             command_bytes_max: AtomicUsize::new(usize::MAX),
             timeout,
@@ -511,20 +511,53 @@ impl Proposals {
 
     /// Moves the commands whose partitions have their turn to those that wait to be sent.
     fn admit_queued(&self, inbox: &mut Inbox) {
-        for (pending, permit) in self.shared.partitions.admit() {
-            // The journal would refuse the command, and with it the urgent commands in the same
-            // entry.
-            if inbox.lacks_space_for(&pending.command) {
-                if let Waiter::WaitsUntil(_, answer) = pending.waiter {
-                    let _ = answer.send(Err(ProposeError::OutOfSpace));
+        let needed = inbox
+            .latency
+            .of_entries(ENTRIES_PER_SHARE, self.shared.timeout);
+        // A refusal makes room for a younger command. Admit that now, so that the entry is full.
+        loop {
+            let admitted = self.shared.partitions.admit();
+            if admitted.is_empty() {
+                return;
+            }
+            let answered = Instant::now() + needed;
+            for (pending, permit) in admitted {
+                if pending.is_late(answered) {
+                    pending.refuse(ProposeError::TooMany);
+                } else if inbox.lacks_space_for(&pending.command) {
+                    // The journal would refuse the command, and with it the urgent commands in the
+                    // same entry.
+                    pending.refuse(ProposeError::OutOfSpace);
+                } else {
+                    inbox.waiting.push_back(PendingCommand {
+                        share_permit: Some(permit),
+                        ..pending
+                    });
                 }
-            } else {
-                inbox.waiting.push_back(PendingCommand {
-                    share_permit: Some(permit),
-                    ..pending
-                });
             }
         }
+    }
+
+    /// Takes as many of the commands that can still be answered as fit into one entry.
+    fn take_batch(&self, inbox: &mut Inbox) -> Vec<PendingCommand> {
+        let answered = Instant::now() + inbox.latency.of_entries(1, self.shared.timeout);
+        let mut batch: Vec<PendingCommand> = Vec::new();
+        let mut bytes = 0;
+        while let Some(pending) = inbox.waiting.pop_front() {
+            if !pending.wanted() {
+                continue;
+            }
+            if pending.is_late(answered) {
+                pending.refuse(ProposeError::TooMany);
+            } else if batch.is_empty() || bytes + pending.bytes <= self.batch_bytes_max {
+                bytes += pending.bytes;
+                batch.push(pending);
+            } else {
+                inbox.waiting.push_front(pending);
+                break;
+            }
+        }
+        batch
     }
 
     /// Refuses the commands that exceed a quota, and returns the growth of the others. This may
@@ -544,9 +577,7 @@ impl Proposals {
             })
         };
         for refused in batch.extract_if(.., is_refused) {
-            if let Waiter::WaitsUntil(_, answer) = refused.waiter {
-                let _ = answer.send(Err(ProposeError::OutOfSpace));
-            }
+            refused.refuse(ProposeError::OutOfSpace);
         }
         growth
     }
@@ -560,10 +591,10 @@ impl Proposals {
             self.admit_queued(&mut inbox);
             // Sent commands stay in the outbox until they are applied, even if their callers give
             // up. While the outbox is full, only status reports are sent.
-            let batch = if outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
+            let batch = if outbox.bytes() >= SENT_BYTES_MAX || inbox.stopped {
                 Vec::new()
             } else {
-                take_batch(&mut inbox.waiting, self.batch_bytes_max)
+                self.take_batch(&mut inbox)
             };
             if batch.is_empty() && !inbox.report_due {
                 return None;
@@ -658,24 +689,6 @@ impl Proposals {
     }
 }
 
-/// Takes as many of the commands that are still wanted as fit into one entry.
-fn take_batch(waiting: &mut VecDeque<PendingCommand>, bytes_max: usize) -> Vec<PendingCommand> {
-    let mut batch: Vec<PendingCommand> = Vec::new();
-    let mut bytes = 0;
-    while let Some(pending) = waiting.front() {
-        let fits = batch.is_empty() || bytes + pending.bytes <= bytes_max;
-        if pending.wanted() && !fits {
-            break;
-        }
-        let pending = waiting.pop_front().expect("it is at the front");
-        if pending.wanted() {
-            bytes += pending.bytes;
-            batch.push(pending);
-        }
-    }
-    batch
-}
-
 /// The next outcome of an append on the stream. Never returns if none is under way.
 async fn next_ticket(
     tickets: &mut VecDeque<InFlight>,
@@ -699,11 +712,15 @@ mod tests {
     use journal_client::MemoryJournal;
 
     use super::*;
-    use crate::proposal::{AppliedEntry, SUBMIT_TIMEOUT};
+    use crate::proposal::{AppliedEntry, SUBMIT_TIMEOUT, Share};
     use etcd_state::command::{Command, Compare, CompareResult, CompareTarget, Op, Put, Txn};
 
     fn alone() -> (Proposer, Proposals) {
         Proposals::for_tests(Arc::new(MemoryJournal::new("saying")))
+    }
+
+    fn next_batch(proposals: &Proposals) -> Vec<PendingCommand> {
+        proposals.take_batch(&mut proposals.shared.inbox.lock())
     }
 
     /// A proposer whose `Hello` was applied at position 1.
@@ -727,8 +744,7 @@ mod tests {
             lease: 1,
             renewed_at: Position(3),
         };
-        let batch =
-            || take_batch(&mut proposals.shared.inbox.lock().waiting, BATCH_BYTES_MAX).len();
+        let batch = || next_batch(&proposals).len();
         proposer.submit(expire.clone());
         assert_eq!(batch(), 1);
         proposer.submit(expire);
@@ -744,7 +760,7 @@ mod tests {
         let mut proposal = Box::pin(proposer.propose(Command::Put(Put::default()), None));
         assert!(futures::poll!(&mut proposal).is_pending());
         tokio::time::advance(proposals.shared.timeout).await;
-        assert!(take_batch(&mut proposals.shared.inbox.lock().waiting, BATCH_BYTES_MAX).is_empty());
+        assert!(next_batch(&proposals).is_empty());
         assert_eq!(proposal.await, Err(ProposeError::Timeout));
     }
 
@@ -814,10 +830,7 @@ mod tests {
         }
         let mut left = 300;
         while left > 0 {
-            let batch = take_batch(
-                &mut proposals.shared.inbox.lock().waiting,
-                proposals.batch_bytes_max,
-            );
+            let batch = next_batch(&proposals);
             left -= batch.len();
             let commands = batch.into_iter().map(|pending| pending.command).collect();
             let status_report = Some((proposals.status_report)());
@@ -851,13 +864,7 @@ mod tests {
                 ..Default::default()
             }));
         }
-        let batch = || {
-            take_batch(
-                &mut proposals.shared.inbox.lock().waiting,
-                proposals.batch_bytes_max,
-            )
-            .len()
-        };
+        let batch = || next_batch(&proposals).len();
         assert_eq!([(); 7].map(|()| batch()), [2, 1, 1, 1, 1, 4, 0]);
     }
 
@@ -877,12 +884,11 @@ mod tests {
         assert_eq!(proposer.depth(), (0, 0));
     }
 
-    /// The queue for the budget is limited, because each command in it is held in memory.
+    /// The queues are limited, because each command in them is held in memory.
     #[tokio::test]
     async fn a_command_above_the_waiting_limit_is_refused_at_once() {
         let (proposer, _proposals) = alone();
-        // With their overhead, four of these commands nearly fill the budget.
-        let value = bytes::Bytes::from(vec![7; WAITING_BYTES_MAX / 4 - (4 << 10)]);
+        let value = bytes::Bytes::from(vec![7; 16 << 10]);
         let put = || {
             let put = Put {
                 value: value.clone(),
@@ -890,21 +896,68 @@ mod tests {
             };
             Box::pin(proposer.propose(Command::Put(put), None))
         };
-        let mut waiting: Vec<_> = (0..4 + 4 * QUEUED_BYTES_MAX / WAITING_BYTES_MAX)
-            .map(|_| put())
-            .collect();
-        for one in &mut waiting {
-            assert!(futures::poll!(one).is_pending());
-        }
-        assert_eq!(
-            futures::poll!(put()),
-            Poll::Ready(Err(ProposeError::TooMany))
-        );
+        let mut waiting = Vec::new();
+        let refusal = loop {
+            let mut next = put();
+            match futures::poll!(tokio::task::unconstrained(&mut next)) {
+                Poll::Pending => waiting.push(next),
+                Poll::Ready(outcome) => break outcome,
+            }
+            assert!(waiting.len() * value.len() < QUEUED_BYTES_MAX);
+        };
+        assert_eq!(refusal, Err(ProposeError::TooMany));
         waiting.pop();
         assert!(
             futures::poll!(put()).is_pending(),
             "a caller that gives up frees its place in the queue"
         );
+    }
+
+    /// The last entries took these numbers of milliseconds. Then a put waits for its entry, or
+    /// behind a full share for its turn.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_command_that_would_be_answered_too_late_is_refused() {
+        for (story, latencies, is_queued, waits, is_sent) in [
+            ("fast machines", [5; 4], false, 6900, true),
+            ("a stall", [5, 5, 5000, 5000], false, 6900, true),
+            ("a stall under load", [5, 5, 5000, 5000], true, 6900, true),
+            ("slow syncs", [2000, 4000, 2000, 4000], false, 4900, true),
+            ("slow syncs", [2000, 4000, 2000, 4000], false, 5100, false),
+            ("the slowness may be over", [60_000; 4], true, 3400, true),
+            ("overload", [500; 4], true, 4900, true),
+            ("overload", [500; 4], true, 5100, false),
+        ] {
+            let (proposer, mut proposals) = started();
+            for (seq, latency) in (1..).zip(latencies) {
+                drop(proposer.report());
+                proposals.next_entry().unwrap();
+                tokio::time::advance(Duration::from_millis(latency)).await;
+                proposer.on_applied(vec![AppliedEntry::Applied {
+                    producer: Position(1),
+                    seq,
+                    replies: Vec::new(),
+                }]);
+            }
+            let put = |bytes| {
+                Command::Put(Put {
+                    value: vec![7; bytes].into(),
+                    ..Default::default()
+                })
+            };
+            let share = Share::of_store(false);
+            let ahead = put(if is_queued { PARTITION_BYTES_MAX } else { 0 });
+            let mut ahead = Box::pin(proposer.propose_for(ahead, None, false, share));
+            assert!(futures::poll!(&mut ahead).is_pending());
+            let ahead = next_batch(&proposals);
+            let mut proposal = Box::pin(proposer.propose(put(0), None));
+            assert!(futures::poll!(&mut proposal).is_pending());
+            tokio::time::advance(Duration::from_millis(waits)).await;
+            drop(ahead);
+            assert_eq!(proposals.next_entry().is_some(), is_sent, "{story}");
+            if !is_sent {
+                assert_eq!(proposal.await, Err(ProposeError::TooMany), "{story}");
+            }
+        }
     }
 
     /// A read that stops waiting for an entry sends its own request. The channels that such reads
@@ -922,11 +975,11 @@ mod tests {
     }
 
     /// Sent commands stay in memory until they are applied, even after their callers give up. So
-    /// the task stops sending commands once the sent ones reach `WAITING_BYTES_MAX`.
+    /// the task stops sending commands once the sent ones reach `SENT_BYTES_MAX`.
     #[tokio::test(start_paused = true)]
     async fn while_apply_stalls_only_status_reports_are_sent() {
         let (proposer, mut proposals) = started();
-        let value = bytes::Bytes::from(vec![7; WAITING_BYTES_MAX / 4]);
+        let value = bytes::Bytes::from(vec![7; SENT_BYTES_MAX / 4]);
         for _ in 0..5 {
             proposer.submit(Command::Put(Put {
                 value: value.clone(),

@@ -14,8 +14,8 @@ use etcd_state::command::Command;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
+use super::ProposeError;
 use super::shares::Share;
-use super::{ProposeError, QUEUED_BYTES_MAX};
 use crate::process::per_client::PerClient;
 
 /// Bytes of one user's commands that may be proposed and not yet applied. Enough for two requests
@@ -36,8 +36,6 @@ pub struct Users {
     proposed: PerClient,
     /// Limits the bytes of the commands that wait for `proposed`.
     queued: PerClient,
-    /// The same for commands with a partition.
-    queued_in_partition: PerClient,
 }
 
 impl Users {
@@ -45,8 +43,7 @@ impl Users {
     pub fn new(partition_queue_bytes_max: usize) -> Users {
         Users {
             proposed: PerClient::new(USER_BYTES_MAX),
-            queued: PerClient::new(QUEUED_BYTES_MAX),
-            queued_in_partition: PerClient::new(partition_queue_bytes_max.max(USER_BYTES_MAX)),
+            queued: PerClient::new(partition_queue_bytes_max.max(USER_BYTES_MAX)),
         }
     }
 
@@ -56,7 +53,7 @@ impl Users {
     pub async fn admit(
         &self,
         user: &str,
-        share: Option<&Share>,
+        share: &Share,
         command: &Command,
         bytes: usize,
         deadline: Instant,
@@ -74,22 +71,19 @@ impl Users {
         };
         // Commands of variable cost have one limit for all partitions, because a share counts only
         // their bytes.
-        let client = match share {
-            Some(share) if !has_variable_cost => Cow::Owned(format!("{}\0{user}", share.name)),
-            _ => Cow::Borrowed(user),
+        let client = if has_variable_cost || share.is_of_store() {
+            Cow::Borrowed(user)
+        } else {
+            Cow::Owned(format!("{}\0{user}", share.name))
         };
         let proposed = self.proposed.of(&client);
         if let Ok(permit) = proposed.clone().try_acquire_many_owned(weight) {
             return Ok(permit);
         }
-        let queued = if share.is_some() {
-            &self.queued_in_partition
-        } else {
-            &self.queued
-        };
-        let _place = queued
+        let _place = self
+            .queued
             .of(&client)
-            .try_acquire_many_owned(bytes)
+            .try_acquire_many_owned(share.queued_bytes(bytes as usize) as u32)
             .map_err(|_| ProposeError::TooMany)?;
         let permit = timeout_at(deadline, proposed.acquire_many_owned(weight)).await;
         permit

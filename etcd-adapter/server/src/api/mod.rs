@@ -206,18 +206,22 @@ impl Shared {
                 command,
                 Command::LeaseGrant { .. } | Command::LeaseRevoke { .. }
             );
-        let share = partition.map(|partition| match &caller {
-            // These need no permission on a key, so each tenant has an ordinary share of its own
-            // for them.
-            Some(caller) if is_limited && is_of_lease => Share {
-                name: format!("{}/{}", partition.name, caller.user).into(),
-                is_essential: false,
-            },
-            _ => Share {
+        let share = match partition {
+            Some(partition) => Share {
                 name: partition.name.clone(),
                 is_essential: partition.is_essential,
             },
-        });
+            None => Share::of_store(is_renewal),
+        };
+        let share = match &caller {
+            // These need no permission on a key, so each tenant has an ordinary share of its own
+            // for them.
+            Some(caller) if is_limited && is_of_lease => Share {
+                name: format!("{}/{}", share.name, caller.user).into(),
+                is_essential: false,
+            },
+            _ => share,
+        };
         let outcome = self
             .replica
             .proposer

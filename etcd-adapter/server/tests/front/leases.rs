@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcd_replica::proposal::Share;
 use etcd_server::adapter::Adapter;
+use etcd_state::command::Command;
 use journal_client::{MemoryJournal, ReadJournal};
 use local_cluster::eventually;
-use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::*;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
@@ -133,50 +133,36 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
 #[tokio::test]
 async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("leases"));
-    let config = config(&[], "http://127.0.0.1:0");
+    // The election timeout makes the request timeout longer than the test.
+    let flags = [
+        "--max-client-memory-bytes=128MiB",
+        "--election-timeout=50000",
+    ];
+    let config = config(&flags, "http://127.0.0.1:0");
     let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
         .await
         .unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0]))
         .unwrap()
         .connect_lazy();
-    let mut lease = LeaseClient::new(channel.clone());
+    let mut lease = LeaseClient::new(channel);
     lease
         .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
         .await
         .unwrap();
     faulty.hold(true);
-    // Cause backpressure. The adapter limits the bytes of the commands that it has sent to the
-    // journal, and of those that wait to be sent. It counts a put with `ignore_value` as large,
-    // because the existing value may be large. So one of these Txns reaches the first limit, and a
-    // few more reach the second.
-    let put = |key: u32| {
-        let put = PutRequest {
-            key: bytes(&key.to_string()),
-            ignore_value: true,
-            ..Default::default()
-        };
-        RequestOp {
-            request: Some(request_op::Request::RequestPut(put)),
+    // Cause backpressure: renewals fill their share, and then its queue.
+    let proposer = &adapter.shared.replica.proposer;
+    let mut waiting = Vec::new();
+    loop {
+        let renewal = Command::KeepAlive { id: 7 };
+        let renewal = proposer.propose_for(renewal, None, false, Share::of_store(true));
+        let mut renewal = Box::pin(tokio::task::unconstrained(renewal));
+        if futures::poll!(&mut renewal).is_ready() {
+            break;
         }
-    };
-    let puts: Vec<_> = (0..128).map(put).collect();
-    let txn = TxnRequest {
-        success: puts.clone(),
-        failure: puts,
-        ..Default::default()
-    };
-    let mut txns = JoinSet::new();
-    for _ in 0..6 {
-        let mut kv = KvClient::new(channel.clone());
-        let txn = txn.clone();
-        txns.spawn(async move { kv.txn(txn).await });
+        waiting.push(renewal);
     }
-    let refused = txns.join_next().await.unwrap().unwrap().unwrap_err();
-    assert_eq!(
-        (refused.code(), refused.message()),
-        (Code::Unknown, "etcdserver: too many requests")
-    );
     let once = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }]);
     let refused = lease
         .lease_keep_alive(once)

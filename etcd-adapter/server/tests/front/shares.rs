@@ -45,6 +45,17 @@ impl Partitioned {
     }
 
     async fn with_memory(memory: &str) -> Partitioned {
+        let store = Partitioned::without_table(memory).await;
+        assert_eq!(store.client.put(KUBERNETES_KEY).await, "");
+        eventually("the table is in force", async || {
+            store.partition_of(EVENT).is_some()
+        })
+        .await
+        .unwrap();
+        store
+    }
+
+    async fn without_table(memory: &str) -> Partitioned {
         let journal = MemoryJournal::new("shares");
         let faulty = FaultyJournal::wrap(&journal);
         // The election timeout makes the request timeout longer than any test.
@@ -53,19 +64,12 @@ impl Partitioned {
         let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
             .await
             .unwrap();
-        let store = Partitioned {
+        Partitioned {
             client: connect(&adapter),
             adapter,
             journal,
             faulty,
-        };
-        assert_eq!(store.client.put(KUBERNETES_KEY).await, "");
-        eventually("the table is in force", async || {
-            store.partition_of(EVENT).is_some()
-        })
-        .await
-        .unwrap();
-        store
+        }
     }
 
     fn partition_of(&self, key: &str) -> Option<String> {
@@ -201,6 +205,30 @@ async fn node_leases_and_compaction_pass_a_flood() {
         physical: false,
     };
     assert_eq!(store.client.error_of("KV/Compact", compaction).await, "");
+}
+
+#[tokio::test]
+async fn without_partitions_a_lease_renewal_passes_a_flood() {
+    let store = Partitioned::without_table("--max-client-memory-bytes=128MiB").await;
+    let shared = &store.adapter.shared;
+    let client = Credentials::default();
+    shared.grant(&client, 7, 60).await.unwrap();
+    let before = shared.replica.view.revision();
+    store.pause().await;
+    let mut flood = Vec::new();
+    for _ in 0..100 {
+        let call = shared.put(&client, put("flood", 100 * KIB));
+        let mut call = Box::pin(tokio::task::unconstrained(call));
+        assert!(futures::poll!(&mut call).is_pending());
+        flood.push(call);
+    }
+    let mut renewal = Box::pin(tokio::task::unconstrained(shared.keep_alive(&client, 7)));
+    assert!(futures::poll!(&mut renewal).is_pending());
+    store.faulty.pause_tails(false);
+    let ahead = renewal.await.unwrap().header.unwrap().revision - before;
+    assert!(ahead <= 10, "{ahead} puts came first");
+    let answers = futures::future::join_all(flood).await;
+    assert!(answers.iter().all(Result::is_ok), "a burst only waits");
 }
 
 /// An API server with a user of its own sends its events and its node leases as the same user.
