@@ -61,10 +61,9 @@ const OTHERS_WAIT: Duration = Duration::from_secs(1);
 const PROPOSE_AGAIN: Duration = Duration::from_secs(3);
 /// Maximum number of expiries that one tick proposes: a thousand a second, as in etcd.
 const EXPIRE_MAX: usize = 100;
-/// Longest time between two entries of the leader, if there are other adapters.
-pub const LEADER_ENTRY_EVERY: Duration = Duration::from_millis(300);
-/// Time without an entry of the leader after which another adapter takes its place.
-const LEADER_SILENT_MAX: Duration = Duration::from_millis(700);
+/// Time without an entry of the leader after which another adapter takes its place. The leader has
+/// then missed a status report by a whole second. No lease waits for this ([`OTHERS_WAIT`]).
+const LEADER_SILENT_MAX: Duration = Duration::from_secs(2);
 
 struct Timer {
     ttl: Duration,
@@ -99,9 +98,8 @@ pub struct LeaseClock {
     order: BTreeSet<(Duration, i64)>,
     contacts: BTreeMap<Position, Contact>,
     silent_max: Duration,
-    /// The producer that leads the adapters (`None` if this adapter leads), and the later of two
-    /// readings: when the clock noticed this leader, and when the last interruption ended.
-    leader: (Option<Position>, Duration),
+    /// The producer that leads the adapters. `None` if this adapter leads.
+    leader: Option<Position>,
 }
 
 /// The actions that are due after a tick.
@@ -128,7 +126,7 @@ impl LeaseClock {
             order: BTreeSet::new(),
             contacts: BTreeMap::new(),
             silent_max,
-            leader: (None, Duration::ZERO),
+            leader: None,
         }
     }
 
@@ -254,9 +252,7 @@ impl LeaseClock {
         }
         self.now += elapsed;
         self.confirmed = self.confirmed.max(self.now.saturating_sub(age));
-        if self.leader.0 != leader {
-            self.leader = (leader, self.now);
-        }
+        self.leader = leader;
         let mut proposals = self.expired();
         proposals.extend(self.silent());
         let is_due = |at: Option<Duration>, reading: Duration| at.is_some_and(|at| at <= reading);
@@ -279,7 +275,6 @@ impl LeaseClock {
     pub fn on_interruption(&mut self, now: Instant) {
         (self.now, self.last_tick) = (self.confirmed, now);
         self.quiet_until = self.now + GRACE;
-        self.leader.1 = self.now;
         self.contacts
             .values_mut()
             .for_each(|contact| (contact.since, contact.has_written) = (self.now, false));
@@ -287,7 +282,7 @@ impl LeaseClock {
 
     /// The reading at which this adapter proposes the next expiry.
     fn next_end(&self) -> Option<Duration> {
-        let wait = if self.leader.0.is_none() {
+        let wait = if self.leader.is_none() {
             Duration::ZERO
         } else {
             OTHERS_WAIT
@@ -298,12 +293,7 @@ impl LeaseClock {
     }
 
     fn leader_silent_at(&self) -> Option<Duration> {
-        let (leader, since) = self.leader;
-        let last = self.contacts.get(&leader?)?.since;
-        // Count the silence from the leader's last entry, or from when it became leader if that is
-        // later. Before it led, it had to write only once a second, so its last entry may already
-        // be older than `LEADER_SILENT_MAX`.
-        Some(last.max(since) + LEADER_SILENT_MAX)
+        Some(self.contacts.get(&self.leader?)?.since + LEADER_SILENT_MAX)
     }
 
     fn expired(&mut self) -> Vec<Command> {
@@ -594,23 +584,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cl_6_only_a_dead_leader_is_found_silent_within_a_second() {
+    async fn cl_6_only_a_dead_leader_is_found_silent_after_two_seconds() {
         let mut world = World::new();
         world.leader = Some(LEADER);
         for _ in 0..100 {
             world.clock.on_entry(LEADER, Position(7), world.time);
-            for _ in 0..4 {
+            for _ in 0..15 {
                 assert!(!world.tick(true).leader_is_silent, "it writes often enough");
             }
         }
         world.clock.on_entry(LEADER, Position(7), world.time);
-        assert_between(silent_after(&mut world), 0.7, 0.95);
+        assert_between(silent_after(&mut world), 2.0, 2.25);
         // The next adapter leads, and has written nothing for a while.
         let next = Position(5);
         world.clock.on_entry(next, Position(8), world.time);
         world.advance(0.9);
         world.leader = Some(next);
-        assert_between(silent_after(&mut world), 0.7, 0.95);
+        assert_between(silent_after(&mut world), 1.0, 1.25);
     }
 
     /// After an outage, every adapter needs a moment to write its next entry. The leader must not
@@ -621,6 +611,6 @@ mod tests {
         world.leader = Some(LEADER);
         world.clock.on_entry(LEADER, Position(7), world.time);
         world.outage(30.0);
-        (0..7).for_each(|_| assert!(!world.tick(true).leader_is_silent));
+        (0..20).for_each(|_| assert!(!world.tick(true).leader_is_silent));
     }
 }

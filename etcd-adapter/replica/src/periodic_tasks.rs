@@ -13,7 +13,7 @@ use super::Replica;
 use crate::auto_compaction::Schedule;
 use crate::config::AutoCompaction;
 use crate::env::Drive;
-use crate::lease_clock::{self, LEADER_ENTRY_EVERY};
+use crate::lease_clock;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
 /// Time between two rounds of a periodic task, and between two attempts to take over the leadership
@@ -32,13 +32,9 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
     let mut may_lead_from = Instant::now();
     loop {
         ticks.tick().await;
-        let (leader, term, is_alone) = replica.view.with_state(|state| {
-            (
-                state.leading_producer(),
-                state.term(),
-                state.producers().len() < 2,
-            )
-        });
+        let (leader, term) = replica
+            .view
+            .with_state(|state| (state.leading_producer(), state.term()));
         let now = Instant::now();
         let last_entry = replica.proposer.last_applied();
         let leads = replica.proposer.producer() == Some(leader);
@@ -63,11 +59,7 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
                 .submit(Command::MoveLeader { target, term });
             may_lead_from = now + TICK;
         }
-        // Send a status report if the lease clock needs an entry. An idle leader also sends one,
-        // because the other adapters would take over the leadership if it stayed silent.
-        let is_quiet =
-            last_entry.is_some_and(|sent| now.duration_since(sent) >= LEADER_ENTRY_EVERY);
-        if due.needs_entry || (leads && !is_alone && is_quiet) {
+        if due.needs_entry {
             drop(replica.proposer.report());
         }
     }

@@ -367,6 +367,7 @@ impl Proposals {
                 _ = status_reports.tick() => {
                     self.shared.inbox.lock().report_due = true;
                     self.forget_unwanted();
+                    status_reports.reset_after(until_next_report((self.status_report)().time_ms));
                 }
                 () = woken => {}
             }
@@ -689,6 +690,14 @@ impl Proposals {
     }
 }
 
+/// Time until the next status report, given the wall clock. Reports move to its whole seconds, so
+/// that the reports of all idle adapters share the nodes' syncs (group commit). They move by at
+/// most a tenth of the interval each time, so a wrong clock only costs that saving.
+fn until_next_report(time_ms: u64) -> Duration {
+    let past = Duration::from_millis(time_ms % REPORT_EVERY.as_millis() as u64);
+    REPORT_EVERY - past.min(REPORT_EVERY / 10)
+}
+
 /// The next outcome of an append on the stream. Never returns if none is under way.
 async fn next_ticket(
     tickets: &mut VecDeque<InFlight>,
@@ -733,6 +742,18 @@ mod tests {
         }]);
         assert!(proposals.take_action().is_none());
         (proposer, proposals)
+    }
+
+    #[test]
+    fn status_reports_move_to_whole_seconds_and_are_never_late() {
+        for mut time_ms in 0..1000 {
+            for _ in 0..10 {
+                let pause = until_next_report(time_ms).as_millis() as u64;
+                assert!((900..=1000).contains(&pause));
+                time_ms += pause;
+            }
+            assert_eq!(time_ms % 1000, 0);
+        }
     }
 
     /// If the expiry were kept, it would be sent right after an outage, and would end the lease

@@ -7,7 +7,7 @@ use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
 use etcd_state::command::LEVEL;
 use etcd_state::mvcc::State;
-use journal_client::MemoryJournal;
+use journal_client::{MemoryJournal, ReadJournal};
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -22,8 +22,8 @@ use tonic::transport::Channel;
 use crate::simulated::Simulated;
 use crate::world::{World, bytes, config};
 
-/// Starts an adapter for a test that pauses the clock. In real time, a pause of 700 ms would move
-/// the leadership.
+/// Starts an adapter for a test that pauses the clock. In real time, a pause of two seconds would
+/// move the leadership.
 async fn start(journal: &MemoryJournal, name: &str, flags: &[&str]) -> (Adapter, Channel) {
     let Simulated {
         adapter, channel, ..
@@ -113,6 +113,21 @@ async fn cl_6_another_member_leads_after_the_leader_stops() {
     stopped.await.unwrap();
     two.abandon().await;
     until_leads(last, 4).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
+async fn idle_adapters_write_one_entry_a_second_and_keep_their_leader() {
+    let journal = MemoryJournal::new("upkeep");
+    let (_one, channel) = start(&journal, "one", &[]).await;
+    let _two = start(&journal, "two", &[]).await;
+    let tail = async || journal.check_tail().await.unwrap().tail.0;
+    let first = leader(&channel).await;
+    let before = tail().await;
+    tokio::time::sleep(Duration::from_secs(18)).await;
+    let entries = tail().await - before;
+    assert!((34..=42).contains(&entries), "{entries} entries");
+    assert_eq!(leader(&channel).await, first);
 }
 
 /// Starts an adapter of a release that supports `level`, and waits until the journal has its
