@@ -44,7 +44,7 @@ use tokio::time::Instant;
 
 use etcd_state::command::Command;
 
-/// Interval between two ticks.
+/// Shortest interval between two ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 /// The clock stops once the last applied own entry was sent this long ago. If this adapter's
 /// entries do not reach the journal, renewals may not reach it either.
@@ -269,6 +269,22 @@ impl LeaseClock {
         }
     }
 
+    /// Time from the tick at `now` to the next one: until a proposal is due, or until the clock
+    /// would have to stop. It is at most half of what a tick can count, so that a late tick loses
+    /// no time. That is less than any TTL, so a new lease cannot end before the next tick.
+    pub fn pause(&self, now: Instant, last_own_entry: Option<Instant>) -> Duration {
+        let until_due = [self.next_end(), self.leader_silent_at()]
+            .into_iter()
+            .flatten()
+            .map(|due| due.saturating_sub(self.now));
+        let until_stop =
+            last_own_entry.map(|sent| (sent + OWN_ENTRY_WITHIN).saturating_duration_since(now));
+        until_due
+            .chain(until_stop)
+            .fold(TICK_COUNTS_MAX / 2, Duration::min)
+            .max(TICK)
+    }
+
     /// Called when an interruption has ended: an outage is over, or another node leads the journal
     /// now. Sets the clock back instead of extending each lease, because apply waits for this call,
     /// and there may be many leases.
@@ -444,6 +460,23 @@ mod tests {
             assert_between(world.lived(renewed), 2.0, 2.5);
             world.clock.remove_lease(1);
         }
+    }
+
+    #[tokio::test]
+    async fn the_clock_ticks_often_only_while_something_is_due() {
+        let mut world = World::new();
+        let pause = |world: &World, age: u64| {
+            let sent = world.time - Duration::from_millis(age);
+            world.clock.pause(world.time, Some(sent)).as_millis()
+        };
+        world.renew(1, 60);
+        assert_eq!(pause(&world, 1000), 500);
+        assert_eq!(pause(&world, 1700), 300, "an interruption is not missed");
+        world.renew(2, 2);
+        world.advance(1.75);
+        assert_eq!(pause(&world, 0), 300);
+        world.advance(0.25);
+        assert_eq!(pause(&world, 0), 100);
     }
 
     /// The delay lets the leader go first, so that most expiries are proposed only once.

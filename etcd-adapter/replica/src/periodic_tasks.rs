@@ -13,7 +13,6 @@ use super::Replica;
 use crate::auto_compaction::Schedule;
 use crate::config::AutoCompaction;
 use crate::env::Drive;
-use crate::lease_clock;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
 /// Time between two rounds of a periodic task, and between two attempts to take over the leadership
@@ -27,11 +26,8 @@ const STANDBY_CHECKS: u32 = 10;
 /// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership
 /// from a leader that has become silent.
 pub async fn run_lease_clock(replica: Arc<Replica>) {
-    let mut ticks = tokio::time::interval(lease_clock::TICK);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut may_lead_from = Instant::now();
     loop {
-        ticks.tick().await;
         let (leader, term) = replica
             .view
             .with_state(|state| (state.leading_producer(), state.term()));
@@ -62,6 +58,8 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
         if due.needs_entry {
             drop(replica.proposer.report());
         }
+        let pause = replica.leases.lock().pause(now, last_entry);
+        tokio::time::sleep_until(now + pause).await;
     }
 }
 
@@ -127,8 +125,9 @@ pub async fn watch_quota(replica: Arc<Replica>) {
     let (Some(_), Some(quota)) = (replica.config.node, replica.config.limits.quota_bytes) else {
         return;
     };
+    let mut changes = replica.view.changes();
     let mut before = replica.view.logical_bytes();
-    loop {
+    while changes.changed().await.is_ok() {
         tokio::time::sleep(TICK).await;
         let bytes = replica.view.logical_bytes();
         // Only growth counts, so that a disarmed alarm stays off until the next write.

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::process::liveness;
 use crate::store::{EngineSnapshot, StoreError};
@@ -53,6 +53,8 @@ pub struct Snapshots(Arc<Mutex<Registry>>);
 #[derive(Default)]
 struct Registry {
     requests: Vec<Request>,
+    /// Wakes apply for a request.
+    requested: Arc<Notify>,
     /// The open snapshots by their numbers, which follow the order in which they were opened.
     open: BTreeMap<u64, Content>,
     next: u64,
@@ -99,6 +101,7 @@ impl Snapshots {
         let mut registry = self.0.lock();
         if !registry.ended {
             registry.requests.push(Request { marker_of, opened });
+            registry.requested.notify_one();
         }
         async move {
             let (mut snapshot, walk) = opening.await.map_err(|_| Closed::Stopped)?;
@@ -106,6 +109,11 @@ impl Snapshots {
             drop(walk);
             Ok(snapshot)
         }
+    }
+
+    /// Notified when [`Snapshots::serve`] has a new request. Only apply may wait for it.
+    pub fn requested(&self) -> Arc<Notify> {
+        self.0.lock().requested.clone()
     }
 
     /// Opens the requested snapshots. With `None`, opens those that are wanted as soon as possible.

@@ -47,8 +47,6 @@ const REPORT_MAX: Duration = Duration::from_secs(2);
 /// How long the adapter waits for the journal to accept its `Hello`. After that, the adapter serves
 /// reads anyway.
 const HELLO_MAX: Duration = Duration::from_secs(1);
-/// Interval at which an offline replica opens the snapshots that clients have requested.
-const SNAPSHOTS_EVERY: Duration = Duration::from_millis(100);
 
 /// The parts of the process that a replica uses.
 #[derive(Clone, Copy)]
@@ -247,8 +245,9 @@ impl Replica {
         replica.proposer.stop();
         let applier = replayed.applier;
         tasks.until_stop(async move {
+            let requested = applier.snapshots.requested();
             while applier.snapshots.serve(None, &applier.view).is_ok() {
-                tokio::time::sleep(SNAPSHOTS_EVERY).await;
+                requested.notified().await;
             }
         });
         Ok(Some(Arc::new(replica)))

@@ -22,7 +22,7 @@ use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use parking_lot::{Mutex, RwLock};
 use proto::{Position, mvccpb};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::env::Drive;
@@ -164,6 +164,9 @@ struct Inner {
     pages: Mutex<Pages>,
     /// The first store error, if there was any.
     broken: Mutex<Option<String>>,
+    /// The published revision and logical size, for the tasks that wait for a change.
+    changes: watch::Sender<(Revision, u64)>,
+    membership: Notify,
 }
 
 type PageKey = (Revision, Bytes, Bytes);
@@ -199,6 +202,8 @@ impl View {
             forgotten: AtomicI64::new(0),
             pages: Mutex::new(Pages::default()),
             broken: Mutex::default(),
+            changes: watch::Sender::new((published.revision, published.logical_bytes)),
+            membership: Notify::new(),
         }))
     }
 
@@ -243,6 +248,21 @@ impl View {
             .compact_revision
             .store(published.compact_revision, Ordering::Release);
         self.0.applied.store(published.applied.0, Ordering::Release);
+        let now = (revision, published.logical_bytes);
+        self.0
+            .changes
+            .send_if_modified(|before| std::mem::replace(before, now) != now);
+    }
+
+    /// Changes whenever another revision or logical size is published. The size also falls between
+    /// entries, which the next status report publishes.
+    pub fn changes(&self) -> watch::Receiver<(Revision, u64)> {
+        self.0.changes.subscribe()
+    }
+
+    /// Wakes the one task that keeps a member's node in agreement with the member list.
+    pub fn membership(&self) -> &Notify {
+        &self.0.membership
     }
 
     /// Announces that the versions which are visible only below revision `floor` will be deleted.

@@ -19,7 +19,7 @@ use proto::Position;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Applier;
+use super::{Applier, STARVED_AFTER};
 use crate::end::End;
 use crate::env::Drive;
 use crate::metrics::Metrics;
@@ -34,7 +34,8 @@ const FLUSH_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of keys that forgetting visits before it releases the index lock. Each visit (a
 /// step) forgets about one version.
 pub(super) const FORGET_STEPS: usize = 256;
-/// Interval between two rounds of background maintenance.
+/// Interval between two rounds of background maintenance, while compacted versions wait to be
+/// dropped.
 pub(super) const FORGET_EVERY: Duration = Duration::from_millis(20);
 /// Forgetting takes at most `1 / FORGET_SHARE` of the apply task's time.
 const FORGET_SHARE: u32 = 8;
@@ -98,6 +99,22 @@ impl Applier {
         self.store_space
             .as_ref()
             .is_some_and(|space| space.falls_short(1).unwrap_or(false))
+    }
+
+    /// When the next round of maintenance is due. Each batch of entries and each request for a
+    /// snapshot causes a round, too. So without compacted versions, a round is needed only to
+    /// notice that no entries arrive.
+    pub(super) fn next_round(&self) -> Instant {
+        let has_work = !self.compactions.is_empty()
+            || self.forgetting.is_some()
+            || self.forgotten.is_some()
+            || self.sweep.as_ref().is_some_and(|it| !it.is_finished());
+        let pause = if has_work {
+            FORGET_EVERY
+        } else {
+            STARVED_AFTER / 4
+        };
+        Instant::now() + pause
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.

@@ -23,7 +23,7 @@ use futures::{FutureExt, StreamExt};
 use journal_client::{ReadJournal, Run, TailEntry, TailError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use proto::{Mark, NodeId, Position, Trouble};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -46,7 +46,6 @@ use crate::store::{Batch, Origin, Staged, Store, StoreError};
 use crate::view::{Published, View};
 use crate::watch::Hub;
 use alarms::Alarms;
-use maintenance::FORGET_EVERY;
 pub use source::JournalSource;
 
 use etcd_state::command::{self, Command, DecodeError, EntryBody};
@@ -301,11 +300,10 @@ impl Applier {
     /// Keeps the adapter running while apply is stopped at an entry that only a newer program can
     /// apply. Until the upgrade, the existing state stays readable and the store is maintained.
     async fn wait_for_upgrade(&mut self) -> Result<(), End> {
-        let mut ticks = tokio::time::interval(FORGET_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let requested = self.snapshots.requested();
         loop {
-            ticks.tick().await;
             self.maintain()?;
+            let _ = timeout_at(self.next_round(), requested.notified()).await;
         }
     }
 
@@ -328,14 +326,15 @@ impl Applier {
             }
         };
         let opened = Instant::now();
-        let mut ticks = tokio::time::interval(FORGET_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let requested = self.snapshots.requested();
+        let mut round = opened;
         loop {
             let run = tokio::select! {
                 biased;
                 run = tail.next() => run,
-                _ = ticks.tick() => {
+                _ = timeout_at(round, requested.notified()) => {
                     self.maintain()?;
+                    round = self.next_round();
                     if self.is_starved(opened) {
                         tracing::warn!("the tail stream is stalled although the journal has entries: reopening it");
                         return Ok(());
@@ -378,6 +377,7 @@ impl Applier {
             self.work.rest();
             applied?;
             self.maintain()?;
+            round = round.min(self.next_round());
             if self.needs_clearing() {
                 self.clear().await?;
             }
@@ -560,7 +560,7 @@ impl Applier {
         }
         let mut own_entries = Vec::new();
         for (body, applied) in all {
-            self.update_lease_clock(&applied);
+            self.announce_records(&applied);
             self.collect_own_entries(body, applied, &mut own_entries)?;
         }
         let Some(subscribers) = &self.subscribers else {
@@ -637,7 +637,8 @@ impl Applier {
         Ok(entry.finish())
     }
 
-    fn update_lease_clock(&self, applied: &Applied) {
+    /// Tells the lease clock and the membership task which records an entry has changed.
+    fn announce_records(&self, applied: &Applied) {
         let Some(subscribers) = &self.subscribers else {
             return;
         };
@@ -657,11 +658,8 @@ impl Applier {
                     Some(producer) => clock.on_entry(*id, producer.last_entry, now),
                     None => clock.remove_producer(*id),
                 },
-                MetaKey::Scalars
-                | MetaKey::Member(_)
-                | MetaKey::Past
-                | MetaKey::Auth
-                | MetaKey::Token(_) => {}
+                MetaKey::Member(_) | MetaKey::Auth => self.view.membership().notify_one(),
+                MetaKey::Scalars | MetaKey::Past | MetaKey::Token(_) => {}
             }
         }
     }

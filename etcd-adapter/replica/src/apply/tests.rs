@@ -4,7 +4,7 @@ use journal_client::{
 };
 use proto::JournalId;
 
-use super::maintenance::{FORGET_STEPS, REST_MIN};
+use super::maintenance::{FORGET_EVERY, FORGET_STEPS, REST_MIN};
 use super::*;
 use crate::checkpoint::note::Note;
 use crate::checkpoint::votes::Verdict;
@@ -167,6 +167,24 @@ async fn compactions_due_together_are_swept_once() {
     // Expect one compaction with two steps: one in which the index forgets, and one in which the
     // store is swept.
     assert_eq!((compaction.count(), compaction_pause.count()), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn maintenance_ticks_often_only_while_it_has_work() {
+    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("quiet")));
+    let mut applier = applier(Arc::new(Memory::new()));
+    applier.notify(subscribers(&proposer));
+    let is_busy = |applier: &Applier| applier.next_round() == Instant::now() + FORGET_EVERY;
+    assert!(!is_busy(&applier));
+    let commands = vec![put("k"), put("k"), Command::Compact { revision: 3 }];
+    applier
+        .apply(vec![run(Position(1), &payloads([commands]))])
+        .unwrap();
+    while is_busy(&applier) {
+        applier.maintain().unwrap();
+        sleep(FORGET_EVERY).await;
+    }
+    assert_eq!(applier.store.swept(), 3);
 }
 
 #[tokio::test(start_paused = true)]

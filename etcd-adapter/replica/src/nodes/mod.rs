@@ -36,7 +36,7 @@ use futures::stream::FuturesUnordered;
 use journal_client::{Cluster, Error, Journal, ReadJournal, RemoteJournal};
 use parking_lot::Mutex;
 use proto::{JournalId, NodeId, Position};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Replica;
 use crate::config::{Config, OwnNode, Source};
@@ -48,7 +48,7 @@ pub use vote::MissingVote;
 
 /// Pause between two steps of a change, which takes about 250 ms in all.
 const STEP_EVERY: Duration = Duration::from_millis(50);
-/// Time between two looks at the member list. A look asks no node.
+/// Time between two looks at a node that is catching up, or does not vote yet.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Time between two reads of the catalogue while the member list is unchanged. These reads find the
 /// changes that an operator has made with `journal members`, and the removals that were left half
@@ -228,7 +228,7 @@ impl Nodes {
             }
             let until = Instant::now() + READ_EVERY;
             while Instant::now() < until && look() == seen {
-                sleep(LOOK_EVERY).await;
+                let _ = timeout_at(until, view.membership().notified()).await;
             }
         }
     }

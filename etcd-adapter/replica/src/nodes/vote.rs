@@ -179,7 +179,10 @@ impl Nodes {
                 doubted_since = Instant::now();
             }
             if !is_doubtful || doubted_since.elapsed() >= ELECTION_MAX {
-                *self.missing_vote.lock() = found;
+                let before = std::mem::replace(&mut *self.missing_vote.lock(), found);
+                if before.map(|missing| missing.trouble) != trouble {
+                    replica.view.membership().notify_one();
+                }
             }
             let Some(missing) = replica.missing_vote() else {
                 (missing_since, logged) = (Instant::now(), None);

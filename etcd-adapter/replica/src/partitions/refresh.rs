@@ -17,7 +17,7 @@ use super::table::TABLE_KEY;
 use crate::view::{ReadError, View};
 
 /// Time between two looks at the table's key, and between two measurements of a table with few
-/// prefixes.
+/// prefixes, while the state changes.
 const TICK: Duration = Duration::from_millis(100);
 /// A tick begins no further partition once it has measured this many ranges. A thousand tenants
 /// then take four ticks.
@@ -103,11 +103,18 @@ impl Refresh {
         let mut next = 0;
         let mut left = 0;
         let mut seen = None;
+        let mut changes = self.view.changes();
+        changes.mark_changed();
         loop {
             tokio::time::sleep(TICK).await;
+            if left == 0 {
+                // This cannot fail, because the view has the sender.
+                let _ = changes.changed().await;
+            }
             // The view has recorded a failure of the store, and apply ends the process.
             let _ = self.reload().await;
             let Some(in_force) = self.partitions.in_force() else {
+                left = 0;
                 continue;
             };
             let all = in_force.all();
