@@ -408,3 +408,13 @@ pub async fn eventually(what: &str, done: impl Fn() -> bool) -> anyhow::Result<(
     }
     Ok(())
 }
+
+/// Like `eventually`, for a state that lasts less than a round trip.
+pub async fn soon(what: &str, done: impl Fn() -> bool) -> anyhow::Result<()> {
+    let deadline = Instant::now() + RECOVERY;
+    while !done() {
+        ensure!(Instant::now() < deadline, "timed out waiting until: {what}");
+        sleep(Duration::from_millis(1)).await;
+    }
+    Ok(())
+}

@@ -17,7 +17,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{PROBE, RECOVERY, TestCluster, eventually};
+use super::cluster::{PROBE, RECOVERY, TestCluster, eventually, soon};
 use super::node::End;
 use super::planted_bugs::PlantedBug;
 use super::profile::{DiskSpeed, Profile};
@@ -598,14 +598,4 @@ fn holds(cluster: &TestCluster, host: Host, at: u64) -> bool {
     group(cluster, host)
         .and_then(|group| group.replica().log().written())
         .is_some_and(|last| last.position >= at)
-}
-
-/// Like `eventually`, for a state that lasts less than a round trip.
-async fn soon(what: &str, done: impl Fn() -> bool) -> anyhow::Result<()> {
-    let deadline = Instant::now() + RECOVERY;
-    while !done() {
-        ensure!(Instant::now() < deadline, "timed out waiting until: {what}");
-        sleep(ms(1)).await;
-    }
-    Ok(())
 }
