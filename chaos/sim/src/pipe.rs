@@ -9,23 +9,55 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::wire::{PIPE_BYTES, Wire, wake};
+use super::wire::{Chunk, PIPE_BYTES, USER_TIMEOUT, Wire, wake};
 
 pub struct End {
     wire: Wire,
     reads: u64,
     writes: u64,
     arrival: Pin<Box<Sleep>>,
+    /// Only the end that opened the connection has this timer.
+    user_timeout: Option<Pin<Box<Sleep>>>,
 }
 
 impl End {
-    pub(super) fn new(wire: Wire, reads: u64, writes: u64) -> End {
+    pub(super) fn accepted(wire: Wire, reads: u64, writes: u64) -> End {
         End {
             wire,
             reads,
             writes,
             arrival: Box::pin(sleep_until(Instant::now())),
+            user_timeout: None,
         }
+    }
+
+    pub(super) fn opened(wire: Wire, reads: u64, writes: u64) -> End {
+        let mut end = End::accepted(wire, reads, writes);
+        end.user_timeout = Some(Box::pin(sleep_until(Instant::now())));
+        end
+    }
+
+    /// Fails once this end's bytes have been unacknowledged for [`USER_TIMEOUT`]. While some are
+    /// unacknowledged, the task is woken at that time.
+    fn check_user_timeout(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Some(timer) = &mut self.user_timeout else {
+            return Ok(());
+        };
+        let mut switch = self.wire.lock();
+        let pipe = switch.pipes.get(&self.writes);
+        let Some(since) = pipe.and_then(|pipe| pipe.unacknowledged_since) else {
+            return Ok(());
+        };
+        timer.as_mut().reset(since + USER_TIMEOUT);
+        if timer.as_mut().poll(cx).is_pending() {
+            return Ok(());
+        }
+        for number in [self.reads, self.writes] {
+            if let Some(pipe) = switch.pipes.get_mut(&number) {
+                pipe.timed_out = true;
+            }
+        }
+        Err(io::ErrorKind::TimedOut.into())
     }
 }
 
@@ -40,6 +72,7 @@ impl AsyncRead for End {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        this.check_user_timeout(cx)?;
         loop {
             let mut switch = this.wire.lock();
             let Some(pipe) = switch.pipes.get(&this.reads) else {
@@ -49,16 +82,19 @@ impl AsyncRead for End {
                 return Poll::Ready(Err(reset()));
             }
             let cut = switch.is_cut(pipe.from.0, pipe.to.0);
+            if !cut {
+                switch.receive(this.reads);
+            }
             let pipe = switch.pipes.get_mut(&this.reads).expect("just seen");
-            let next = pipe.chunks.front().map(|(arrival, _)| *arrival);
+            let next = pipe.chunks.front().map(|chunk| chunk.due);
             match next {
                 _ if cut => {}
                 Some(arrival) if arrival <= Instant::now() => {
                     let mut copied = 0;
                     // Read all bytes that have arrived, up to the size of the buffer.
-                    while let Some((arrival, bytes)) = pipe.chunks.front_mut() {
+                    while let Some(Chunk { due, bytes, .. }) = pipe.chunks.front_mut() {
                         let take = bytes.len().min(buf.remaining());
-                        if take == 0 || *arrival > Instant::now() {
+                        if take == 0 || *due > Instant::now() {
                             break;
                         }
                         this.wire.trace().delivered(this.reads, &bytes[..take]);
@@ -82,7 +118,7 @@ impl AsyncRead for End {
                         Poll::Pending => return Poll::Pending,
                     }
                 }
-                None if pipe.fin => return Poll::Ready(Ok(())),
+                None if pipe.fin && !pipe.timed_out => return Poll::Ready(Ok(())),
                 None => {}
             }
             pipe.reader = Some(cx.waker().clone());
@@ -93,10 +129,11 @@ impl AsyncRead for End {
 
 impl AsyncWrite for End {
     fn poll_write(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_user_timeout(cx)?;
         let mut switch = self.wire.lock();
         let Some(pipe) = switch.pipes.get(&self.writes) else {
             return Poll::Ready(Err(reset()));
@@ -105,7 +142,7 @@ impl AsyncWrite for End {
             return Poll::Ready(Err(reset()));
         }
         let reachable = !switch.is_cut(pipe.to.0, pipe.from.0);
-        if pipe.reader_closed && reachable {
+        if pipe.reader_closed && reachable && !pipe.timed_out {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::BrokenPipe,
                 "closed by peer",
@@ -119,6 +156,9 @@ impl AsyncWrite for End {
         }
         let taken = free_bytes.min(bytes.len());
         switch.send(self.writes, Bytes::copy_from_slice(&bytes[..taken]));
+        drop(switch);
+        // These bytes may have started the user timeout.
+        self.check_user_timeout(cx)?;
         Poll::Ready(Ok(taken))
     }
 

@@ -6,6 +6,13 @@
 //! a machine without power sends nothing at all. Every message gets its own random latency, so
 //! messages on different connections can be reordered.
 //!
+//! The kernel tells a dead path from a slow process. If a cut or a lack of power leaves bytes
+//! unacknowledged for [`USER_TIMEOUT`], the side that opened the connection gives it up. A frozen
+//! process loses no connection that way, because its kernel still acknowledges.
+//!
+//! Work can take time ([`Wire::slow_processor`]). Each chunk that a host sends or reads, and each
+//! new connection, then waits for that host's one processor. So retries cause congestion.
+//!
 //! [`Wire`] owns all of this state; [`super::pipe`] has the two ends of a connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,7 +30,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::pipe::End;
 use super::trace::Trace;
@@ -96,6 +103,8 @@ pub(super) struct Switch {
     frozen: BTreeSet<Host>,
     /// Additional latency of all links of a host.
     slow: BTreeMap<Host, Duration>,
+    /// The hosts on which work takes time.
+    processors: BTreeMap<Host, Processor>,
     /// Addresses that a new machine has taken over: that machine, and the hosts that still reach
     /// the old one.
     moved: BTreeMap<Host, (Host, Vec<Host>)>,
@@ -114,11 +123,35 @@ struct HostState {
     power: bool,
 }
 
+/// Does the work of a host, in the order in which the work arrives.
+struct Processor {
+    /// The time that sending or reading one chunk takes.
+    per_chunk: Duration,
+    busy_until: Instant,
+}
+
+impl Processor {
+    /// Queues work, and returns when it is done.
+    fn occupy(&mut self, time: Duration) -> Instant {
+        self.busy_until = self.busy_until.max(Instant::now()) + time;
+        self.busy_until
+    }
+}
+
+/// The bytes of one write.
+pub(super) struct Chunk {
+    /// The reader gets the bytes no earlier than this.
+    pub due: Instant,
+    /// Whether `due` includes the wait for the reader's processor.
+    is_queued: bool,
+    pub bytes: Bytes,
+}
+
 /// One direction of a connection.
 pub(super) struct Pipe {
     pub from: (Host, u32),
     pub to: (Host, u32),
-    pub chunks: VecDeque<(Instant, Bytes)>,
+    pub chunks: VecDeque<Chunk>,
     pub bytes: usize,
     /// The arrival time of the chunk that was sent last. The next chunk arrives no earlier, even if
     /// its random latency is shorter, so that the chunks stay in order.
@@ -129,6 +162,11 @@ pub(super) struct Pipe {
     pub reader_closed: bool,
     /// The connection was reset. Both ends get an error.
     pub reset: bool,
+    /// Since when a broken path has kept bytes from being acknowledged.
+    pub unacknowledged_since: Option<Instant>,
+    /// One end gave the connection up after [`USER_TIMEOUT`]. The other end gets a reset when the
+    /// path works again.
+    pub timed_out: bool,
     pub reader: Option<Waker>,
     pub writer: Option<Waker>,
     /// How many of the connection's two ends still exist. The pipe is removed when this reaches 0.
@@ -138,6 +176,12 @@ pub(super) struct Pipe {
 /// Limit on the bytes in flight in one direction. At the limit the writer waits, as with a full
 /// socket buffer.
 pub(super) const PIPE_BYTES: usize = 1 << 20;
+/// The `TCP_USER_TIMEOUT` of connections to nodes.
+pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that TCP gets for a connect to a node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A new connection costs each side as much as this many chunks, because of the TLS handshake.
+const HANDSHAKE_CHUNKS: u32 = 20;
 
 impl Wire {
     pub fn new(seed: u64, latency: Latency, trace: Trace) -> Wire {
@@ -147,6 +191,7 @@ impl Wire {
             cut: BTreeSet::new(),
             frozen: BTreeSet::new(),
             slow: BTreeMap::new(),
+            processors: BTreeMap::new(),
             moved: BTreeMap::new(),
             hosts: BTreeMap::new(),
             listeners: BTreeMap::new(),
@@ -174,6 +219,7 @@ impl Wire {
             let old = |end: (Host, u32)| end.0 == host && end.1 < number;
             old(pipe.from) || old(pipe.to)
         });
+        switch.on_paths_changed();
         drop(switch);
         self.changed.notify_waiters();
         HostNet {
@@ -196,6 +242,7 @@ impl Wire {
             // The peers' tasks are woken too, but they see no change and keep waiting.
             EndOf::Power => switch.wake_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
         }
+        switch.on_paths_changed();
         drop(switch);
         drop(listener);
         self.changed.notify_waiters();
@@ -220,17 +267,41 @@ impl Wire {
         self.state.lock().moved.insert(old, (new, unaware.to_vec()));
     }
 
+    /// From now on, each chunk occupies the host's processor for this time.
+    pub fn slow_processor(&self, host: Host, per_chunk: Duration) {
+        let processor = Processor {
+            per_chunk,
+            busy_until: Instant::now(),
+        };
+        self.state.lock().processors.insert(host, processor);
+    }
+
+    /// Gives a slow processor to other work for this time.
+    pub fn stall_processor(&self, host: Host, time: Duration) {
+        if let Some(processor) = self.state.lock().processors.get_mut(&host) {
+            processor.occupy(time);
+        }
+    }
+
+    /// From now on, work takes no time on any host.
+    pub fn restore_processors(&self) {
+        self.state.lock().processors.clear();
+    }
+
     // ---- links -----------------------------------------------------------------------------
 
     /// Cuts the link from `from` to `to`, in this direction only.
     pub fn cut(&self, from: Host, to: Host) {
-        self.state.lock().cut.insert((from, to));
+        let mut switch = self.state.lock();
+        switch.cut.insert((from, to));
+        switch.on_paths_changed();
     }
 
     pub fn restore_link(&self, from: Host, to: Host) {
         let mut switch = self.state.lock();
         if switch.cut.remove(&(from, to)) {
             switch.redeliver(from, to);
+            switch.on_paths_changed();
         }
         drop(switch);
         self.changed.notify_waiters();
@@ -316,6 +387,58 @@ impl Switch {
         self.cut.contains(&(from, to)) || self.frozen.contains(&from) || self.frozen.contains(&to)
     }
 
+    /// Whether the kernels of two hosts cannot exchange packets in both directions.
+    fn is_broken(&self, a: Host, b: Host) -> bool {
+        let has_power = |host| self.hosts.get(&host).is_some_and(|state| state.power);
+        self.cut.contains(&(a, b)) || self.cut.contains(&(b, a)) || !has_power(a) || !has_power(b)
+    }
+
+    /// Starts the user timeout for bytes that are on a broken path, and stops it on the other paths.
+    fn on_paths_changed(&mut self) {
+        let now = Instant::now();
+        let mut pipes = std::mem::take(&mut self.pipes);
+        for pipe in pipes.values_mut() {
+            if self.is_broken(pipe.from.0, pipe.to.0) {
+                if pipe.last_arrival > now {
+                    pipe.unacknowledged_since.get_or_insert(now);
+                }
+            } else if pipe.timed_out {
+                pipe.reset = true;
+                wake(&mut pipe.writer);
+            } else {
+                pipe.unacknowledged_since = None;
+                continue;
+            }
+            // The reading task also waits for the user timeout of the opposite pipe.
+            wake(&mut pipe.reader);
+        }
+        self.pipes = pipes;
+    }
+
+    /// Queues work of the size of `chunks` chunks on a host, and returns when it is done.
+    fn work(&mut self, host: Host, chunks: u32) -> Instant {
+        match self.processors.get_mut(&host) {
+            Some(processor) => processor.occupy(processor.per_chunk * chunks),
+            None => Instant::now(),
+        }
+    }
+
+    /// Queues the chunks that have arrived in the pipe `number` for the reader's processor.
+    pub fn receive(&mut self, number: u64) {
+        let Some(pipe) = self.pipes.get_mut(&number) else {
+            return;
+        };
+        let Some(processor) = self.processors.get_mut(&pipe.to.0) else {
+            return;
+        };
+        let now = Instant::now();
+        let waiting = pipe.chunks.iter_mut().filter(|chunk| !chunk.is_queued);
+        for chunk in waiting.take_while(|chunk| chunk.due <= now) {
+            chunk.due = processor.occupy(processor.per_chunk);
+            chunk.is_queued = true;
+        }
+    }
+
     /// Whether the process at this end of a pipe still runs.
     pub fn runs(&self, end: (Host, u32)) -> bool {
         self.hosts
@@ -328,11 +451,19 @@ impl Switch {
         let Some((from, to)) = self.pipes.get(&number).map(|pipe| (pipe.from.0, pipe.to.0)) else {
             return;
         };
-        let arrival = Instant::now() + self.latency(from, to);
+        let arrival = self.work(from, 1) + self.latency(from, to);
+        let is_broken = self.is_broken(from, to);
         let pipe = self.pipes.get_mut(&number).expect("just seen");
+        if is_broken {
+            pipe.unacknowledged_since.get_or_insert_with(Instant::now);
+        }
         pipe.last_arrival = pipe.last_arrival.max(arrival);
         pipe.bytes += bytes.len();
-        pipe.chunks.push_back((pipe.last_arrival, bytes));
+        pipe.chunks.push_back(Chunk {
+            due: pipe.last_arrival,
+            is_queued: false,
+            bytes,
+        });
         wake(&mut pipe.reader);
     }
 
@@ -363,7 +494,7 @@ impl Switch {
         {
             pipe.chunks
                 .iter_mut()
-                .for_each(|(arrival, _)| *arrival = (*arrival).max(at));
+                .for_each(|chunk| chunk.due = chunk.due.max(at));
             pipe.last_arrival = pipe.last_arrival.max(at);
             wake(&mut pipe.reader);
         }
@@ -391,6 +522,8 @@ impl Switch {
             fin: false,
             reader_closed: false,
             reset: false,
+            unacknowledged_since: None,
+            timed_out: false,
             reader: None,
             writer: None,
             ends: 2,
@@ -425,33 +558,19 @@ fn refused(why: &str) -> io::Error {
 }
 
 impl HostNet {
-    /// Opens a connection, which takes one round trip. Waits while the other machine is
-    /// unreachable, and fails if no process listens there.
+    /// Opens a connection, which takes one round trip and the work of a handshake. Waits while a
+    /// process is frozen. Fails if the other machine is unreachable, or no process listens there.
     async fn open(&self, address: &str) -> io::Result<End> {
         let to = Host::of(address).ok_or_else(|| refused("no such address"))?;
         let moved = self.wire.lock().moved.get(&to).cloned();
         let to = moved
             .filter(|(_, unaware)| !unaware.contains(&self.host))
             .map_or(to, |(new, _)| new);
-        loop {
-            let changed = self.wire.changed.notified();
-            let round_trip = {
-                let mut switch = self.wire.lock();
-                if !switch.runs((self.host, self.process)) {
-                    return Err(refused("this process has ended"));
-                }
-                let open = !switch.is_cut(self.host, to) && !switch.is_cut(to, self.host);
-                let there = switch.hosts.get(&to).is_some_and(|state| state.power);
-                (open && there)
-                    .then(|| switch.latency(self.host, to) + switch.latency(to, self.host))
-            };
-            match round_trip {
-                Some(round_trip) => {
-                    sleep(round_trip).await;
-                    break;
-                }
-                None => changed.await,
-            }
+        timeout(CONNECT_TIMEOUT, self.reach(to)).await??;
+        self.wait_until(|switch| !switch.is_cut(self.host, to))
+            .await?;
+        if self.wire.lock().listeners.contains_key(&to) {
+            self.shake_hands(to).await;
         }
         let mut switch = self.wire.lock();
         let state = switch.hosts.get(&to).copied().unwrap_or_default();
@@ -463,13 +582,49 @@ impl HostNet {
         let back = switch.pipe(far, near);
         drop(switch);
         self.wire.trace.number("connection", there);
-        let far_end = End::new(self.wire.clone(), there, back);
+        let far_end = End::accepted(self.wire.clone(), there, back);
         let peer = SocketAddr::from(([10, 0, 0, self.host.0], 1024));
-        let near_end = End::new(self.wire.clone(), back, there);
+        let near_end = End::opened(self.wire.clone(), back, there);
         listener
             .try_send((Box::new(far_end), peer))
             .map_err(|_| refused("the listener's queue is full"))?;
         Ok(near_end)
+    }
+
+    /// Waits until the kernels have made one round trip.
+    async fn reach(&self, to: Host) -> io::Result<()> {
+        self.wait_until(|switch| !switch.is_broken(self.host, to))
+            .await?;
+        let round_trip = {
+            let mut switch = self.wire.lock();
+            switch.latency(self.host, to) + switch.latency(to, self.host)
+        };
+        sleep(round_trip).await;
+        Ok(())
+    }
+
+    /// Waits for a state of the hosts and links. Fails if this process ends meanwhile.
+    async fn wait_until(&self, done: impl Fn(&Switch) -> bool) -> io::Result<()> {
+        loop {
+            let changed = self.wire.changed.notified();
+            if !self.wire.lock().runs((self.host, self.process)) {
+                return Err(refused("this process has ended"));
+            }
+            if done(&self.wire.lock()) {
+                return Ok(());
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits for both processors. Work that is queued stays so if the caller gives up.
+    async fn shake_hands(&self, to: Host) {
+        for host in [to, self.host] {
+            let done = self.wire.lock().work(host, HANDSHAKE_CHUNKS);
+            if done > Instant::now() {
+                sleep_until(done).await;
+            }
+        }
     }
 }
 
