@@ -9,9 +9,14 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::TestCluster;
+use super::cluster::{TestCluster, soon};
 use super::node::End;
+use super::profile::DiskSpeed;
 use super::stage::{cut, group, heal, roles};
+use super::world::CLIENTS;
+
+/// A founding and a full restart take about half a second, because they wait for no lease.
+const START_MAX: Duration = ms(600);
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -56,6 +61,74 @@ pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow:
         );
     }
     heal(cluster).await
+}
+
+pub async fn deaf_leader(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
+    cluster.load();
+    sleep(ms(rng.random_range(1000..1200))).await;
+    let [leader, a, b] = roles(cluster)?;
+    let mut unheard = vec![a, b];
+    if rng.random() {
+        unheard.extend(CLIENTS);
+    }
+    for host in unheard {
+        cluster.world.wire.cut(host, leader);
+    }
+    ensure_gap(cluster, "a leader became deaf", ms(1000)).await?;
+    heal(cluster).await
+}
+
+pub async fn resumed_leader(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
+    cluster.load();
+    sleep(ms(rng.random_range(1000..1200))).await;
+    let [leader, a, b] = roles(cluster)?;
+    let before = term(cluster)?;
+    // The candidate needs about 20 ms to save its vote. If the leader resumes in that time, its new
+    // entries cost the candidate the vote of the other follower.
+    let disk = DiskSpeed {
+        least: ms(10),
+        ..cluster.world.profile.disk
+    };
+    for host in [a, b] {
+        cluster.world.node(host).set_speed(disk);
+    }
+    cluster.world.wire.freeze(leader);
+    soon("a follower campaigns", || {
+        term(cluster).is_ok_and(|term| term > before)
+    })
+    .await?;
+    sleep(ms(rng.random_range(0..30))).await;
+    cluster.world.wire.thaw(leader);
+    // The old leader may still commit an entry before it learns of the campaign.
+    sleep(ms(100)).await;
+    // If both lose, the election timer waits for the lease (ADR 41).
+    ensure_gap(cluster, "a leader resumed", ms(5500)).await?;
+    heal(cluster).await
+}
+
+pub async fn starts(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
+    let founding = ms(cluster.world.trace.now_ms());
+    cluster.world.trace.event(format_args!(
+        "after the founding, clients waited for {founding:?}"
+    ));
+    ensure!(founding <= START_MAX, "the founding took {founding:?}");
+    for end in [End::Kill, End::Power] {
+        sleep(ms(rng.random_range(1000..1200))).await;
+        for host in cluster.operator.used() {
+            cluster.world.node(host).end(end, "a restart of all nodes");
+        }
+        ensure_gap(cluster, "all nodes restarted", START_MAX).await?;
+    }
+    heal(cluster).await
+}
+
+/// Fails unless an append and a tail check succeed within `limit` after `event`, which is now.
+async fn ensure_gap(cluster: &mut TestCluster, event: &str, limit: Duration) -> anyhow::Result<()> {
+    let gap = gap(cluster).await;
+    let report = format!("after {event}, clients waited for {gap:?}");
+    cluster.world.trace.event(&report);
+    ensure!(gap <= limit, report);
+    Ok(())
 }
 
 /// How long it takes from now until an append and a tail check have succeeded.

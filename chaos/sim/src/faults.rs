@@ -1,5 +1,6 @@
 //! Injects faults into the cluster. The seed chooses them. They begin one after the other, but may
-//! overlap. Every fault can be undone, and all are undone at the end.
+//! overlap. Every fault can be undone, and all are undone at the end. Before that, a liveness phase
+//! may heal only a majority of the nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use journal_server::raft::suspect_at_random;
 use proto::{JournalId, Position};
 use rand::Rng;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,19 @@ use super::profile::{DiskSpeed, Kind};
 use super::wire::Host;
 use super::world::World;
 
+/// The faults that last until they are undone, and hit one machine or its links.
+const LASTING: [Kind; 9] = [
+    Kind::Kill,
+    Kind::Power,
+    Kind::Freeze,
+    Kind::Cut,
+    Kind::CutOneWay,
+    Kind::Isolate,
+    Kind::SlowLink,
+    Kind::SlowDisk,
+    Kind::FullDisk,
+];
+
 pub struct Faults {
     world: Arc<World>,
     rng: StdRng,
@@ -30,6 +44,10 @@ pub struct Faults {
     outages: JoinSet<()>,
     /// Cancelled when all faults are to end.
     healing: CancellationToken,
+    /// Cancelled when faults no longer end by themselves.
+    lasting: CancellationToken,
+    /// If it is not empty, further faults hit only these machines.
+    minority: Vec<Host>,
 }
 
 impl Faults {
@@ -46,6 +64,8 @@ impl Faults {
             operator,
             outages: JoinSet::new(),
             healing: CancellationToken::new(),
+            lasting: CancellationToken::new(),
+            minority: Vec::new(),
         }
     }
 
@@ -74,17 +94,54 @@ impl Faults {
     /// Ends all faults of links, disks and machines. A member change that is in progress continues.
     pub async fn heal(&mut self) {
         self.world.trace.event("all faults end");
+        self.end_outages().await;
+        self.world.wire.restore_all_links();
+        for node in &self.world.nodes {
+            self.heal_machine(node.host);
+        }
+    }
+
+    /// Heals a random majority of the nodes and the links between them, and returns that majority.
+    /// The other nodes get a few more faults, and keep all faults until [`Faults::heal`].
+    pub async fn heal_majority(&mut self) -> Vec<Host> {
+        let mut majority = self.operator.used();
+        majority.shuffle(&mut self.rng);
+        self.minority = majority.split_off(majority.len() / 2 + 1);
+        self.lasting.cancel();
+        for _ in 0..self.rng.random_range(0..=2 * self.minority.len()) {
+            let kind = *LASTING.choose(&mut self.rng).expect("not empty");
+            self.act(kind).await;
+        }
+        self.end_outages().await;
+        let wire = &self.world.wire;
+        for &host in &majority {
+            self.heal_machine(host);
+            wire.thaw(host);
+            wire.slow(host, Duration::ZERO);
+            for &other in &majority {
+                wire.restore_link(host, other);
+            }
+        }
+        self.world
+            .trace
+            .event(format_args!("only the faults of {majority:?} end"));
+        majority
+    }
+
+    async fn end_outages(&mut self) {
         suspect_at_random(0);
         self.healing.cancel();
         while self.outages.join_next().await.is_some() {}
-        self.world.wire.restore_all_links();
-        for node in &self.world.nodes {
-            node.disk().heal();
-            node.set_speed(self.world.profile.disk);
-            node.power();
-            if self.operator.is_used(node.host) {
-                node.set_enabled(true);
-            }
+    }
+
+    fn heal_machine(&self, host: Host) {
+        let node = self.world.node(host);
+        node.disk().heal();
+        node.restore_disk_capacity();
+        node.set_speed(self.world.profile.disk);
+        node.power();
+        if self.operator.is_used(host) {
+            node.set_enabled(true);
         }
     }
 
@@ -99,14 +156,20 @@ impl Faults {
     fn after(&mut self, outage: Duration, undo: impl FnOnce(&World) + Send + 'static) {
         let world = self.world.clone();
         let healing = self.healing.clone();
+        let lasting = self.lasting.clone();
         self.outages.spawn(async move {
             healing.run_until_cancelled(sleep(outage)).await;
-            undo(&world);
+            if !lasting.is_cancelled() {
+                undo(&world);
+            }
         });
     }
 
     /// A random machine that is in use.
     fn any(&mut self) -> Host {
+        if let Some(host) = self.minority.choose(&mut self.rng) {
+            return *host;
+        }
         // Prefer the leader, because faults of the leader expose the most bugs.
         if self.rng.random_bool(0.4)
             && let Some(leader) = self.leader()

@@ -29,6 +29,7 @@ mod repair;
 mod retention;
 mod run;
 mod scenarios;
+mod slowness;
 mod stage;
 mod trace;
 mod wire;

@@ -56,6 +56,8 @@ pub struct SimNode {
     wire: Wire,
     trace: Trace,
     speed: Arc<Mutex<(StdRng, DiskSpeed)>>,
+    /// No write to the disk ends before this time.
+    stalled_until: Arc<Mutex<Instant>>,
     state: Mutex<State>,
 }
 
@@ -125,6 +127,7 @@ impl SimNode {
             disk: Mutex::new(disk),
             disk_bytes: sizes.disk_bytes,
             speed: Arc::new(Mutex::new((StdRng::seed_from_u64(rng.next_u64()), speed))),
+            stalled_until: Arc::new(Mutex::new(Instant::now())),
             name,
             host,
             config,
@@ -195,6 +198,11 @@ impl SimNode {
 
     pub fn set_speed(&self, speed: DiskSpeed) {
         self.speed.lock().1 = speed;
+    }
+
+    /// The disk finishes no further write for this time.
+    pub fn stall_disk(&self, time: Duration) {
+        *self.stalled_until.lock() = Instant::now() + time;
     }
 
     /// From now on, the wall clock is ahead of the right time by this much.
@@ -281,12 +289,16 @@ impl SimNode {
         };
         let net = self.wire.boot(self.host);
         let speed = self.speed.clone();
+        let stalled_until = self.stalled_until.clone();
         let env = Env {
             fs: planted_bugs::fs(self.bug, self.decay.mount(self.disk(), Path::new(DATA_DIR))),
             net: Arc::new(net.clone()),
             rng: Rng::from_seed(seed),
             drive: Drive::Tasks,
-            pace: Pace::new(move || speed.lock().next()),
+            pace: Pace::new(move || {
+                let stall = stalled_until.lock().duration_since(Instant::now());
+                speed.lock().next().max(stall)
+            }),
             wall_clock: WallClock::new({
                 let wrong = 1_800_000_000_000 + seed % 3_600_000;
                 let started = Instant::now();

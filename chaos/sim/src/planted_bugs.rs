@@ -50,12 +50,13 @@ pub enum PlantedBug {
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,
     /// A follower delivers too early, a tail check ignores that followers deliver early, a node
-    /// overlooks a fork, a minority begins an election, or a conditional append overlooks an entry.
+    /// overlooks a fork, a minority begins an election, a conditional append overlooks an entry, or
+    /// a leader gives a heartbeat up after 160 ms.
     Raft(Flaw),
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 25] = [
+    pub const ALL: [(&'static str, PlantedBug); 26] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -88,6 +89,10 @@ impl PlantedBug {
             PlantedBug::Raft(Flaw::ReadersUncompared),
         ),
         ("minority-elects", PlantedBug::Raft(Flaw::MinorityElects)),
+        (
+            "short-heartbeat-deadline",
+            PlantedBug::Raft(Flaw::ShortHeartbeatDeadline),
+        ),
         ("queue-ignored", PlantedBug::Raft(Flaw::QueueIgnored)),
         (
             "uncommitted-ignored",

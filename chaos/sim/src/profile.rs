@@ -10,6 +10,7 @@ use rand::seq::IndexedRandom;
 
 use super::adapter_profile::AdapterProfile;
 use super::planted_bugs::PlantedBug;
+use super::slowness::Slowness;
 use super::wire::Latency;
 
 /// A fault, or an operator's action.
@@ -139,6 +140,8 @@ pub struct Profile {
     pub first: u64,
     /// `None` in a cluster without adapters.
     pub adapters: Option<AdapterProfile>,
+    /// `None` in a world without a liveness phase.
+    pub slowness: Option<Slowness>,
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -170,6 +173,11 @@ impl Profile {
                 Kind::PowerOfAll,
             ];
         }
+    }
+
+    /// Whether the world is long and mostly idle, so that frequent polls would be much of its cost.
+    pub fn is_long(&self) -> bool {
+        self.heals || self.slowness.is_some()
     }
 
     /// Gives two of three worlds a latency between each pair of zones.
@@ -232,6 +240,7 @@ impl Profile {
             entry_bytes: *[40, 300, 3000].choose(rng).expect("not empty"),
             first: *[1, 1, 70, 1 << 40].choose(rng).expect("not empty"),
             adapters: None,
+            slowness: None,
         }
     }
 }

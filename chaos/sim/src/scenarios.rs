@@ -62,6 +62,12 @@ pub enum Scenario {
     /// One follower after the other hears nothing from the leader, which the other follower still
     /// hears.
     DeafFollower,
+    /// Under load, the leader receives nothing any more, but can still send.
+    DeafLeader,
+    /// A frozen leader resumes while its followers elect another.
+    ResumedLeader,
+    /// The cluster is founded, and all its nodes restart at once.
+    Starts,
     /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works
     /// again.
     ReadsFail,
@@ -108,7 +114,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 64] = [
+    pub const ALL: [(&'static str, Scenario); 72] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -118,6 +124,9 @@ impl Scenario {
         ("silent-successor", Scenario::SilentSuccessor),
         ("leader-gone", Scenario::LeaderGone),
         ("deaf-follower", Scenario::DeafFollower),
+        ("deaf-leader", Scenario::DeafLeader),
+        ("resumed-leader", Scenario::ResumedLeader),
+        ("starts", Scenario::Starts),
         ("reads-fail", Scenario::ReadsFail),
         ("old-backup", Scenario::OldBackup),
         ("lost-voter", Scenario::LostVoter),
@@ -197,6 +206,17 @@ impl Scenario {
             "cold-starts",
             Scenario::Adapters(etcd::Scenario::ColdStarts),
         ),
+        ("liveness", Scenario::Adapters(etcd::Scenario::Liveness)),
+        (
+            "stalled-disks",
+            Scenario::Adapters(etcd::Scenario::StalledDisks),
+        ),
+        (
+            "stalled-followers",
+            Scenario::Adapters(etcd::Scenario::StalledFollowers),
+        ),
+        ("far-apart", Scenario::Adapters(etcd::Scenario::FarApart)),
+        ("minority", Scenario::Adapters(etcd::Scenario::Minority)),
         ("late-reply", Scenario::Zones(zones::Story::LateReply)),
         (
             "only-announced",
@@ -238,6 +258,9 @@ impl Scenario {
     pub fn set(self, profile: &mut Profile, rng: &mut StdRng) {
         if self == Scenario::Counter {
             return counter::set(profile);
+        }
+        if self == Scenario::Adapters(etcd::Scenario::Liveness) {
+            return etcd::liveness::set(profile, rng);
         }
         profile.nodes = 3;
         if let Some(adapters) = &mut profile.adapters {
@@ -302,6 +325,9 @@ impl Scenario {
             Scenario::SilentSuccessor => silent_successor(cluster).await,
             Scenario::LeaderGone => failover::leader_gone(cluster, rng).await,
             Scenario::DeafFollower => failover::deaf_follower(cluster).await,
+            Scenario::DeafLeader => failover::deaf_leader(cluster, rng).await,
+            Scenario::ResumedLeader => failover::resumed_leader(cluster, rng).await,
+            Scenario::Starts => failover::starts(cluster, rng).await,
             Scenario::ReadsFail => reads_fail(cluster, rng).await,
             Scenario::OldBackup => old_backup(cluster, rng).await,
             Scenario::LostVoter => lost_voter(cluster, rng).await,

@@ -71,9 +71,7 @@ impl World {
             };
             nodes.push(SimNode::new(seed, machine, &members, &wire, &trace));
         }
-        // Worlds that heal themselves are long and mostly idle, so frequent polls would be much of
-        // their cost.
-        let every = Duration::from_millis(if profile.heals { 50 } else { 2 });
+        let every = Duration::from_millis(if profile.is_long() { 50 } else { 2 });
         for node in &nodes {
             tokio::spawn(node.clone().supervise(every));
         }
@@ -240,8 +238,9 @@ impl World {
     async fn watch(self: Arc<Self>) {
         let mut seen = BTreeMap::new();
         let mut round = 0u64;
+        let every = Duration::from_millis(if self.profile.is_long() { 250 } else { 40 });
         loop {
-            sleep(Duration::from_millis(40)).await;
+            sleep(every).await;
             round += 1;
             for node in &self.nodes {
                 let starts = node.starts();

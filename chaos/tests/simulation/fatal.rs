@@ -40,6 +40,21 @@ fn followers_replace_a_leader_that_is_gone_at_once() {
 }
 
 #[test]
+fn followers_replace_a_deaf_leader_within_a_second() {
+    run_scenario("deaf-leader", 4);
+}
+
+#[test]
+fn a_leader_that_resumes_in_a_campaign_costs_one_lease() {
+    run_scenario("resumed-leader", 8);
+}
+
+#[test]
+fn a_founding_and_a_full_restart_wait_for_no_lease() {
+    run_scenario("starts", 4);
+}
+
+#[test]
 fn no_minority_deposes_a_leader() {
     run_scenario("deaf-follower", 2);
 }

@@ -10,6 +10,7 @@
 mod adapters;
 mod counter;
 mod fatal;
+mod liveness;
 mod recovery;
 mod zones;
 

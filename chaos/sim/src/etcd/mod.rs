@@ -15,6 +15,7 @@ mod faults;
 mod flood;
 mod history;
 mod keeper;
+pub mod liveness;
 mod machine;
 mod probe;
 pub mod recovery;

@@ -13,6 +13,7 @@ use super::checkpoints;
 use super::client::{all, key};
 use super::history::Outcome;
 use super::keeper;
+use super::liveness;
 use super::machine::End;
 use crate::cluster::{RECOVERY, TestCluster};
 use crate::wire::Host;
@@ -50,6 +51,16 @@ pub enum Scenario {
     FullPartition,
     /// An adapter with a slow link gets more writes than it can send within their request timeout.
     Overload,
+    /// After the random faults of the seed, only a majority of the nodes is healed, and stays slow.
+    Liveness,
+    /// The disks of all nodes stall for 5 s.
+    StalledDisks,
+    /// The disks of both followers stall for 8 s.
+    StalledFollowers,
+    /// A round trip between any two machines takes 200 ms.
+    FarApart,
+    /// An adapter reaches only one node, which is cut off from the others.
+    Minority,
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -77,12 +88,17 @@ impl Scenario {
             Scenario::ColdStarts => checkpoints::cold_starts(cluster, adapters, rng).await,
             Scenario::FullPartition => full_partition(adapters, rng).await,
             Scenario::Overload => overload(cluster, adapters, rng).await,
+            Scenario::Liveness => liveness::slow_majority(cluster, adapters, rng).await,
+            Scenario::StalledDisks => liveness::stalled_disks(cluster, adapters, rng).await,
+            Scenario::StalledFollowers => liveness::stalled_followers(cluster, adapters, rng).await,
+            Scenario::FarApart => liveness::far_apart(cluster, adapters).await,
+            Scenario::Minority => liveness::minority(cluster, adapters, rng).await,
         }
     }
 }
 
 /// The leader of the adapters' journal.
-fn leader(cluster: &TestCluster, adapters: &Adapters) -> anyhow::Result<Host> {
+pub fn leader(cluster: &TestCluster, adapters: &Adapters) -> anyhow::Result<Host> {
     cluster
         .world
         .leader(adapters.journal.id().0)

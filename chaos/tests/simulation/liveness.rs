@@ -1,0 +1,49 @@
+//! Slow machines. The environment variable `SIM_LIVENESS_SEEDS` sets the number of random worlds
+//! with a liveness phase, and `SIM_FIRST` the first seed.
+
+use super::recovery::run;
+use super::{assert_found, number, run_scenario, share_of};
+
+#[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn a_slow_majority_keeps_its_leaders_watches_and_writes() {
+    run("liveness", number("SIM_LIVENESS_SEEDS", share_of(10)));
+}
+
+#[test]
+#[ignore = "tests the simulation itself: make test-all"]
+fn a_short_deadline_for_heartbeats_is_found() {
+    assert_found(
+        "short-heartbeat-deadline",
+        &["--scenario", "liveness"],
+        8,
+        &[
+            "the term of group",
+            "has no leader",
+            "etcdserver: no leader",
+        ],
+    );
+}
+
+#[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn a_stall_of_all_disks_causes_no_election() {
+    run_scenario("stalled-disks", 2);
+}
+
+#[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn round_trips_of_200_ms_cause_no_election() {
+    run_scenario("far-apart", 1);
+}
+
+#[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn a_stall_of_the_followers_disks_ends_no_watch() {
+    run_scenario("stalled-followers", 2);
+}
+
+#[test]
+fn a_watch_in_a_minority_ends_within_five_seconds() {
+    run_scenario("minority", 4);
+}
