@@ -32,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 use super::acknowledged::Acknowledged;
 use super::feed::{Feed, PIPELINE, Window, request_out};
 use super::forks::Forks;
-use super::is_planted;
 use super::notices::{Announcer, Notices};
 use super::peers::{Peer, Peers};
 use super::state_machine::SnapshotData;

@@ -280,7 +280,8 @@ impl Replica {
 fn patience(slowest: Duration, election_timeout: Duration) -> Duration {
     let shortest = election_timeout / 8;
     if slowest >= 2 * shortest {
-        super::lease(election_timeout) / 2
+        let longest = super::lease(election_timeout) / 2;
+        election_timeout.max(2 * slowest).min(longest)
     } else {
         shortest.max(2 * slowest)
     }
@@ -498,8 +499,8 @@ mod tests {
         let wait =
             |slowest| patience(Duration::from_millis(slowest), Duration::from_secs(1)).as_millis();
         assert_eq!(
-            [0, 60, 100, 249, 250, 5000].map(wait),
-            [125, 125, 200, 498, 2000, 2000]
+            [0, 60, 100, 249, 250, 750, 5000].map(wait),
+            [125, 125, 200, 498, 1000, 1500, 2000]
         );
     }
 }
