@@ -560,7 +560,15 @@ impl Group {
                 if now.term > term || self.replica.transfer_to(node).await.is_err() {
                     break;
                 }
-                tokio::time::sleep(Duration::from_millis(self.shared.timing.heartbeat_ms)).await;
+                // A candidate asks for votes only after its own is synced. On slow disks, a second
+                // candidate would begin before that, and split the vote.
+                let interval = Duration::from_millis(self.shared.timing.heartbeat_ms);
+                let next = tokio::time::Instant::now() + interval;
+                tokio::time::sleep(interval / 4).await;
+                if self.replica.has_voted_after(node, term).await {
+                    break;
+                }
+                tokio::time::sleep_until(next).await;
             }
             tokio::time::sleep(Duration::from_secs(3)).await;
         };

@@ -253,6 +253,14 @@ impl Replica {
         }
     }
 
+    /// Whether this node is known to have voted in a term after `term`, even if its disk has not
+    /// synced that vote yet.
+    pub async fn has_voted_after(&self, node: u64, term: u64) -> bool {
+        let reply = self.ask(&self.status(), node).await;
+        let vote = reply.and_then(|reply| reply.vote);
+        vote.is_some_and(|vote| vote.term > term)
+    }
+
     pub(super) async fn ask(&self, status: &ReplicaStatus, node: u64) -> Option<PollReply> {
         let request = control_request::Kind::Poll(peer::PollRequest {
             group_id: self.group,
