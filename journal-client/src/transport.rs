@@ -126,10 +126,9 @@ impl Connector for TcpConnector {
         if let Security::PlaintextOnLoopback = self.security {
             refuse_beyond_loopback(address, &resolved)?;
         }
-        // A connect needs one round trip, and its retry loses no work.
-        let connect_timeout = self.user_timeout / 2;
+        // A connect needs one round trip, so it may take as long as an acknowledgement.
         let stream =
-            connect_to_any(address, &resolved, self.local_address, connect_timeout).await?;
+            connect_to_any(address, &resolved, self.local_address, self.user_timeout).await?;
         prepare(&stream, self.user_timeout)?;
         let Security::Tls(config) = &self.security else {
             return Ok(Box::new(stream));
