@@ -220,7 +220,7 @@ impl Group {
         );
         let (checks, check_task) = check::new(
             replica.clone(),
-            // Give up before the client does, so that it learns the reason.
+            // Give up before the client discards its call, so that it keeps this leader.
             |it| async move { it.check_tail(journal_client::LONG_DEADLINE * 3 / 4).await },
             stop.clone(),
         );

@@ -301,8 +301,9 @@ impl Forming {
             supersession: None,
         });
         let mut client = PeerClient::new(self.0.dial.channel(address));
-        let reply =
-            tokio::time::timeout(journal_client::LONG_DEADLINE, client.probe(request)).await;
+        // An operator's call may wait for this one, and must still learn why it has failed.
+        let limit = journal_client::LONG_DEADLINE / 2;
+        let reply = tokio::time::timeout(limit, client.probe(request)).await;
         let reply = reply
             .map_err(|_| "no answer in time".to_owned())?
             .map_err(text)?
