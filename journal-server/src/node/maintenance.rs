@@ -1,6 +1,6 @@
 //! The maintenance loop of a node: exchanges health reports with the peers, and acts on them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +25,23 @@ use crate::process::health::Check;
 
 /// Interval at which nodes exchange health reports.
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval while this node is starting, so that it notices soon when it is ready.
+/// The interval of the loop while this node is starting, so that it notices soon when it is ready.
 const EXCHANGE_INTERVAL_STARTING: Duration = Duration::from_millis(20);
+
+/// The last exchange of health reports that this node began with a peer.
+struct Exchange {
+    began: Instant,
+    task: JoinHandle<()>,
+}
+
+impl Exchange {
+    /// Whether a starting node may begin the next exchange. Only a failed one is repeated early,
+    /// because every node without a leader counts as starting. On slow machines, a report in each
+    /// round would use up the processors that the election needs.
+    fn may_repeat(&self, is_reachable: bool) -> bool {
+        self.began.elapsed() >= EXCHANGE_INTERVAL || (self.task.is_finished() && !is_reachable)
+    }
+}
 
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides
 /// readiness, and transfers leaderships away when the disk is slow or short of space, or a link is
@@ -46,19 +61,28 @@ pub async fn run(
     let mut transfer_requested = false;
     let mut support = Support::default();
     let mut raising: Option<JoinHandle<()>> = None;
+    let mut exchanges: BTreeMap<u64, Exchange> = BTreeMap::new();
     loop {
         let own = groups.shared().node();
         let mut status = groups.system().status();
         changes.log_changes(&status, &groups, |id| node.reachable(NodeId(id)));
         status.nodes.remove(&own);
+        exchanges.retain(|id, last| {
+            status.nodes.contains_key(id)
+                && readiness.is_starting()
+                && !last.may_repeat(node.reachable(NodeId(*id)))
+        });
         for (id, member) in &status.nodes {
+            if exchanges.contains_key(id) {
+                continue;
+            }
             let peer = groups.shared().peers.get(*id, &member.address);
             let node = node.clone();
             let own_groups = groups.clone();
             let id = *id;
-            groups.shared().tasks.spawn(async move {
+            let began = Instant::now();
+            let task = groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
-                let began = Instant::now();
                 let asked = Now::of(&own_groups.shared().env.wall_clock);
                 if let Ok(control_reply::Kind::Health(health)) =
                     peer.control(health, LONG_DEADLINE).await
@@ -85,6 +109,7 @@ pub async fn run(
                     node.on_report(NodeId(id), health);
                 }
             });
+            exchanges.insert(id, Exchange { began, task });
         }
         let votes = |id: &u64| status.configs.iter().any(|config| config.contains(id));
         let voters: BTreeSet<u64> = status.nodes.keys().copied().filter(votes).collect();
