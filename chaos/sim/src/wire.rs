@@ -176,10 +176,8 @@ pub(super) struct Pipe {
 /// Limit on the bytes in flight in one direction. At the limit the writer waits, as with a full
 /// socket buffer.
 pub(super) const PIPE_BYTES: usize = 1 << 20;
-/// The `TCP_USER_TIMEOUT` of connections to nodes.
+/// The `TCP_USER_TIMEOUT` of connections to nodes, which also limits a connect.
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that TCP gets for a connect to a node.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A new connection costs each side as much as this many chunks, because of the TLS handshake.
 const HANDSHAKE_CHUNKS: u32 = 20;
 
@@ -566,7 +564,7 @@ impl HostNet {
         let to = moved
             .filter(|(_, unaware)| !unaware.contains(&self.host))
             .map_or(to, |(new, _)| new);
-        timeout(CONNECT_TIMEOUT, self.reach(to)).await??;
+        timeout(USER_TIMEOUT, self.reach(to)).await??;
         self.wait_until(|switch| !switch.is_cut(self.host, to))
             .await?;
         if self.wire.lock().listeners.contains_key(&to) {
