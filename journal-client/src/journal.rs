@@ -136,7 +136,7 @@ pub trait Journal: ReadJournal {
     async fn appender_at(&self, at: Position) -> Result<Box<dyn Appender>, Error>;
 
     /// Succeeds if a majority confirms the journal's leader. Makes one attempt. Unlike
-    /// [`ReadJournal::check_tail`] it waits for no disk, so it tells a slow journal from a lost one.
+    /// [`ReadJournal::check_tail`] it waits for no disk, so it succeeds while disks stall.
     async fn check_leader(&self) -> Result<(), Error> {
         self.check_tail().await.map(drop)
     }
