@@ -297,7 +297,10 @@ pub async fn lost_majority(
         );
         sleep(ms(1)).await;
     }
-    sleep(ms(*[0, 100, 10_000].choose(rng).expect("not empty")).mul_f64(rng.random())).await;
+    let later = ms(*[0, 100, 10_000].choose(rng).expect("not empty")).mul_f64(rng.random());
+    // A slow survivor must not fall two checkpoints behind, because it then holds none (ADR 17).
+    let latest = if least.is_zero() { later } else { ms(100) };
+    sleep(later.min(latest)).await;
     let end = *[node::End::Kill, node::End::Power, node::End::PowerAll]
         .choose(rng)
         .expect("not empty");
