@@ -646,6 +646,25 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         .world
         .node(leader().context("the leader is gone")?)
         .clone();
+    // The catalogue's leader reads from its disk, too, and only a restart reopens the catalogue.
+    let led_catalogue = |host: Host| {
+        let catalogue = cluster
+            .world
+            .node(host)
+            .server()?
+            .groups()?
+            .system()
+            .clone();
+        matches!(catalogue.leadership(), Leadership::Leading { .. }).then_some(catalogue)
+    };
+    let has_leader = || others.iter().any(|host| led_catalogue(*host).is_some());
+    eventually("the catalogue has a leader", has_leader).await?;
+    if let Some(catalogue) = led_catalogue(node.host) {
+        let other = others.iter().find(|host| **host != node.host);
+        let other = other.and_then(|host| server_id(cluster, *host));
+        let moved = catalogue.transfer(other.map(|id| id.0), |_| true).await;
+        ensure!(moved.is_ok(), "the catalogue keeps its leader: {moved:?}");
+    }
     let starts = node.starts();
     node.disk().fail(Fault {
         times: u64::MAX,
