@@ -228,6 +228,17 @@ mod tests {
         let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let frozen = Member::separate("n3".to_owned(), frozen.local_addr().unwrap().to_string());
         scene.status.nodes.insert(3, frozen);
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxied = Member::separate("n2".to_owned(), proxy.local_addr().unwrap().to_string());
+        let behind_proxy = scene.status.nodes.insert(2, proxied).unwrap().address;
+        scene.promised(2, TERM);
+        let _proxy = tokio::spawn(async move {
+            // The first connection to node 2 breaks, and the second one works.
+            drop(proxy.accept().await.unwrap());
+            let (mut from, _) = proxy.accept().await.unwrap();
+            let mut to = tokio::net::TcpStream::connect(behind_proxy).await.unwrap();
+            drop(tokio::io::copy_bidirectional(&mut from, &mut to).await);
+        });
         let claim = LeaderClaim {
             group: 1,
             node: 1,
@@ -235,13 +246,7 @@ mod tests {
             acknowledged: &scene.acknowledged,
             timeout: journal_client::LONG_DEADLINE,
         };
-        let returns = async {
-            // This question follows that of the confirmation on the same stream.
-            assert_eq!(claim.ask(2, &scene.status).await, None);
-            scene.promised(2, TERM);
-        };
-        let (confirmed, ()) = tokio::join!(biased; claim.confirm(&scene.status, || TERM), returns);
-        assert_eq!(confirmed, Ok(()));
+        assert_eq!(claim.confirm(&scene.status, || TERM).await, Ok(()));
     }
 
     #[tokio::test]
