@@ -27,16 +27,23 @@ async fn files_are_private_and_sockets_keep_the_usual_mode() {
     });
     let deployment = setup.prepare().await.unwrap();
     let adapter = &deployment[0];
-    let [socket, usual] = ["metrics", "usual"].map(|name| deployment.dir().join(name));
+    let socket = deployment.dir().join("metrics");
+    let usual_mode = |name: &str| {
+        let usual = deployment.dir().join(name);
+        let _listener = UnixListener::bind(&usual).unwrap();
+        mode(&usual)
+    };
     let urls = format!(
         "http://{},unix://{}",
         adapter.metrics_endpoint(),
         socket.display()
     );
     adapter.set_flag("listen-metrics-urls", &urls);
+    // The first test that opens an archive changes the umask of this process, perhaps right now.
+    let before = usual_mode("before");
     deployment.start().await.unwrap();
-    let _usual = UnixListener::bind(&usual).unwrap();
-    assert_eq!(mode(&socket), mode(&usual));
+    let usual = [before, usual_mode("after")];
+    assert!(usual.contains(&mode(&socket)), "{usual:?}");
 
     deployment.client(0).put("secret", "value").await.unwrap();
     adapter.stop().await.unwrap();
