@@ -17,9 +17,9 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::Journal;
+use journal_client::{Journal, LONG_DEADLINE};
 use proto::Position;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::apply::RETRY;
 use crate::end::End;
@@ -30,9 +30,9 @@ use etcd_state::command::{self, Command};
 /// Two are needed, because the holder may write the first before it has applied any new entry. By
 /// the second, it has applied at least that first report.
 const SILENT_MAX: Duration = Duration::from_millis(3500);
-/// Longest wait for the journal to report its term. Without an answer the name stays taken, because
-/// the holder's silence proves nothing while the journal is unreachable.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+/// Each of these two reports must be written and read, which takes about as long as this many
+/// answers of the journal in all.
+const ANSWERS_PER_SIGN: u32 = 4;
 
 /// A random number that identifies a data directory. It is drawn when the directory is first used.
 /// The chance that two directories get the same identity is one in four billion.
@@ -63,25 +63,33 @@ pub async fn wait_until_free(
         name,
         "another process had this name: checking whether it still runs"
     );
+    tokio::select! {
+        biased;
+        () = sign_of_life(name, journal, tail, holder) => Err(End::NameInUse(name.to_owned())),
+        () = time_for_a_sign(journal) => Ok(()),
+    }
+}
+
+/// Returns once the journal has worked under one leader for long enough that a running holder would
+/// have given a sign of life.
+async fn time_for_a_sign(journal: &dyn Journal) {
     let mut term = term_of(journal).await;
     loop {
-        if timeout(SILENT_MAX, sign_of_life(name, journal, tail, holder))
-            .await
-            .is_ok()
-        {
-            return Err(End::NameInUse(name.to_owned()));
-        }
+        sleep(SILENT_MAX).await;
+        let asked = Instant::now();
         let now = term_of(journal).await;
         if now.is_some() && now == term {
-            return Ok(());
+            // If the journal answers late, the holder's reports are late, too.
+            return sleep(ANSWERS_PER_SIGN * asked.elapsed()).await;
         }
         term = now;
     }
 }
 
-/// The term of the journal's leader. `None` if the journal does not answer.
+/// The term of the journal's leader. `None` if the journal does not answer. The name then stays
+/// taken, because the holder's silence proves nothing while the journal is unreachable.
 async fn term_of(journal: &dyn Journal) -> Option<u64> {
-    let answer = timeout(ANSWER_MAX, journal.check_tail()).await.ok()?;
+    let answer = timeout(LONG_DEADLINE, journal.check_tail()).await.ok()?;
     answer.ok().map(|answer| answer.term)
 }
 

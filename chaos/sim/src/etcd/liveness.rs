@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::{select_all, try_join_all};
+use journal_server::raft::Role;
 use local_cluster::check::history::Outcome as Appended;
 use proto::JournalId;
 use proto::etcd::watch_client::WatchClient;
@@ -26,7 +27,7 @@ use super::client::{Client, Endpoint, key};
 use super::faults::Faults as AdapterFaults;
 use super::history::Outcome;
 use super::scenarios::leader;
-use crate::cluster::{RECOVERY, TestCluster};
+use crate::cluster::{RECOVERY, TestCluster, eventually};
 use crate::faults::Faults;
 use crate::profile::{Kind, Profile};
 use crate::slowness::Slowness;
@@ -37,6 +38,9 @@ use crate::world::{World, fork};
 /// The time that a cluster gets to choose its leaders, besides the time of three writes. A leader
 /// with a broken link gives way after about 12 s.
 const SETTLING: Duration = Duration::from_secs(15);
+/// A node with a slow disk offers its leaderships again only after a minute. Where that can happen,
+/// the cluster gets this much more time to settle.
+const SECOND_OFFER: Duration = Duration::from_secs(50);
 /// The time for which a settled cluster is checked, besides the time of one write.
 const CHECKED: Duration = Duration::from_secs(15);
 /// An adapter answers a write with a timeout after this time, as etcd does.
@@ -98,6 +102,17 @@ pub async fn slow_majority(
     let adapter_hosts = hosts_of(adapters);
     let checked = async {
         sleep(SETTLING + 3 * slowness.write_time()).await;
+        if may_hand_over(&world, &majority, slowness) {
+            sleep(SECOND_OFFER).await;
+        }
+        // A start without a store needs more than three writes.
+        let all_serve = || {
+            adapters
+                .machines
+                .iter()
+                .all(|it| it.apply_status().is_some())
+        };
+        eventually("all adapters serve on slow machines", all_serve).await?;
         stays_live(cluster, adapters, &majority, slowness).await
     };
     tokio::select! {
@@ -185,6 +200,26 @@ pub async fn minority(
     ensure!(ended.to_string().contains("no leader"), ended);
     cluster.world.wire.restore_all_links();
     cluster.recovers().await
+}
+
+/// Whether a node of the majority leads a group with a disk that counts as slow, while a node of
+/// the minority runs, and may have a better one.
+fn may_hand_over(world: &World, majority: &[Host], slowness: Slowness) -> bool {
+    let has_slow_disks = slowness.sync + slowness.disk_stall >= ms(1000);
+    let mut majority_leads = false;
+    let mut minority_runs = false;
+    for node in &world.nodes {
+        let Some(groups) = node.server().and_then(|server| server.groups()) else {
+            continue;
+        };
+        if majority.contains(&node.host) {
+            let all = groups.all();
+            majority_leads |= all.iter().any(|it| it.status().role == Role::Leader);
+        } else {
+            minority_runs = true;
+        }
+    }
+    has_slow_disks && majority_leads && minority_runs
 }
 
 fn hosts_of(adapters: &Adapters) -> Vec<Host> {
