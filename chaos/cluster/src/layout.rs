@@ -1,10 +1,8 @@
 //! The file `cluster.json`, which records a cluster's nodes and ports, so that the cluster can
 //! restart from its directory.
 
+use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::{SocketAddr as Name, UnixListener};
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -112,27 +110,32 @@ impl ClusterLayout {
     }
 }
 
-/// A lock on a cluster's directory, so that only one process runs the cluster. The lock is an
-/// abstract Unix socket that is named after the directory. Only one socket can have that name, and
-/// the kernel releases the name when this process ends.
+/// A lock on a cluster's directory, so that only one process runs the cluster. The kernel releases
+/// it when this process ends.
 #[derive(Debug)]
-pub struct Lock(#[allow(dead_code)] UnixListener);
+pub struct Lock(File);
 
 impl Lock {
     pub fn take(dir: &Path) -> anyhow::Result<Lock> {
-        let metadata = std::fs::metadata(dir)?;
-        let name = Name::from_abstract_name(format!(
-            "journal-chaos-dir-{}-{}",
-            metadata.dev(),
-            metadata.ino()
-        ))?;
-        let Ok(listener) = UnixListener::bind_addr(&name) else {
-            bail!(
+        let directory = File::open(dir)?;
+        match directory.try_lock() {
+            Ok(()) => Ok(Lock(directory)),
+            Err(TryLockError::WouldBlock) => bail!(
                 "the cluster in {} is running already: stop it first, or choose another directory",
                 dir.display()
-            );
-        };
-        Ok(Lock(listener))
+            ),
+            Err(TryLockError::Error(error)) => {
+                Err(error).with_context(|| format!("cannot lock {}", dir.display()))
+            }
+        }
+    }
+}
+
+impl Drop for Lock {
+    /// Closing the file is not enough, because a child that another thread is just starting has a
+    /// copy of it.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
     }
 }
 
@@ -171,6 +174,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let held = Lock::take(dir.path()).unwrap();
         assert!(Lock::take(dir.path()).is_err());
+        drop(held);
+        Lock::take(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn a_starting_child_does_not_keep_the_directory_locked() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = Lock::take(dir.path()).unwrap();
+        let _copy_of_the_child = held.0.try_clone().unwrap();
         drop(held);
         Lock::take(dir.path()).unwrap();
     }

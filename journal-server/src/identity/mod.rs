@@ -91,9 +91,7 @@ fn unusable(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
 
 /// An exclusive lock on the data directory.
 #[derive(Debug)]
-pub struct DirLock {
-    _file: File,
-}
+pub struct DirLock(File);
 
 impl DirLock {
     /// Takes the lock, and creates the directory if needed. The lock is released when the process
@@ -108,10 +106,18 @@ impl DirLock {
             .open(&path)
             .map_err(unusable(&path))?;
         match file.try_lock() {
-            Ok(()) => Ok(DirLock { _file: file }),
+            Ok(()) => Ok(DirLock(file)),
             Err(TryLockError::WouldBlock) => Err(IdentityError::InUse(dir.to_owned())),
             Err(TryLockError::Error(error)) => Err(unusable(&path)(error)),
         }
+    }
+}
+
+impl Drop for DirLock {
+    /// Closing the file is not enough, because a child that another thread is just starting has a
+    /// copy of it.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
     }
 }
 
