@@ -60,7 +60,7 @@ pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 /// How long a slow answer is remembered.
 const SLOW_ANSWER_WINDOW: Duration = Duration::from_secs(60);
 
-/// The recent answers of all peers to calls that need no disk: when each came, and how long it
+/// The recent answers of one peer to calls that need no disk: when each came, and how long it
 /// took. An answer is kept only while all later ones were faster, so the first is the slowest.
 #[derive(Default)]
 struct SlowestAnswer(Mutex<VecDeque<(Instant, Duration)>>);
@@ -88,7 +88,6 @@ pub struct Peers {
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
     quarantined: Arc<QuarantinedNodes>,
     forks: Arc<Forks>,
-    slowest: Arc<SlowestAnswer>,
     broken: watch::Sender<()>,
 }
 
@@ -102,6 +101,7 @@ pub struct Peer {
     /// a time. So on a shared stream, votes that wait for a slow disk could reach that limit, and
     /// block the heartbeats.
     votes: mpsc::Sender<ControlCall>,
+    slowest: Arc<SlowestAnswer>,
     sender_identity: SenderIdentity,
 }
 
@@ -118,14 +118,16 @@ impl Peers {
             peers: Mutex::new(BTreeMap::new()),
             quarantined: Arc::new(QuarantinedNodes::new(sender_identity.node.0)),
             forks: Arc::default(),
-            slowest: Arc::default(),
             broken: watch::Sender::default(),
         }
     }
 
-    /// How long the slowest answer of the last minute took, which shows how busy the machines are.
+    /// How long the slowest answer of any peer took in the last minute, which shows how busy the
+    /// machines are.
     pub(super) fn slowest_answer(&self) -> Duration {
-        self.slowest.get()
+        let peers = self.peers.lock();
+        let of_each = peers.values().map(|peer| peer.slowest_answer());
+        of_each.max().unwrap_or_default()
     }
 
     /// Reports that a control stream from some peer has ended, as it does at once when that peer's
@@ -158,13 +160,14 @@ impl Peers {
         }
         let channel = self.dial.channel(address);
         let handshake = self.sender_identity.to(node);
+        let slowest = Arc::new(SlowestAnswer::default());
         let control_stream = || {
             let (control, calls) = mpsc::channel(CONTROL_QUEUE);
             let task = ControlTask {
                 channel: channel.clone(),
                 handshake,
                 calls,
-                slowest: self.slowest.clone(),
+                slowest: slowest.clone(),
             };
             self.dial.spawn(Box::pin(task.run()));
             control
@@ -175,6 +178,7 @@ impl Peers {
             bulk: self.dial.channel(address),
             control: control_stream(),
             votes: control_stream(),
+            slowest,
             sender_identity: self.sender_identity,
         });
         peers.insert(node, peer.clone());
@@ -189,6 +193,11 @@ impl Peer {
 
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    /// How long the slowest answer of this peer took in the last minute.
+    pub(super) fn slowest_answer(&self) -> Duration {
+        self.slowest.get()
     }
 
     /// The bulk connection itself, for services that are not Raft's.

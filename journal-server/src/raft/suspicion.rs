@@ -266,32 +266,40 @@ impl Replica {
             group_id: self.group,
         });
         let peer = self.peers.get(node, &status.nodes.get(&node)?.address);
-        match peer
-            .control(
-                request,
-                patience(self.peers.slowest_answer(), self.election_timeout),
-            )
-            .await
-        {
+        let slowest = Slowest {
+            of_this_peer: peer.slowest_answer(),
+            of_any_peer: self.peers.slowest_answer(),
+        };
+        let wait = patience(slowest, self.election_timeout);
+        match peer.control(request, wait).await {
             Ok(control_reply::Kind::Poll(reply)) => Some(reply),
             Ok(_) | Err(_) => None,
         }
     }
 }
 
-/// How long a node waits for an answer, given the slowest answer of the last minute. A busy machine
-/// is not a dead one, so the wait grows with that time, until only the timer is left.
+/// How long the slowest answers of the last minute took.
+#[derive(Clone, Copy)]
+struct Slowest {
+    of_this_peer: Duration,
+    of_any_peer: Duration,
+}
+
+/// How long a node waits for a peer's answer. A busy machine is not a dead one, so the wait grows
+/// with the slowest answers, until only the timer is left. Beyond one election timeout, only the
+/// peer's own answers count. Otherwise one follower's pause would delay the failover of a frozen
+/// leader for so long that watches end.
 ///
 /// This is also the rate limit. A leader that was suspected for its silence, and then answers after
-/// all, has taken two of the shortest waits. So silence deposes a leader that still runs at most
-/// once a minute.
-fn patience(slowest: Duration, election_timeout: Duration) -> Duration {
+/// all, has taken two of the shortest waits. So a short silence deposes a leader that still runs at
+/// most once a minute.
+fn patience(slowest: Slowest, election_timeout: Duration) -> Duration {
     let shortest = election_timeout / 8;
-    if slowest >= 2 * shortest {
+    if slowest.of_any_peer >= 2 * shortest {
         let longest = super::lease(election_timeout) / 2;
-        election_timeout.max(2 * slowest).min(longest)
+        election_timeout.max(2 * slowest.of_this_peer).min(longest)
     } else {
-        shortest.max(2 * slowest)
+        shortest.max(2 * slowest.of_any_peer)
     }
 }
 
@@ -502,10 +510,22 @@ mod tests {
         assert_eq!(usage.delay(99, timeout), Duration::ZERO);
     }
 
+    fn patience_ms(of_this_peer: u64, of_any_peer: u64) -> u128 {
+        let slowest = Slowest {
+            of_this_peer: Duration::from_millis(of_this_peer),
+            of_any_peer: Duration::from_millis(of_any_peer),
+        };
+        patience(slowest, Duration::from_secs(1)).as_millis()
+    }
+
+    #[test]
+    fn the_pause_of_another_peer_adds_one_election_timeout_at_most() {
+        assert_eq!(patience_ms(1, 2500), 1000);
+    }
+
     #[test]
     fn slow_answers_leave_the_failover_to_the_timers() {
-        let wait =
-            |slowest| patience(Duration::from_millis(slowest), Duration::from_secs(1)).as_millis();
+        let wait = |slowest| patience_ms(slowest, slowest);
         assert_eq!(
             [0, 60, 100, 249, 250, 750, 5000].map(wait),
             [125, 125, 200, 498, 1000, 1500, 2000]
