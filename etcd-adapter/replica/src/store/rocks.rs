@@ -1,4 +1,4 @@
-//! The production engine: RocksDB, on tmpfs.
+//! The production engine: RocksDB, on a tmpfs, or on the disk of a member's log.
 //!
 //! There are two column families: `log` for rows and `meta` for records. `log` is written in the
 //! order of its RocksDB keys (the places), and its rows never change, so the key ranges of its
@@ -71,6 +71,10 @@ const LOOKUPS: usize = 32;
 /// block. With LZ4, a block of this size takes about as long as the 4 KiB of the other files take
 /// with Zstd.
 const APPENDED_BLOCK_BYTES: usize = 16 << 10;
+/// A flush or a compaction writes this many bytes, and then waits until the disk has the bytes
+/// before them. A member's log shares that disk, and all members flush at the same moment. So a
+/// file that was synced at once would stop all writes for as long as the disk needs for it.
+const WRITE_STEP_BYTES: usize = 256 << 10;
 /// Maximum number of threads that share one long read. More would gain little, because one thread
 /// must still take all their results, and encode them or insert them into the index.
 const READ_THREADS_MAX: usize = 4;
@@ -92,7 +96,7 @@ impl Rocks {
             ColumnFamilyDescriptor::new(META, meta_options()),
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
-        match DB::open_cf_descriptors(&db_options(options), dir, families) {
+        match DB::open_cf_descriptors(&db_options(options)?, dir, families) {
             Ok(db) => Ok(Rocks {
                 db: Database::new(db),
                 _lock: None,
@@ -121,7 +125,7 @@ impl Rocks {
             ColumnFamilyDescriptor::new(META, meta_options()),
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
-        let mut options = db_options(&RocksOptions::default());
+        let mut options = db_options(&RocksOptions::default())?;
         options.create_if_missing(false);
         let db =
             DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
@@ -224,8 +228,15 @@ fn read(at: At, value: Option<&[u8]>) -> Result<RowRef<'_>, StoreError> {
     read_row(value.ok_or(StoreError::Missing(at))?).map_err(|why| StoreError::Row { at, why })
 }
 
-fn db_options(options: &RocksOptions) -> Options {
-    let mut db = Options::default();
+fn db_options(options: &RocksOptions) -> Result<Options, StoreError> {
+    // The crate has no method for `strict_bytes_per_sync`.
+    let in_steps = format!(
+        "bytes_per_sync={WRITE_STEP_BYTES};writable_file_max_buffer_size={WRITE_STEP_BYTES};\
+         strict_bytes_per_sync=true"
+    );
+    let mut db = Options::default()
+        .get_options_from_string(in_steps)
+        .map_err(engine)?;
     db.create_if_missing(true);
     db.create_missing_column_families(true);
     db.set_atomic_flush(true);
@@ -238,7 +249,7 @@ fn db_options(options: &RocksOptions) -> Options {
     // Concurrent memtable writes would gain nothing, because only one task writes, and readers
     // never wait for it.
     db.set_allow_concurrent_memtable_write(false);
-    db
+    Ok(db)
 }
 
 fn table() -> BlockBasedOptions {
