@@ -67,10 +67,10 @@ const DENSE: usize = 4;
 /// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB uses
 /// the same batch size internally.
 const LOOKUPS: usize = 32;
-/// Bytes of a block in the files of a bulk load, before compression. Every lookup decompresses one
-/// block. With LZ4, a block of this size takes about as long as the 4 KiB of the other files take
-/// with Zstd.
-const APPENDED_BLOCK_BYTES: usize = 16 << 10;
+/// Bytes of a block in the files of `log`, before compression. Every lookup decompresses one block.
+/// LZ4 needs blocks of this size to make files about as small as Zstd does with 4 KiB, and is then
+/// still as fast.
+const BLOCK_BYTES: usize = 16 << 10;
 /// A flush or a compaction writes this many bytes, and then waits until the disk has the bytes
 /// before them. A member's log shares that disk, and all members flush at the same moment. So a
 /// file that was synced at once would stop all writes for as long as the disk needs for it.
@@ -280,35 +280,18 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
     log
 }
 
-/// How the files of `log` are written.
+/// How the files of `log` are written. All levels use the same compression, because RocksDB then
+/// moves a file down without rewriting it.
 fn log_files() -> Options {
     let mut log = Options::default();
-    log.set_block_based_table_factory(&table());
-    // Level 0 is not compressed, because it holds the newest rows, which are read most and dropped
-    // soonest. All levels below it use the same compression, because RocksDB then moves a file down
-    // without rewriting it.
-    let mut levels = vec![DBCompressionType::Zstd; 7];
-    levels[0] = DBCompressionType::None;
-    log.set_compression_per_level(&levels);
-    log.set_compression_options(-14, 1, 0, 0);
-    log.set_bottommost_compression_type(DBCompressionType::Zstd);
-    log.set_bottommost_compression_options(-14, 1, 0, 0, true);
-    log
-}
-
-/// How the files of a bulk load are written. Compression is the largest part of a start from a
-/// checkpoint. LZ4 with large blocks is several times faster than Zstd with small ones, and makes
-/// files of about the same size.
-fn appended_files() -> Options {
-    let mut files = Options::default();
     let mut table = table();
-    table.set_block_size(APPENDED_BLOCK_BYTES);
-    files.set_block_based_table_factory(&table);
-    files.set_compression_type(DBCompressionType::Lz4);
-    // A negative level is LZ4's acceleration. With 4, a start is a fifth shorter and the files are
-    // 1 % larger. Higher values only make the files larger.
-    files.set_compression_options(-14, -4, 0, 0);
-    files
+    table.set_block_size(BLOCK_BYTES);
+    log.set_block_based_table_factory(&table);
+    log.set_compression_type(DBCompressionType::Lz4);
+    // A negative level is LZ4's acceleration. With 4, a start from a checkpoint is a fifth shorter
+    // and the files are 1 % larger. Higher values only make the files larger.
+    log.set_compression_options(-14, -4, 0, 0);
+    log
 }
 
 fn meta_options() -> Options {
@@ -351,7 +334,7 @@ impl Engine for Rocks {
     /// further compaction.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         let path = self.db.path().join("appended.sst");
-        let options = appended_files();
+        let options = log_files();
         let mut file = SstFileWriter::create(&options);
         file.open(&path).map_err(engine)?;
         let mut value = Vec::new();
