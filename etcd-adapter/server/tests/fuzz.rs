@@ -1,7 +1,7 @@
-//! Fuzz tests with four targets: whole conversations over HTTP/2, requests to the JSON gateway, the
-//! readers of etcd's files, and the reader of Kubernetes' objects. Each target runs on random (but
-//! seeded) mutations of sample inputs, and on every input that was ever found to break it.
-//! `chaos/fuzz/` has the same targets for libFuzzer.
+//! Fuzz tests with five targets: whole conversations over HTTP/2, requests to the JSON gateway, the
+//! readers of etcd's files, the decoder of entries, and the reader of Kubernetes' objects. Each
+//! target runs on random (but seeded) mutations of sample inputs, and on every input that was ever
+//! found to break it. `chaos/fuzz/` has the same targets for libFuzzer.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -75,6 +75,16 @@ fn no_bytes_bring_a_reader_of_etcds_files_down() {
         ],
         1,
         read,
+    );
+}
+
+#[test]
+fn no_payload_brings_the_decoder_of_entries_down() {
+    run(
+        "entry",
+        etcd_state::command::fuzz::corpus(),
+        10,
+        etcd_state::command::fuzz::read,
     );
 }
 

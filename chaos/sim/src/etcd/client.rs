@@ -256,8 +256,24 @@ impl Client {
                 ..Default::default()
             }),
         };
+        // Now and then the value is long and repetitive, so that its entry is compressed.
+        let padding = vec![
+            b'.';
+            if tag.number.is_multiple_of(4) {
+                4 << 10
+            } else {
+                0
+            }
+        ];
+        let first = Op::RequestPut(PutRequest {
+            key: one.clone(),
+            value: [&tag.value()[..], &padding].concat().into(),
+            ..Default::default()
+        });
         let success = vec![
-            put_op(&one, tag),
+            RequestOp {
+                request: Some(first),
+            },
             RequestOp {
                 request: Some(second),
             },

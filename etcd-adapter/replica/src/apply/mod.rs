@@ -57,9 +57,9 @@ use etcd_state::mvcc::{
 /// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply
 /// takes only runs that have already arrived.
 const RUNS_MAX: usize = 64;
-/// Size in bytes above which a batch is written, even if more entries are ready. The limit counts
-/// the bytes to be written to the store instead of the size of the entries, because a small entry
-/// may write a lot.
+/// Size in bytes above which a batch is written, even if more entries are ready. The limit applies
+/// to the bytes to be written to the store, because a small entry may write a lot. It also applies
+/// to the decoded entries, because the batch holds them, and a compressed run may expand a lot.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 /// A long entry is applied in steps, and the state is unlocked for readers between them. One step
 /// changes this many keys. A step of this size takes about a millisecond.
@@ -433,12 +433,6 @@ impl Applier {
                     }
                     Ok(None) => {}
                     Err(Stop::Level(level)) => {
-                        tracing::error!(
-                            trouble = %Trouble::UPGRADE_NEEDED,
-                            position = %entry.position,
-                            level,
-                            "an entry needs a higher feature level: upgrade this adapter"
-                        );
                         self.apply_status.lock().stopped_by_level = Some(level);
                         return self.write_and_publish(pending);
                     }
@@ -449,10 +443,11 @@ impl Applier {
                 }
                 pending.origin = Some((entry.position, entry.crc));
                 pending.applied = entry.position.next();
+                pending.decoded_bytes += command::decoded_len(&entry.payload);
                 if marker.is_some() {
                     self.compare_with_checkpoint(entry.position);
                 }
-                if marker.is_some() || pending.batch.bytes() > BATCH_BYTES_MAX {
+                if marker.is_some() || pending.is_full() {
                     let next = PendingBatch::begin(pending.applied);
                     self.write_and_publish(std::mem::replace(&mut pending, next))?;
                 }
@@ -483,6 +478,7 @@ impl Applier {
             origin,
             applied,
             term,
+            decoded_bytes: _,
         } = pending;
         if self.subscribers.is_none() {
             self.compare_with_history(&all);
@@ -583,7 +579,25 @@ impl Applier {
     ) -> Result<Option<(EntryBody, Applied)>, Stop> {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
-            Err(DecodeError::AboveLevel { level }) => return Err(Stop::Level(level)),
+            Err(DecodeError::AboveLevel { level }) => {
+                tracing::error!(
+                    trouble = %Trouble::UPGRADE_NEEDED,
+                    position = %entry.position,
+                    level,
+                    "an entry needs a higher feature level: upgrade this adapter"
+                );
+                return Err(Stop::Level(level));
+            }
+            Err(DecodeError::UnknownFormat { format }) => {
+                tracing::error!(
+                    trouble = %Trouble::UPGRADE_NEEDED,
+                    position = %entry.position,
+                    format,
+                    "an entry has an unknown format: upgrade this adapter"
+                );
+                // A new format comes with a new level, so the entry needs the next one at least.
+                return Err(Stop::Level(command::LEVEL + 1));
+            }
             // Empty entries are expected after a restore, which puts one at each position where the
             // old journal had one of Raft's own records. So they get no warning.
             Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {
@@ -753,6 +767,7 @@ struct PendingBatch {
     began: Instant,
     batch: Batch,
     all: Vec<(EntryBody, Applied)>,
+    decoded_bytes: usize,
     /// The position of the batch's last entry, and the checksum of that entry's payload.
     origin: Option<(Position, u32)>,
     /// The next position to apply.
@@ -766,10 +781,15 @@ impl PendingBatch {
             began: Instant::now(),
             batch: Batch::default(),
             all: Vec::new(),
+            decoded_bytes: 0,
             origin: None,
             applied,
             term: 0,
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.batch.bytes().max(self.decoded_bytes) > BATCH_BYTES_MAX
     }
 }
 

@@ -140,6 +140,33 @@ async fn a_large_run_of_entries_is_written_in_parts() {
     assert_eq!((memory.len(), applier.metrics.commit.count()), (40, 5));
 }
 
+/// The entries are short in the journal, and write nothing, but a batch holds them decoded.
+#[tokio::test]
+async fn a_run_that_expands_a_lot_is_written_in_parts() {
+    let delete = Command::DeleteRange(DeleteRange {
+        key: vec![7; 1 << 20].into(),
+        range_end: Bytes::new(),
+        prev_kv: false,
+    });
+    let payloads = payloads(vec![vec![delete]; 20]);
+    assert!(payloads.iter().all(|payload| payload.len() < 10_000));
+    let mut applier = applier(Arc::new(Memory::new()));
+    applier.apply(vec![run(Position(1), &payloads)]).unwrap();
+    assert_eq!(applier.metrics.commit.count(), 3);
+}
+
+#[tokio::test]
+async fn apply_skips_stray_bytes_and_stops_before_an_unknown_format() {
+    let mut payloads = payloads([vec![put("before")], vec![put("after")]]);
+    payloads.insert(2, Bytes::from_static(b"hello"));
+    payloads.insert(3, Bytes::from_static(b"\xf5kv\x03"));
+    let mut applier = applier(Arc::new(Memory::new()));
+    applier.apply(vec![run(Position(1), &payloads)]).unwrap();
+    assert_eq!(applier.view.applied(), Position(4));
+    assert_eq!(applier.view.revision(), 2);
+    assert!(applier.apply_status.lock().stopped_by_level.is_some());
+}
+
 /// One sweep should cover all compactions that are due, because each sweep walks the whole index.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {

@@ -198,7 +198,8 @@ impl Proposals {
     }
 
     /// Lowers the size limits, so that later entries are shorter than the entry `seq`, whether that
-    /// entry holds one command or many.
+    /// entry holds one command or many. The limits count plain bytes, because the next entry may
+    /// not compress.
     fn fit_below(&mut self, seq: u64) {
         let outbox = self.shared.outbox.lock();
         let length = outbox

@@ -18,11 +18,12 @@
 //! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have
 //! none.
 //!
-//! Decoding never panics, whatever the input, and if it succeeds, encoding the result gives the
-//! input bytes again.
+//! A long entry is compressed ([`format`](mod@format)). Decoding never panics, whatever the input,
+//! and each entry has only one plain encoding.
 
 mod auth;
 mod commands;
+mod format;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,7 @@ use super::{Caller, Command, EntryBody, LEVEL, Op, StatusReport};
 pub(crate) use auth::{permission, put_permission};
 pub(crate) use commands::{alarm, alarm_byte};
 use commands::{command, put_command};
+pub use format::decoded_len;
 
 /// Maximum depth of nested Txns. An adapter refuses to propose a deeper Txn, and an entry that
 /// contains one is malformed. The depth is limited because decoding and apply recurse, and a stack
@@ -59,6 +61,9 @@ pub enum DecodeError {
         "the entry needs feature level {level}, but this program supports only levels up to {LEVEL}"
     )]
     AboveLevel { level: u32 },
+    /// A newer version wrote the entry, so the adapter stops here, too.
+    #[error("the entry has format {format}, which this program does not know")]
+    UnknownFormat { format: u8 },
     /// No adapter can have written these bytes. Every adapter skips the entry.
     #[error("the entry is malformed: {0}")]
     Malformed(#[from] Malformed),
@@ -91,19 +96,19 @@ pub fn encode(body: &EntryBody) -> Bytes {
         }
         put_command(&mut out, command);
     }
-    out.into()
+    format::pack(out)
 }
 
-/// Number of bytes that a command takes in an entry, without its caller.
+/// Number of bytes that a command takes in a plain entry, without its caller.
 pub fn encoded_len(command: &Command) -> usize {
     let mut out = Vec::with_capacity(size_hint(command));
     put_command(&mut out, command);
     out.len()
 }
 
-/// Decodes an entry. Keys and values are slices of `payload`.
+/// Decodes an entry. Keys and values are slices of `payload`, or of what it expands to.
 pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
-    let mut reader = FieldReader::new(payload);
+    let mut reader = FieldReader::new(format::unpack(payload)?);
     if reader.byte()? != FORMAT {
         return Err(Malformed::Unknown("format").into());
     }

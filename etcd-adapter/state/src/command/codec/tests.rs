@@ -401,6 +401,19 @@ fn a_higher_level_is_distinguished_from_a_malformed_entry() {
 }
 
 #[test]
+fn an_unknown_format_is_distinguished_from_the_bytes_of_a_stranger() {
+    let later = [&format::SIGNATURE[..], &[format::LZ4 + 1], b"anything"].concat();
+    assert_eq!(
+        decode(later.into()),
+        Err(DecodeError::UnknownFormat { format: 3 })
+    );
+    for stray in [&b"hello"[..], b"\x03anything"] {
+        let malformed = Malformed::Unknown("format").into();
+        assert_eq!(decode(Bytes::from_static(stray)), Err(malformed));
+    }
+}
+
+#[test]
 fn txns_nested_too_deep_are_malformed() {
     let nested = |depth: usize| {
         let mut txn = Txn::default();
