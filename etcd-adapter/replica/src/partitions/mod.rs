@@ -27,7 +27,7 @@ pub use admission::{
 pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source, Write, writes};
 pub use refresh::{Refresh, source};
 pub use table::{
-    COMPACTOR_KEY, Definition, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX,
-    Quota, SYSTEM, TABLE_BYTES_MAX, TABLE_KEY, Table,
+    COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX,
+    PREFIXES_MAX, Quota, SYSTEM, TABLE_BYTES_MAX, TABLE_KEY, Table,
 };
 pub use tier::{TIERS, Tier, Usage};

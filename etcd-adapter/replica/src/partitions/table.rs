@@ -48,7 +48,7 @@ const PREFIX_BYTES_MAX: usize = 512;
 const NAME_BYTES_MAX: usize = 63;
 
 /// The name of the built-in partition for Kubernetes' events.
-pub(super) const EVENTS: &str = "events";
+pub const EVENTS: &str = "events";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {

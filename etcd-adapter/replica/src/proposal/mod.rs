@@ -40,7 +40,6 @@ use task::BATCH_BYTES_MAX;
 pub use task::{Proposals, SelfDescription};
 use users::Users;
 
-use crate::partitions::{Write, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
@@ -203,13 +202,6 @@ impl Proposer {
             ),
             _ => None,
         };
-        // The length of a kept value is not known yet, so such a command takes its partition's
-        // whole share.
-        let share_bytes = if bytes >= BATCH_BYTES_MAX && keeps_a_value(&command) {
-            bytes.max(PARTITION_BYTES_MAX)
-        } else {
-            bytes
-        };
         let (answer, outcome) = oneshot::channel();
         let waiter = waiter(deadline, answer);
         let mut place = None;
@@ -234,7 +226,7 @@ impl Proposer {
             };
             match share {
                 None => inbox.waiting.push_back(pending),
-                Some(share) => match self.shared.partitions.offer(share, share_bytes, pending) {
+                Some(share) => match self.shared.partitions.offer(share, bytes, pending) {
                     Offered::Admitted(pending, permit) => {
                         inbox.waiting.push_back(PendingCommand {
                             share_permit: Some(permit),
@@ -473,15 +465,6 @@ fn is_urgent(command: &Command) -> bool {
     quota_cost(command) == 0
 }
 
-/// Whether the command has a put with `ignore_value`.
-fn keeps_a_value(command: &Command) -> bool {
-    let mut any = false;
-    writes(command, &mut |write| {
-        any |= matches!(write, Write::Put(put) if put.ignore_value)
-    });
-    any
-}
-
 /// Upper bound on the encoded size of a `Caller` in an entry.
 fn of_caller(caller: &Caller) -> usize {
     const NUMBERS_BYTES: usize = 21;
@@ -489,9 +472,9 @@ fn of_caller(caller: &Caller) -> usize {
 }
 
 /// Estimates the bytes that a command takes in an entry: never too few, and not many more. The
-/// exception is a put with `ignore_value`, which counts as a whole batch, and so gets an entry for
-/// itself. Such a put writes the key's existing value again, and that value's length is not known
-/// here, because a command ahead of the put may replace the value.
+/// exception is a put with `ignore_value`, which counts as a whole batch, and so gets an entry and
+/// its partition's share for itself. Such a put writes the key's existing value again, and that
+/// value's length is not known here, because a command ahead of the put may replace the value.
 fn size_of(command: &Command) -> usize {
     use etcd_state::command::{Compare, CompareTarget, Op, Put, Txn};
     fn of_put(put: &Put) -> usize {

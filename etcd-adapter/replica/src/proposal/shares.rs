@@ -21,15 +21,18 @@ use std::sync::Arc;
 
 use etcd_http2::memory::requests::SMALL_BYTES;
 
-/// Bytes that one partition may have in flight: four full entries, which keep the journal and apply
-/// busy. A larger command is admitted when its partition has nothing else in flight.
+use crate::partitions::EVENTS;
+
+/// Bytes that one partition may have in flight. A larger command is admitted when its partition has
+/// nothing else in flight.
 pub const PARTITION_BYTES_MAX: usize = 1 << 20;
-/// The same limit for an ordinary partition while essential commands are in flight. It is one full
-/// entry, because the latency of the essential commands grows with the bytes ahead of them.
+/// The same limit for events while essential commands are in flight, whose latency grows with the
+/// bytes ahead of them. Other partitions do not yield, because a large cluster always renews some
+/// lease, and would then commit only a few large pods with each sync.
 const YIELDING_BYTES_MAX: usize = 256 << 10;
-/// No turn begins while a class has this many times the limit of a partition in flight. So a class
-/// exceeds that amount by at most one turn.
-const PARTITIONS_AT_ONCE: usize = 4;
+/// No turn begins while a class has this many bytes in flight. So a class exceeds that amount by at
+/// most one turn.
+const CLASS_BYTES_MAX: usize = 4 * PARTITION_BYTES_MAX;
 /// Bytes that a queued command counts beside its own, for the memory of its call.
 const CALL_BYTES: usize = 2 << 10;
 
@@ -62,6 +65,15 @@ impl Share {
             0
         } else {
             bytes
+        }
+    }
+
+    /// Bytes that this partition may have in flight.
+    fn limit(&self, has_essential_in_flight: bool) -> usize {
+        if has_essential_in_flight && !self.is_essential && &*self.name == EVENTS {
+            YIELDING_BYTES_MAX
+        } else {
+            PARTITION_BYTES_MAX
         }
     }
 
@@ -135,8 +147,8 @@ impl<T> Class<T> {
         }
     }
 
-    fn has_room(&self, limit: usize) -> bool {
-        self.in_flight < PARTITIONS_AT_ONCE * limit
+    fn has_room(&self) -> bool {
+        self.in_flight < CLASS_BYTES_MAX
     }
 
     /// Changes a partition. Then lines it up for a turn if it has queued commands, or forgets it if
@@ -167,14 +179,9 @@ impl<T> Shares<T> {
         }
     }
 
-    /// Bytes that one partition of this class may have in flight now.
-    fn limit(&self, is_essential: bool) -> usize {
+    fn has_essential_in_flight(&self) -> bool {
         let [_, essential] = &self.classes;
-        if !is_essential && essential.in_flight > 0 {
-            YIELDING_BYTES_MAX
-        } else {
-            PARTITION_BYTES_MAX
-        }
+        essential.in_flight > 0
     }
 
     /// Admits, queues or refuses a command of `bytes`, which must not be 0.
@@ -183,9 +190,9 @@ impl<T> Shares<T> {
     /// flood takes half of the space, and any number of floods leave a newcomer as much as each of
     /// them has. An empty queue takes any command.
     pub fn offer(&mut self, share: &Share, bytes: usize, command: T) -> Offer<T> {
-        let limit = self.limit(share.is_essential);
+        let limit = share.limit(self.has_essential_in_flight());
         let class = &mut self.classes[usize::from(share.is_essential)];
-        let has_turn = class.turns.is_empty() && class.has_room(limit);
+        let has_turn = class.turns.is_empty() && class.has_room();
         let partition = class
             .partitions
             .entry(share.name.clone())
@@ -214,10 +221,9 @@ impl<T> Shares<T> {
 
     /// Whether [`Shares::admit`] has a turn to give.
     pub fn is_due(&self) -> bool {
-        [false, true].into_iter().any(|is_essential| {
-            let class = &self.classes[usize::from(is_essential)];
-            !class.turns.is_empty() && class.has_room(self.limit(is_essential))
-        })
+        self.classes
+            .iter()
+            .any(|class| !class.turns.is_empty() && class.has_room())
     }
 
     /// Gives partitions their turns, the essential ones first. Returns the commands that are now in
@@ -226,9 +232,9 @@ impl<T> Shares<T> {
     pub fn admit(&mut self) -> Vec<(Share, usize, T)> {
         let mut admitted = Vec::new();
         for is_essential in [true, false] {
-            let limit = self.limit(is_essential);
+            let has_essential_in_flight = self.has_essential_in_flight();
             let class = &mut self.classes[usize::from(is_essential)];
-            while class.has_room(limit)
+            while class.has_room()
                 && let Some(name) = class.turns.pop_front()
             {
                 let partition = class
@@ -237,6 +243,7 @@ impl<T> Shares<T> {
                     .expect("a partition that awaits a turn is not idle");
                 partition.awaits_turn = false;
                 let share = Share { name, is_essential };
+                let limit = share.limit(has_essential_in_flight);
                 while partition
                     .queue
                     .first_key_value()
@@ -317,6 +324,7 @@ mod tests {
 
     const KIB: usize = 1 << 10;
     const MIB: usize = 1 << 20;
+    const PARTITIONS_AT_ONCE: usize = CLASS_BYTES_MAX / PARTITION_BYTES_MAX;
 
     fn ordinary(name: impl ToString) -> Share {
         Share {
@@ -372,13 +380,14 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_yields_while_essential_commands_are_in_flight() {
+    fn only_events_yield_while_essential_commands_are_in_flight() {
         let mut shares = Shares::new(MIB);
         assert_eq!(
             shares.offer(&essential("leases"), KIB, ()),
             Offer::Admitted(())
         );
         assert_eq!(flood(&mut shares, &ordinary("events"), 16 * KIB).0, 16);
+        assert_eq!(flood(&mut shares, &ordinary("pods"), 16 * KIB).0, 64);
         assert_eq!(flood(&mut shares, &essential("nodes"), 16 * KIB).0, 64);
     }
 

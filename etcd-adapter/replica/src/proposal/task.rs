@@ -28,11 +28,11 @@ use crate::partitions::{Growth, Quotas};
 use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on
-/// entries. A single command may be larger.
-pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Full entries that one share can have in flight. A command that leaves its share's queue is in
-/// the last of them.
-const ENTRIES_PER_SHARE: u32 = (PARTITION_BYTES_MAX / BATCH_BYTES_MAX) as u32;
+/// entries. A single command may be larger. The limit is a partition's whole share, so that one
+/// commit on a slow disk can carry all of that.
+pub(super) const BATCH_BYTES_MAX: usize = PARTITION_BYTES_MAX;
+/// A command that leaves its share's queue waits for an entry that is under way, and for its own.
+const ENTRIES_AFTER_QUEUE: u32 = 2;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
 /// The feature level written into each entry of commands. It is enough for every command that this
@@ -515,7 +515,7 @@ impl Proposals {
     fn admit_queued(&self, inbox: &mut Inbox) {
         let needed = inbox
             .latency
-            .of_entries(ENTRIES_PER_SHARE, self.shared.timeout);
+            .of_entries(ENTRIES_AFTER_QUEUE, self.shared.timeout);
         // A refusal makes room for a younger command. Admit that now, so that the entry is full.
         loop {
             let admitted = self.shared.partitions.admit();
@@ -946,8 +946,8 @@ mod tests {
             ("slow syncs", [2000, 4000, 2000, 4000], false, 4900, true),
             ("slow syncs", [2000, 4000, 2000, 4000], false, 5100, false),
             ("the slowness may be over", [60_000; 4], true, 3400, true),
-            ("overload", [500; 4], true, 4900, true),
-            ("overload", [500; 4], true, 5100, false),
+            ("overload", [500; 4], true, 5900, true),
+            ("overload", [500; 4], true, 6100, false),
         ] {
             let (proposer, mut proposals) = started();
             for (seq, latency) in (1..).zip(latencies) {
