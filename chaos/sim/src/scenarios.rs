@@ -57,6 +57,8 @@ pub enum Scenario {
     ReplacedLeader,
     /// The leadership is transferred to a node that has just been cut off.
     SilentSuccessor,
+    /// Among five voters, the leadership is transferred while all disks stall.
+    SlowSuccessor,
     /// Under load, one leader after the other is killed, loses power, or is frozen for a moment.
     LeaderGone,
     /// One follower after the other hears nothing from the leader, which the other follower still
@@ -114,7 +116,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 72] = [
+    pub const ALL: [(&'static str, Scenario); 73] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -122,6 +124,7 @@ impl Scenario {
         ("leader-sync-fails", Scenario::LeaderSyncFails),
         ("replaced-leader", Scenario::ReplacedLeader),
         ("silent-successor", Scenario::SilentSuccessor),
+        ("slow-successor", Scenario::SlowSuccessor),
         ("leader-gone", Scenario::LeaderGone),
         ("deaf-follower", Scenario::DeafFollower),
         ("deaf-leader", Scenario::DeafLeader),
@@ -262,7 +265,11 @@ impl Scenario {
         if self == Scenario::Adapters(etcd::Scenario::Liveness) {
             return etcd::liveness::set(profile, rng);
         }
-        profile.nodes = 3;
+        profile.nodes = if self == Scenario::SlowSuccessor {
+            5
+        } else {
+            3
+        };
         if let Some(adapters) = &mut profile.adapters {
             adapters.set_for_scenario();
         }
@@ -323,6 +330,7 @@ impl Scenario {
             Scenario::LeaderSyncFails => leader_sync_fails(cluster, rng).await,
             Scenario::ReplacedLeader => replaced_leader(cluster).await,
             Scenario::SilentSuccessor => silent_successor(cluster).await,
+            Scenario::SlowSuccessor => slow_successor(cluster).await,
             Scenario::LeaderGone => failover::leader_gone(cluster, rng).await,
             Scenario::DeafFollower => failover::deaf_follower(cluster).await,
             Scenario::DeafLeader => failover::deaf_leader(cluster, rng).await,
@@ -616,6 +624,29 @@ async fn silent_successor(cluster: &mut TestCluster) -> anyhow::Result<()> {
         "the journal had no leader for {:?}",
         began.elapsed()
     );
+    drop(leaders_group);
+    heal(cluster).await
+}
+
+/// The successor asks for votes only after its own is synced. If the leader asked the other voters
+/// to take over meanwhile, each would vote for itself.
+async fn slow_successor(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    let [leader, chosen, _] = roles(cluster)?;
+    let leaders_group = group(cluster, leader).context("the leader has no journal")?;
+    let chosen_id = server_id(cluster, chosen).map(|id| id.0);
+    // Let all followers get the last entry.
+    sleep(ms(1000)).await;
+    let term = leaders_group.status().term;
+    for host in cluster.operator.used() {
+        cluster.world.node(host).stall_disk(ms(1500));
+    }
+    let successor = leaders_group.transfer(chosen_id, |_| true).await.ok();
+    ensure!(
+        successor == chosen_id,
+        "{successor:?} leads instead of {chosen_id:?}"
+    );
+    let elections = leaders_group.status().term - term;
+    ensure!(elections == 1, "the transfer took {elections} elections");
     drop(leaders_group);
     heal(cluster).await
 }

@@ -44,6 +44,11 @@ fn a_stall_of_the_followers_disks_ends_no_watch() {
 }
 
 #[test]
+fn a_transfer_among_five_slow_voters_takes_one_election() {
+    run_scenario("slow-successor", 3);
+}
+
+#[test]
 fn a_watch_in_a_minority_ends_within_five_seconds() {
     run_scenario("minority", 4);
 }
