@@ -188,3 +188,68 @@ impl Failover {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use etcd_replica::failover::tunnel::Answer;
+    use local_cluster::PATIENCE;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpStream, UnixListener};
+    use tokio::sync::mpsc;
+    use tokio::time::timeout;
+    use tokio_util::task::AbortOnDropHandle;
+
+    use super::*;
+
+    /// Answers "ready" to every request for a tunnel, reports each client that arrives, and never
+    /// ends a connection.
+    async fn stand_by(listener: UnixListener, arrivals: mpsc::UnboundedSender<()>) {
+        loop {
+            let (mut tunnel, _) = listener.accept().await.unwrap();
+            let arrivals = arrivals.clone();
+            tokio::spawn(async move {
+                tunnel.read_exact(&mut [0; 48]).await?;
+                tunnel.write_u8(Answer::Ready as u8).await?;
+                tunnel.write_u64(1).await?;
+                tunnel.read_u64().await?;
+                let _ = arrivals.send(());
+                std::future::pending::<io::Result<()>>().await
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn a_fork_closes_the_connections_of_forwarded_clients() {
+        let dir = tempfile::tempdir().unwrap();
+        let peer = dir.path().join("peer");
+        let (arrivals, mut arrived) = mpsc::unbounded_channel();
+        let standby = stand_by(UnixListener::bind(&peer).unwrap(), arrivals);
+        let _standby = AbortOnDropHandle::new(tokio::spawn(standby));
+        let flags = [
+            "etcd-adapter",
+            "--journal-endpoints=127.0.0.1:1",
+            "--listen-client-urls=http://127.0.0.1:0",
+            "--advertise-client-urls=http://127.0.0.1:0",
+            &format!("--data-dir={}", dir.path().display()),
+        ];
+        let config = Config::load(flags, BTreeMap::new()).unwrap();
+        let mut served = ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap();
+        served.advance(Position(1)).unwrap();
+        let standby_adapters = Arc::new(StandbyAdapters::new(&config).unwrap());
+        standby_adapters.learn(vec![format!("unix://{}", peer.display())]);
+        let _probing = standby_adapters.start_probing();
+        let listeners = ClientListener::open_all(&config.listen_client).await;
+        let listener = Arc::new(listeners.unwrap().remove(0));
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(b"a request").await.unwrap();
+        let failover = Failover::new(&config, vec![listener], standby_adapters).unwrap();
+        let _forwarding = failover.begin();
+        timeout(PATIENCE, arrived.recv()).await.unwrap();
+
+        failover.is_forked.send_replace(true);
+        let read = timeout(PATIENCE, client.read_u8()).await;
+        assert!(matches!(read, Ok(Err(_))), "{read:?}");
+    }
+}
