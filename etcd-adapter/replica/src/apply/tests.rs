@@ -25,6 +25,12 @@ fn put(key: &'static str) -> Command {
     })
 }
 
+/// A value that takes its full length in the journal, because it cannot be compressed.
+fn noise(bytes: u64) -> Bytes {
+    let words = (0..bytes / 8).map(|word| xxhash_rust::xxh3::xxh3_64(&word.to_le_bytes()));
+    words.flat_map(u64::to_le_bytes).collect()
+}
+
 fn applier(memory: Arc<Memory>) -> Applier {
     Applier::new(State::new(1), Store::memory(memory), 1, Drive::Tasks)
 }
@@ -877,7 +883,7 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
     tokio::spawn(applier.run(journal, CancellationToken::new()));
     let large = Command::Put(Put {
         key: "large".into(),
-        value: vec![7; 200 << 10].into(),
+        value: noise(200 << 10),
         ..Default::default()
     });
     let both = futures::future::join(

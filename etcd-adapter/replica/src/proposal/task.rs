@@ -864,7 +864,9 @@ mod tests {
                 commands,
                 callers: vec![],
             };
-            assert!(command::encode(&body).len() as u64 <= entry_bytes_max);
+            // The plain length must fit, because other values may not compress.
+            let plain_bytes = command::decoded_len(&command::encode(&body));
+            assert!(plain_bytes as u64 <= entry_bytes_max);
         }
     }
 

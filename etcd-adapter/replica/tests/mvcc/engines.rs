@@ -14,6 +14,7 @@ use local_cluster::PATIENCE;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proto::Position;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::generate;
 use crate::replica::{Replica, entries};
@@ -368,9 +369,11 @@ fn a_flipped_bit_in_the_store_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(rocks(dir.path()));
     let put = |n: u64| {
+        // The values cannot be compressed, so that the flipped bit is in a block of rows.
+        let words = (0..100u64).map(|word| xxh3_64_with_seed(&word.to_le_bytes(), n));
         let put = etcd_state::command::Put {
             key: "k".into(),
-            value: vec![n as u8; 900].into(),
+            value: words.flat_map(u64::to_le_bytes).collect(),
             ..Default::default()
         };
         vec![Command::Put(put)]

@@ -22,7 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::faulty_journal::FaultyJournal;
-use crate::world::{bytes, calm};
+use crate::world::{bytes, calm, noise};
 
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -232,9 +232,12 @@ async fn garbage_is_swept_before_nospace_is_raised() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &[]).await;
     // These versions end up in one large file of the store. The adapter wants four times its
-    // largest file to be free, so the disk counts as too full until the versions are swept.
-    for _ in 0..50 {
-        one.put("k", &"v".repeat(10_000)).await.unwrap();
+    // largest file to be free, so the disk counts as too full until the versions are swept. The
+    // values are random and all different, because the store compresses its files.
+    let letter = |byte: &u8| char::from(b'0' + byte % 64);
+    for chunk in noise(500_000).chunks(10_000) {
+        let value: String = chunk.iter().map(letter).collect();
+        one.put("k", &value).await.unwrap();
     }
     one.free_space("k").await;
     let one = one.restart(&journal).await;
