@@ -8,7 +8,7 @@ use std::time::{Instant, UNIX_EPOCH};
 use local_cluster::{Cluster, Deployment, Options, peer, sibling_program};
 use serde_json::Value;
 
-use crate::support::{Etcdctl, wait_archiver_metric};
+use crate::support::{Etcdctl, compressible, wait_archiver_metric};
 
 const RULES: &str = r#"
     [[rule]]
@@ -50,7 +50,9 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let granted = ctl.stdout(&["lease", "grant", "600"]);
     let lease = granted.split_whitespace().nth(1).unwrap();
     ctl.stdout(&["put", "session", "x", "--lease", lease]);
-    for value in ["1", "2", "3"] {
+    // The archive holds the last value in a compressed entry.
+    let long = compressible();
+    for value in ["1", "2", long.as_str()] {
         ctl.stdout(&["put", "counter", value]);
     }
     ctl.add_users(Some("secret"));
@@ -239,7 +241,7 @@ async fn a_running_journal_is_restored_into_another_cluster() {
         Deployment::separate(0).start()
     )
     .unwrap();
-    let revision = old.client(0).put("key", "kept").await.unwrap();
+    let revision = old.client(0).put("key", compressible()).await.unwrap();
     let from = format!(
         "--from-journal-endpoints={}",
         old.journal_endpoints().join(",")
@@ -257,7 +259,7 @@ async fn a_running_journal_is_restored_into_another_cluster() {
     new[0].restart().await.unwrap();
     assert_eq!(
         new.client(0).get("key").await.unwrap(),
-        Some(("kept".into(), revision))
+        Some((compressible().into(), revision))
     );
     new.stop().await.unwrap();
 }

@@ -19,7 +19,9 @@ use proto::{JournalId, NodeId};
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use crate::support::{lose_disks, metric_value, put, restart_nodes, serves, wait_archiver_metric};
+use crate::support::{
+    compressible, lose_disks, metric_value, put, restart_nodes, serves, wait_archiver_metric,
+};
 
 const NOTHING_LOST: &str = "Verdict: no known adapter acknowledged more.";
 const SHORT_WAIT: &str = "--wait=500ms";
@@ -204,6 +206,8 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     let cluster = deployment.cluster();
     let adapter = &deployment[0];
     put(adapter, "early").await;
+    // No store survives, so the recovery must read this value from a compressed entry.
+    adapter.client().put("long", compressible()).await.unwrap();
     let journal = cluster.journal("kubernetes").await.unwrap().id();
     let leader = cluster.leader_of(journal).await.unwrap();
     let followers: Vec<&Node> = cluster.others(leader).map(|(_, node)| node).collect();
@@ -246,6 +250,8 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
         "{lock:?}, acknowledged: {acknowledged}"
     );
     serves(adapter, &["early"], &[]).await;
+    let (long, _) = adapter.client().get("long").await.unwrap().unwrap();
+    assert_eq!(long, compressible());
 }
 
 /// The exchange of n1 for n4 stops half-way, because the leader of `audit` cannot reach n4. Then n3

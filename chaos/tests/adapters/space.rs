@@ -12,7 +12,7 @@ use etcd_state::mvcc::{At, Revision, Row, State};
 use local_cluster::{Client, Deployment, Options, eventually, let_pass};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
-use crate::support::metric_value;
+use crate::support::{metric_value, noise};
 
 /// A disk on which about 13 MiB of entries fit, and 4 MiB of a checkpoint beside them.
 const NODE_FLAGS: [&str; 4] = [
@@ -42,9 +42,7 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
         .unwrap();
     let mut client = deployment.client(0);
     for number in 0.. {
-        let mut value = vec![0u8; 100_000];
-        rand::fill(&mut value[..]);
-        if let Err(status) = client.put(&format!("k{number}"), value).await {
+        if let Err(status) = client.put(&format!("k{number}"), noise(100_000)).await {
             assert_eq!(
                 status.message(),
                 "etcdserver: mvcc: database space exceeded"
@@ -90,7 +88,7 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
         .await
         .unwrap();
     eventually("the journal is trimmed, and takes writes", async || {
-        let is_written = client.put("after", vec![7; 100_000]).await.is_ok();
+        let is_written = client.put("after", noise(100_000)).await.is_ok();
         is_written
             && journal_client::ReadJournal::describe(&journal)
                 .await
@@ -154,11 +152,13 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
     let refused = AtomicUsize::new(0);
     let renewed = AtomicUsize::new(0);
     let renew = async |node: usize, mut client: Client| {
+        // Each node has its own value, because the renewals of several nodes share an entry.
+        let value = noise(20_000);
         loop {
             match client
                 .put(
                     &format!("/registry/leases/kube-node-lease/{node}"),
-                    vec![7; 20_000],
+                    value.clone(),
                 )
                 .await
             {
@@ -251,12 +251,10 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
         checksum: 0,
         dispute: None,
     };
-    let mut value = vec![0u8; 20 << 10];
-    rand::fill(&mut value[..]);
     // All rows can have the same value, because each is larger than a block, and blocks are
     // compressed separately.
     let state = State::new(1);
-    let value = bytes::Bytes::from(value);
+    let value = bytes::Bytes::from(noise(20 << 10));
     for main in 1..=REVISIONS {
         let at = At::start_of(main);
         let key = "k".as_bytes().into();

@@ -8,7 +8,7 @@ use std::process::Command;
 use local_cluster::{Deployment, eventually, let_pass, run};
 use serde_json::Value;
 
-use crate::support::Etcdctl;
+use crate::support::{Etcdctl, compressible};
 
 fn command(deployment: &Deployment, line: &str) -> Command {
     let mut command = deployment.tool("etcd-adapter", &line.split(' ').collect::<Vec<_>>());
@@ -56,8 +56,13 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let expect = |line: &str, code, text: &str| expect(&deployment, line, code, text);
     let recorder = deployment.record();
     let mut client = deployment.client(0);
+    // `history` and `undelete` must read this value from compressed entries.
+    let old = compressible();
     for number in 0..100 {
-        client.put(&format!("/app/{number}"), "old").await.unwrap();
+        client
+            .put(&format!("/app/{number}"), old.clone())
+            .await
+            .unwrap();
     }
     let granted = ctl.stdout(&["lease", "grant", "600"]);
     let lease = granted.split_whitespace().nth(1).unwrap();
@@ -90,7 +95,11 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     });
     assert_eq!(
         seen.collect::<Vec<_>>(),
-        [r#""created" old"#, r#""deleted" old"#, r#""created" new"#]
+        [
+            format!(r#""created" {old}"#),
+            format!(r#""deleted" {old}"#),
+            r#""created" new"#.to_owned()
+        ]
     );
     assert_eq!(
         std::fs::metadata(file(&changes[0]))
@@ -176,7 +185,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         )
         .contains("1 keys are not")
     );
-    assert_eq!(client.get("/app/1").await.unwrap().unwrap().0, "old");
+    assert_eq!(client.get("/app/1").await.unwrap().unwrap().0, old);
     assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "new");
 
     client.put("/app/later", "x").await.unwrap();
@@ -215,7 +224,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         0,
         "0 to create, 1 to overwrite, 1 to delete",
     );
-    assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "old");
+    assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, old);
     assert_eq!(client.get("/app/later").await.unwrap(), None);
 
     // The final check also covers keys that were never deleted.

@@ -9,6 +9,8 @@ use local_cluster::{Client, Deployment, eventually, run};
 use proto::Position;
 use proto::etcd::RangeRequest;
 
+use crate::support::noise;
+
 /// The test trims the old journal first. The node therefore lacks the early entries, and the
 /// recovery must start from a checkpoint in its directory. Existing keys keep their revisions, and
 /// new writes get far higher revisions. The cluster id that clients see stays the same.
@@ -41,11 +43,13 @@ async fn a_recovered_journal_keeps_all_revisions() {
         written.insert(key, (Bytes::from(value), revision));
     }
     let journal = cluster.journal("kubernetes").await.unwrap();
+    // The filler is always the same, so that it makes the entries grow, but not the checkpoints.
+    let filler = noise(8 << 10);
     // Write until the old journal is trimmed. That may take three checkpoints, each up to 15
     // seconds after the one before, so wait in two steps.
     for start in [1, 100] {
         eventually("the journal is trimmed", async || {
-            client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
+            client.put("filler", filler.clone()).await.unwrap();
             journal.describe().await.unwrap().start > Position(start)
         })
         .await

@@ -48,6 +48,18 @@ pub async fn wait_archiver_metric(
     .unwrap();
 }
 
+/// A value that takes its full size in the journal, unless one entry holds it more than once.
+pub fn noise(bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    rand::fill(&mut value[..]);
+    value
+}
+
+/// A value of 10 KB, which is so long and repetitive that an adapter compresses its entry.
+pub fn compressible() -> String {
+    "0123456789".repeat(1000)
+}
+
 /// Puts a key through an adapter, which may be restarting. Returns the revision.
 pub async fn put(adapter: &Adapter, key: &str) -> i64 {
     eventually(&format!("{key} is put"), async || {

@@ -127,7 +127,8 @@ async fn overload(
     let lease = owner.grant(60).await.context("no lease is granted")?;
     wire.slow(host, ms(rng.random_range(250..350)));
     let mut writers = tokio::task::JoinSet::new();
-    for writer in 0..150 {
+    // Two entries of 512 KiB in each round trip cannot carry all these puts within their timeout.
+    for writer in 0..300 {
         let mut client = adapters.client(200 + writer);
         client.use_endpoint(0);
         writers.spawn(async move {

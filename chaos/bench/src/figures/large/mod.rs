@@ -414,9 +414,8 @@ async fn compact(store: &LargeStore, every: Duration) -> anyhow::Result<Vec<f64>
     Ok(sweeps)
 }
 
-/// The disk is too small for all entries and their checkpoint. So the fill waits in its middle for
-/// a first checkpoint. The nodes trim the journal up to that checkpoint when their disks fill up,
-/// and refuse writes for that moment.
+/// The fill waits in its middle for a first checkpoint. If their disks fill up, the nodes trim the
+/// journal up to that checkpoint, and refuse writes for that moment.
 async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 32_000_000_000 / 8192, 8192, true);
     let bytes = objects.bytes();
@@ -425,7 +424,9 @@ async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         memory: bytes * 45 / 100,
         disk: [bytes * 95 / 100, bytes * 120 / 100],
     };
-    let store = LargeStore::start(plan, "large_size", needs, bytes * 495 / 1000).await?;
+    // Compressed entries take at least 29 % of the values' bytes. So a checkpoint is due shortly
+    // before the end of each half.
+    let store = LargeStore::start(plan, "large_size", needs, bytes * 14 / 100).await?;
     let run = async {
         let ((), first) = store
             .phase("fill, first half", store.fill(objects, 0..half))
