@@ -57,6 +57,9 @@ use etcd_state::mvcc::{
 /// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply
 /// takes only runs that have already arrived.
 const RUNS_MAX: usize = 64;
+/// No further run is taken once the runs hold this many bytes when they are decoded, because the
+/// store's space is checked only between two groups of runs.
+const RUNS_BYTES_MAX: usize = 64 << 20;
 /// Size in bytes above which a batch is written, even if more entries are ready. The limit applies
 /// to the bytes to be written to the store, because a small entry may write a lot. It also applies
 /// to the decoded entries, because the batch holds them, and a compressed run may expand a lot.
@@ -362,9 +365,13 @@ impl Applier {
                 None => ended = true,
             }
             // Group commit: runs that are ready are written together.
-            while !ended && runs.len() < RUNS_MAX {
+            let mut bytes: usize = runs.iter().map(decoded_bytes).sum();
+            while !ended && runs.len() < RUNS_MAX && bytes < RUNS_BYTES_MAX {
                 match tail.next().now_or_never() {
-                    Some(Some(Ok(run))) => runs.push(run),
+                    Some(Some(Ok(run))) => {
+                        bytes += decoded_bytes(&run);
+                        runs.push(run);
+                    }
                     Some(Some(Err(error))) => {
                         tracing::warn!("the tail stream broke: {error}");
                         ended = true;
@@ -797,6 +804,11 @@ impl PendingBatch {
 enum Stop {
     Level(u32),
     Fatal(End),
+}
+
+fn decoded_bytes(run: &Run) -> usize {
+    let payloads = run.entries.iter().map(|entry| &entry.payload);
+    payloads.map(|payload| command::decoded_len(payload)).sum()
 }
 
 #[cfg(test)]
