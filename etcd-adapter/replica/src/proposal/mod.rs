@@ -40,6 +40,7 @@ use task::BATCH_BYTES_MAX;
 pub use task::{Proposals, SelfDescription};
 use users::Users;
 
+use crate::partitions::{Write, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
@@ -465,6 +466,15 @@ fn is_urgent(command: &Command) -> bool {
     quota_cost(command) == 0
 }
 
+/// Whether the command has a put with `ignore_value`.
+fn keeps_a_value(command: &Command) -> bool {
+    let mut any = false;
+    writes(command, &mut |write| {
+        any |= matches!(write, Write::Put(put) if put.ignore_value)
+    });
+    any
+}
+
 /// Upper bound on the encoded size of a `Caller` in an entry.
 fn of_caller(caller: &Caller) -> usize {
     const NUMBERS_BYTES: usize = 21;
@@ -472,14 +482,13 @@ fn of_caller(caller: &Caller) -> usize {
 }
 
 /// Estimates the bytes that a command takes in an entry: never too few, and not many more. The
-/// exception is a put with `ignore_value`, which counts as a whole batch, and so gets an entry and
-/// its partition's share for itself. Such a put writes the key's existing value again, and that
-/// value's length is not known here, because a command ahead of the put may replace the value.
+/// exception is a command with `ignore_value`, which counts as a whole batch, and so gets an entry
+/// and its partition's share for itself. It writes a key's existing value again, and that value's
+/// length is not known here, because a command ahead of it may replace the value.
 fn size_of(command: &Command) -> usize {
     use etcd_state::command::{Compare, CompareTarget, Op, Put, Txn};
     fn of_put(put: &Put) -> usize {
-        let kept_value = if put.ignore_value { BATCH_BYTES_MAX } else { 0 };
-        put.key.len() + put.value.len() + kept_value
+        put.key.len() + put.value.len()
     }
     fn of_txn(txn: &Txn) -> usize {
         let compares: usize = txn.compare.iter().map(of_compare).sum();
@@ -509,7 +518,13 @@ fn size_of(command: &Command) -> usize {
                 Op::Empty => 0,
             }
     }
+    let kept_values = if keeps_a_value(command) {
+        BATCH_BYTES_MAX
+    } else {
+        0
+    };
     COMMAND_OVERHEAD_BYTES
+        + kept_values
         + match command {
             Command::Put(put) => of_put(put),
             Command::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
