@@ -381,14 +381,15 @@ mod tests {
 
     #[test]
     fn only_events_yield_while_essential_commands_are_in_flight() {
-        let mut shares = Shares::new(MIB);
-        assert_eq!(
-            shares.offer(&essential("leases"), KIB, ()),
-            Offer::Admitted(())
-        );
-        assert_eq!(flood(&mut shares, &ordinary("events"), 16 * KIB).0, 16);
-        assert_eq!(flood(&mut shares, &ordinary("pods"), 16 * KIB).0, 64);
-        assert_eq!(flood(&mut shares, &essential("nodes"), 16 * KIB).0, 64);
+        let admitted_beside_a_lease = |share: Share| {
+            let mut shares = Shares::new(MIB);
+            let lease = shares.offer(&essential("leases"), KIB, ());
+            assert_eq!(lease, Offer::Admitted(()));
+            flood(&mut shares, &share, 16 * KIB).0
+        };
+        assert_eq!(admitted_beside_a_lease(ordinary("events")), 16);
+        assert_eq!(admitted_beside_a_lease(ordinary("pods")), 64);
+        assert_eq!(admitted_beside_a_lease(essential("nodes")), 64);
     }
 
     #[test]
