@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::ports::{Ports, local};
 
 const FILE: &str = "cluster.json";
+/// The directory itself is not locked, because tools that tests run there lock it.
+const LOCK_FILE: &str = "cluster.lock";
 
 /// The content of `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,9 +119,9 @@ pub struct Lock(File);
 
 impl Lock {
     pub fn take(dir: &Path) -> anyhow::Result<Lock> {
-        let directory = File::open(dir)?;
-        match directory.try_lock() {
-            Ok(()) => Ok(Lock(directory)),
+        let file = File::create(dir.join(LOCK_FILE))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Lock(file)),
             Err(TryLockError::WouldBlock) => bail!(
                 "the cluster in {} is running already: stop it first, or choose another directory",
                 dir.display()
