@@ -125,16 +125,19 @@ async fn overload(
     let mut owner = adapters.client(100);
     owner.use_endpoint(0);
     let lease = owner.grant(60).await.context("no lease is granted")?;
-    wire.slow(host, ms(rng.random_range(250..350)));
+    let delay = ms(rng.random_range(400..500));
+    wire.slow(host, delay);
+    // A client learns of the request timeout one round trip late.
+    let timed_out = ms(7000) + 2 * delay;
     let mut writers = tokio::task::JoinSet::new();
-    // Two entries of 512 KiB in each round trip cannot carry all these puts within their timeout.
+    // One share of 1 MiB in each round trip cannot carry all these puts within their timeout.
     for writer in 0..300 {
         let mut client = adapters.client(200 + writer);
         client.use_endpoint(0);
         writers.spawn(async move {
             let began = Instant::now();
             let outcome = client.put_with(key(1), 0, 40 << 10).await;
-            matches!(outcome, Outcome::Refused { .. }) && began.elapsed() < ms(7000)
+            matches!(outcome, Outcome::Refused { .. }) && began.elapsed() < timed_out
         });
     }
     sleep(ms(1000)).await;
