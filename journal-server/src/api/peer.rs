@@ -20,7 +20,6 @@ use crate::journal::Admission;
 use crate::journal::repair::registry::{Answer, Repairs};
 use crate::node::Node;
 use crate::node::retirement::Retirement;
-use crate::process::disk::DiskHealth;
 use crate::process::offload::Offload;
 use crate::raft::{log_entry_out, writers_out};
 use crate::refusal::{Reason, Refusal};
@@ -222,7 +221,7 @@ impl PeerService {
             control_request::Kind::PreVote(request) => {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
-            control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
+            control_request::Kind::Transfer(_) if !self.node.accepts_transfer(from) => {
                 // Refuse the leadership, because this node's disk is slow or has failed. The
                 // leader's information about this disk must be out of date, because a leader does
                 // not knowingly choose such a node as its successor.
