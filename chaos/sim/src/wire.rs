@@ -288,6 +288,11 @@ impl Wire {
 
     // ---- links -----------------------------------------------------------------------------
 
+    /// Whether `from` cannot reach `to`.
+    pub fn is_cut(&self, from: Host, to: Host) -> bool {
+        self.state.lock().is_cut(from, to)
+    }
+
     /// Cuts the link from `from` to `to`, in this direction only.
     pub fn cut(&self, from: Host, to: Host) {
         let mut switch = self.state.lock();

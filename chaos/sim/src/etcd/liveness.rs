@@ -298,25 +298,40 @@ async fn put_until(mut client: Client, until: Instant, slowness: Slowness) -> an
     Ok(last)
 }
 
-/// Returns once the term of a group rises on one of these nodes. A group counts from its first
-/// leader on, because each checkpoint founds a new one.
+/// Whether one of these nodes has a cut link to a running node that another of them reaches. It
+/// then rightly hands over each of its leaderships, whenever the other node is fit to take it.
+fn has_broken_link(world: &World, nodes: &[Host]) -> bool {
+    let is_cut = |a, b| world.wire.is_cut(a, b) || world.wire.is_cut(b, a);
+    let running = world.nodes.iter().filter(|node| node.server().is_some());
+    running.map(|node| node.host).any(|other| {
+        let cut = nodes.iter().filter(|host| is_cut(**host, other)).count();
+        (1..nodes.len()).contains(&cut)
+    })
+}
+
+/// Returns once the term of a group rises on one of these nodes, apart from one transfer around a
+/// broken link. A group counts once all these nodes know its leader, because each checkpoint founds
+/// a new group, whose founders compete.
 async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
+    let transfers = u64::from(has_broken_link(world, nodes));
     let mut led_terms = BTreeMap::new();
     loop {
-        let mut newest = BTreeMap::new();
+        let mut views: BTreeMap<u64, Vec<(u64, bool)>> = BTreeMap::new();
         let running = nodes
             .iter()
             .filter_map(|host| world.node(*host).server()?.groups());
         for group in running.flat_map(|groups| groups.all()) {
             let status = group.status();
-            let known = newest.entry(group.id()).or_insert((0, false));
-            *known = (status.term, status.leader.is_some()).max(*known);
+            let view = (status.term, status.leader.is_some());
+            views.entry(group.id()).or_default().push(view);
         }
-        for (group, (term, has_leader)) in newest {
-            if has_leader {
+        for (group, views) in views {
+            let term = views.iter().map(|(term, _)| *term).max().unwrap_or(0);
+            if views == vec![(term, true); nodes.len()] {
                 led_terms.entry(group).or_insert(term);
             }
-            if let Some(led) = led_terms.get(&group).filter(|led| **led < term) {
+            let led = led_terms.get(&group);
+            if let Some(led) = led.filter(|led| **led + transfers < term) {
                 return anyhow!("the term of group {group} rose from {led} to {term}");
             }
         }
