@@ -20,6 +20,7 @@ use crate::journal::Admission;
 use crate::journal::repair::registry::{Answer, Repairs};
 use crate::node::Node;
 use crate::node::retirement::Retirement;
+use crate::process::disk::DiskHealth;
 use crate::process::offload::Offload;
 use crate::raft::{log_entry_out, writers_out};
 use crate::refusal::{Reason, Refusal};
@@ -221,7 +222,7 @@ impl PeerService {
             control_request::Kind::PreVote(request) => {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
-            control_request::Kind::Transfer(_) if !self.node.accepts_transfer(from) => {
+            control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
                 // Refuse the leadership, because this node's disk is slow or has failed. The
                 // leader's information about this disk must be out of date, because a leader does
                 // not knowingly choose such a node as its successor.

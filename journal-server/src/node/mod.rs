@@ -301,12 +301,6 @@ impl Node {
         }
     }
 
-    /// Whether this node's disk lets it take a leadership that `leader` offers.
-    pub fn accepts_transfer(&self, leader: NodeId) -> bool {
-        let own = self.disk.health();
-        self.peer_disks.lock().accepts_transfer(leader.0, own)
-    }
-
     /// If only this node is short of disk space, transfers its leaderships to nodes that have
     /// enough.
     async fn transfer_when_short_of_space(&self, groups: &Groups) {
@@ -315,7 +309,7 @@ impl Node {
             .lock()
             .can_take_over(self.disk.space_level(), false)
             && !groups
-                .hand_over(|id| self.peer_disks.lock().relieves_full_disk(id))
+                .hand_over(|id| self.peer_disks.lock().has_space_to_lead(id))
                 .await;
         self.handover.failed.store(failed, Ordering::Relaxed);
     }

@@ -162,44 +162,24 @@ impl PeerDisks {
         !self.voters.is_empty()
     }
 
-    /// Whether `node` would keep a leadership, because its disk has space and is not slow.
+    /// Whether `node` can take over from this node when this node's disk is short of space.
     pub fn has_space_to_lead(&self, node: u64) -> bool {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
     }
 
-    /// Whether `node` should take over from this node when this node's disk is short of space. A
-    /// slow disk will do if there is no better one, because slow writes are better than none.
-    pub fn relieves_full_disk(&self, node: u64) -> bool {
-        if self.voters.iter().any(|it| self.has_space_to_lead(*it)) {
-            return self.has_space_to_lead(node);
-        }
-        self.space_level(node) == Some(SpaceLevel::Ok) && self.disk(node) == Some(DiskHealth::Slow)
-    }
-
-    /// Whether this node, whose disk is `own`, takes a leadership that `leader` offers.
-    pub fn accepts_transfer(&self, leader: u64, own: DiskHealth) -> bool {
-        match own {
-            DiskHealth::Ok | DiskHealth::Degraded => true,
-            DiskHealth::Slow => self.space_level(leader) > Some(SpaceLevel::Ok),
-            DiskHealth::Failed => false,
-        }
-    }
-
     /// Whether another leader would admit an entry (`urgent` or ordinary) that this node must
     /// refuse. This is true if this node's space level (`own`) refuses the entry, a majority has
-    /// space for it, and another voter can lead.
+    /// space for it, and another voter is fit to lead.
     pub fn can_take_over(&self, own: SpaceLevel, urgent: bool) -> bool {
         !own.admits(urgent)
             && self.admit(own, urgent)
-            && self
-                .voters
-                .iter()
-                .any(|node| self.relieves_full_disk(*node))
+            && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
 
     /// Whether `node` should take over from this node, whose disk (`own`) is slow or hangs. If this
     /// node's disk hangs, the disk of `node` may be `Ok` or `Degraded`. If this node's disk is only
-    /// slow, the disk of `node` must be `Ok` and have space, or the leadership would come back.
+    /// slow, the disk of `node` must be `Ok` and have space, because slow writes are better than
+    /// none.
     pub fn is_better(&self, node: u64, own: DiskHealth) -> bool {
         match own {
             DiskHealth::Failed => self.may_lead(node),
@@ -334,7 +314,7 @@ mod tests {
             (SpaceLevel::Ok, [fit, fit], false),
             (SpaceLevel::Low, [fit, fit], true),
             (SpaceLevel::Floor, [fit, fit], true),
-            (SpaceLevel::Low, [slow, slow], true),
+            (SpaceLevel::Low, [slow, slow], false),
             (SpaceLevel::Low, [fit, None], false),
             (
                 SpaceLevel::Low,
@@ -352,18 +332,11 @@ mod tests {
     }
 
     #[test]
-    fn a_leadership_does_not_circle_between_a_full_disk_and_slow_ones() {
-        let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
+    fn a_slow_leader_does_not_hand_over_to_a_full_disk() {
         let slow = Some((SpaceLevel::Ok, DiskHealth::Slow));
-        let full = Some((SpaceLevel::Floor, DiskHealth::Ok));
-        assert!(others([slow, slow]).relieves_full_disk(2));
-        assert!(!others([slow, fit]).relieves_full_disk(2));
-
-        let of_a_slow_node = others([full, slow]);
-        assert!(of_a_slow_node.accepts_transfer(2, DiskHealth::Slow));
-        assert!(!of_a_slow_node.accepts_transfer(3, DiskHealth::Slow));
-        assert!(!of_a_slow_node.accepts_transfer(2, DiskHealth::Failed));
-        assert!(!of_a_slow_node.should_transfer(DiskHealth::Slow));
+        let fast = |space_level| Some((space_level, DiskHealth::Ok));
+        assert!(others([fast(SpaceLevel::Ok), slow]).should_transfer(DiskHealth::Slow));
+        assert!(!others([fast(SpaceLevel::Low), slow]).should_transfer(DiskHealth::Slow));
     }
 
     /// A quarantined node answers, but gets no entries and has no vote.
