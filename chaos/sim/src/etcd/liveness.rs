@@ -99,6 +99,7 @@ pub async fn slow_majority(
     tokio::join!(node_faults.run(), adapter_faults.run());
     adapter_faults.heal().await;
     let majority = node_faults.heal_majority().await;
+    end_reasons_for_transfers(cluster, &majority, slowness);
     let adapter_hosts = hosts_of(adapters);
     let checked = async {
         sleep(SETTLING + 3 * slowness.write_time()).await;
@@ -202,10 +203,34 @@ pub async fn minority(
     cluster.recovers().await
 }
 
+/// Changes the two faults of a minority that make the checks fail together with slowness
+/// (`docs/operations/slow-machines.md`).
+///
+/// A leader that misses a node which another voter reaches hands over, and that takes so long on
+/// slow machines that watches end. So such a node is cut off completely. And a leader with a full
+/// disk finds no successor among slow disks, and refuses writes. So that disk gets its space back.
+fn end_reasons_for_transfers(cluster: &TestCluster, majority: &[Host], slowness: Slowness) {
+    let world = &cluster.world;
+    let mut minority = cluster.operator.used();
+    minority.retain(|host| !majority.contains(host));
+    for host in minority {
+        let is_cut = |other| world.wire.is_cut(host, other) || world.wire.is_cut(other, host);
+        if cluster.operator.used().into_iter().any(is_cut) {
+            cut_off(cluster, host, true);
+        }
+        if has_slow_disks(slowness) {
+            world.node(host).restore_disk_capacity();
+        }
+    }
+}
+
+fn has_slow_disks(slowness: Slowness) -> bool {
+    slowness.sync + slowness.disk_stall >= ms(1000)
+}
+
 /// Whether a node of the majority leads a group with a disk that counts as slow, while a node of
 /// the minority runs, and may have a better one.
 fn may_hand_over(world: &World, majority: &[Host], slowness: Slowness) -> bool {
-    let has_slow_disks = slowness.sync + slowness.disk_stall >= ms(1000);
     let mut majority_leads = false;
     let mut minority_runs = false;
     for node in &world.nodes {
@@ -219,7 +244,7 @@ fn may_hand_over(world: &World, majority: &[Host], slowness: Slowness) -> bool {
             minority_runs = true;
         }
     }
-    has_slow_disks && majority_leads && minority_runs
+    has_slow_disks(slowness) && majority_leads && minority_runs
 }
 
 fn hosts_of(adapters: &Adapters) -> Vec<Host> {
@@ -298,22 +323,9 @@ async fn put_until(mut client: Client, until: Instant, slowness: Slowness) -> an
     Ok(last)
 }
 
-/// Whether one of these nodes has a cut link to a running node that another of them reaches. It
-/// then rightly hands over each of its leaderships, whenever the other node is fit to take it.
-fn has_broken_link(world: &World, nodes: &[Host]) -> bool {
-    let is_cut = |a, b| world.wire.is_cut(a, b) || world.wire.is_cut(b, a);
-    let running = world.nodes.iter().filter(|node| node.server().is_some());
-    running.map(|node| node.host).any(|other| {
-        let cut = nodes.iter().filter(|host| is_cut(**host, other)).count();
-        (1..nodes.len()).contains(&cut)
-    })
-}
-
-/// Returns once the term of a group rises on one of these nodes, apart from one transfer around a
-/// broken link. A group counts once all these nodes know its leader, because each checkpoint founds
-/// a new group, whose founders compete.
+/// Returns once the term of a group rises on one of these nodes. A group counts once all these nodes
+/// know its leader, because each checkpoint founds a new group, whose founders compete.
 async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
-    let transfers = u64::from(has_broken_link(world, nodes));
     let mut led_terms = BTreeMap::new();
     loop {
         let mut views: BTreeMap<u64, Vec<(u64, bool)>> = BTreeMap::new();
@@ -330,8 +342,7 @@ async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
             if views == vec![(term, true); nodes.len()] {
                 led_terms.entry(group).or_insert(term);
             }
-            let led = led_terms.get(&group);
-            if let Some(led) = led.filter(|led| **led + transfers < term) {
+            if let Some(led) = led_terms.get(&group).filter(|led| **led < term) {
                 return anyhow!("the term of group {group} rose from {led} to {term}");
             }
         }

@@ -121,23 +121,22 @@ async fn overload(
     rng: &mut StdRng,
 ) -> anyhow::Result<()> {
     let wire = &cluster.world.wire;
-    let host = adapters.machines[0].host;
+    let nodes = cluster.operator.used();
     let mut owner = adapters.client(100);
     owner.use_endpoint(0);
     let lease = owner.grant(60).await.context("no lease is granted")?;
-    let delay = ms(rng.random_range(400..500));
-    wire.slow(host, delay);
-    // A client learns of the request timeout one round trip late.
-    let timed_out = ms(7000) + 2 * delay;
+    // The clients' link stays fast, so that all puts arrive at once.
+    let delay = ms(rng.random_range(120..150));
+    nodes.iter().for_each(|node| wire.slow(*node, delay));
     let mut writers = tokio::task::JoinSet::new();
-    // One share of 1 MiB in each round trip cannot carry all these puts within their timeout.
+    // One share of 1 MiB in each commit cannot carry all these puts within their timeout.
     for writer in 0..300 {
         let mut client = adapters.client(200 + writer);
         client.use_endpoint(0);
         writers.spawn(async move {
             let began = Instant::now();
             let outcome = client.put_with(key(1), 0, 40 << 10).await;
-            matches!(outcome, Outcome::Refused { .. }) && began.elapsed() < timed_out
+            matches!(outcome, Outcome::Refused { .. }) && began.elapsed() < ms(7000)
         });
     }
     sleep(ms(1000)).await;
@@ -147,7 +146,9 @@ async fn overload(
         "the flood holds up a renewal: {renewal:?}"
     );
     let is_refused_early = writers.join_all().await;
-    wire.slow(host, Duration::ZERO);
+    for node in nodes {
+        wire.slow(node, Duration::ZERO);
+    }
     ensure!(
         is_refused_early.contains(&true),
         "no put is refused before its request timeout"
