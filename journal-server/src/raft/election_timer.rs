@@ -18,6 +18,8 @@ use super::{Replica, Role};
 /// An election takes this many saves of a vote, one after the other: the candidate's, the voters',
 /// and the winner's.
 const SAVES_PER_ELECTION: u32 = 3;
+/// This many terms without a leader are ordinary split votes.
+const SPLIT_VOTES_MAX: u64 = 3;
 
 /// What the saves of this node's vote say about the election that caused them.
 #[derive(Debug, Default)]
@@ -56,7 +58,17 @@ impl Replica {
         let mut status = self.status();
         let mut last_event = Instant::now();
         let mut timeout = self.random_timeout();
+        let mut led_term = self.log.vote().map_or(0, |vote| vote.term);
         loop {
+            let heard_term = self.contact.heard().map_or(0, |(term, _)| term);
+            let own_term = if status.role == Role::Leader {
+                status.term
+            } else {
+                0
+            };
+            led_term = led_term.max(heard_term).max(own_term);
+            let leaderless_terms = status.term.saturating_sub(led_term);
+            let backoff = backoff(leaderless_terms, self.election_timeout);
             let save = *saves.borrow_and_update();
             let is_sole_voter = !status.configs.is_empty()
                 && status.configs.iter().flatten().all(|it| *it == self.node);
@@ -66,7 +78,7 @@ impl Replica {
                 if is_sole_voter {
                     Some(since + self.heartbeat / 4)
                 } else {
-                    Some(on_grid(since + timeout))
+                    Some(on_grid(since + timeout + backoff))
                 }
             };
             let wake = due().filter(|_| status.role != Role::Leader);
@@ -104,6 +116,16 @@ impl Replica {
     }
 }
 
+/// What is added to the timeout after this many terms without a leader.
+///
+/// A node's own saves say nothing about slower disks. Two fast candidates would depose each other
+/// for ever, each before the slow voters have answered the other.
+fn backoff(leaderless_terms: u64, election_timeout: Duration) -> Duration {
+    let steps = leaderless_terms.saturating_sub(SPLIT_VOTES_MAX);
+    let steps = u32::try_from(steps).unwrap_or(u32::MAX);
+    election_timeout.saturating_mul(steps).min(LONG_DEADLINE)
+}
+
 /// When the silence begins: at the timer's own last event, at a leader's last request, or when the
 /// last election should be decided, whichever is latest. There is no silence while a vote is being
 /// saved, because another call would give up the election that this vote belongs to.
@@ -119,6 +141,12 @@ fn silent_since(last_event: Instant, heard: Option<Instant>, save: Save) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_timeout_grows_while_elections_keep_failing() {
+        let added = |terms| backoff(terms, Duration::from_secs(1)).as_secs();
+        assert_eq!([0, 3, 4, 6, u64::MAX].map(added), [0, 0, 1, 3, 10]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_save_gives_its_election_time_but_not_without_limit() {
