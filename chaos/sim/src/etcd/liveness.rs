@@ -311,11 +311,13 @@ async fn append_until(cluster: &mut TestCluster, until: Instant) -> anyhow::Resu
 /// Returns the revision of the last put that succeeded. A put may fail only where the machines are
 /// so slow that no system would be sure to answer in time.
 async fn put_until(mut client: Client, until: Instant, slowness: Slowness) -> anyhow::Result<i64> {
+    // Only two entries are in flight, so a put may first wait for the commit of another.
+    let longest = slowness.write_time() + slowness.sync + 2 * slowness.round_trip;
     let mut last = 0;
     while Instant::now() < until {
         match client.put(key(WRITER.into()), 0).await {
             Outcome::Done { revision } => last = revision,
-            _ if slowness.write_time() > REQUEST_TIMEOUT => {}
+            _ if longest > REQUEST_TIMEOUT => {}
             outcome => bail!("a put to a slow cluster failed: {outcome:?}"),
         }
         sleep(ms(1000)).await;
@@ -323,8 +325,8 @@ async fn put_until(mut client: Client, until: Instant, slowness: Slowness) -> an
     Ok(last)
 }
 
-/// Returns once the term of a group rises on one of these nodes. A group counts once all these nodes
-/// know its leader, because each checkpoint founds a new group, whose founders compete.
+/// Returns once the term of a group rises on one of these nodes. A group counts once they all know
+/// its leader, because each checkpoint founds a new group, whose founders compete.
 async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
     let mut led_terms = BTreeMap::new();
     loop {
