@@ -769,11 +769,18 @@ proptest! {
                 Act::ReadRound => drop(world.reader.turn().unwrap()),
             }
         }
-        // Run both the reader and the clients in each round (`|`, not `||`), because the reader may
-        // be waiting for memory that the clients free by consuming events.
-        while (world.reader.turn().unwrap() != ReadRound::Idle)
-            | (clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count() > 0)
-        {}
+        // The reader may wait for memory that a client frees, even by finding its queue empty. So
+        // only a turn after the clients' turn shows that the reader is idle.
+        loop {
+            let taken = clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count();
+            if world.reader.turn().unwrap() == ReadRound::Idle && taken == 0 {
+                break;
+            }
+        }
+        // An idle turn may still have ended compacted watchers.
+        for client in &mut clients {
+            client.take(&world.rows);
+        }
         for received in clients.iter().flat_map(|client| client.received.values()) {
             prop_assert!(received.ended || received.has_all(&world.rows, Revision::MAX - 1), "{:?}", received.got);
         }
