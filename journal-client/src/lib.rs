@@ -41,8 +41,8 @@ pub use memory::{Fate, MemoryJournal};
 pub use proto::journal::{NamedNode, Retention, RetiredDirectory, Superseded};
 pub use remote::{
     Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus,
-    Published, RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader, Settings,
-    Stage, Survey, TailFrom,
+    OwnNode, Published, RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader,
+    Settings, Stage, Survey, TailFrom,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt};
-use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TailFrom};
+use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailFrom};
 use journal_log::{Kind, Stamp};
 use journal_server::journal::{Group, TailEnd};
 use local_cluster::check::history::{EntryId, Outcome};
@@ -423,19 +423,30 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
 
 async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
+    let own = TailFrom::Own(OwnNode {
+        address: f.address(),
+        busy_bytes_per_second: 1,
+    });
     for host in [l, f, g] {
-        count_round_trips(cluster, host, 1.35).await?;
+        count_round_trips(cluster, host, TailFrom::Nearest, 1.35).await?;
     }
+    count_round_trips(cluster, f, own.clone(), 1.35).await?;
     // The leader's stream and answers take over.
     cluster.world.node(f).set_speed(disk(ms(300)));
-    count_round_trips(cluster, f, 2.35).await
+    count_round_trips(cluster, f, TailFrom::Nearest, 2.35).await?;
+    count_round_trips(cluster, f, own, 2.35).await
 }
 
 /// For a client in the zone of `host`: until it reads its own entry, and for a tail check after
 /// that. The fastest try counts, because a tail check may have to wait for the round of another
-/// client.
-async fn count_round_trips(cluster: &TestCluster, host: Host, most: f64) -> anyhow::Result<()> {
-    let (journal, mut runs) = client_beside(cluster, host).await?;
+/// client. The first try does not count, because only its entry makes the journal busy.
+async fn count_round_trips(
+    cluster: &TestCluster,
+    host: Host,
+    from: TailFrom,
+    most: f64,
+) -> anyhow::Result<()> {
+    let (journal, mut runs) = client_beside(cluster, host, from).await?;
     let mut writes = Vec::new();
     let mut checks = Vec::new();
     for number in 0..9 {
@@ -469,6 +480,7 @@ async fn count_round_trips(cluster: &TestCluster, host: Host, most: f64) -> anyh
     for (what, times) in [("an append", writes), ("a tail check", checks)] {
         let round_trips = times
             .iter()
+            .skip(1)
             .min()
             .context("nothing was measured")?
             .div_duration_f64(ROUND_TRIP);
@@ -485,7 +497,7 @@ async fn count_round_trips(cluster: &TestCluster, host: Host, most: f64) -> anyh
 
 async fn leader_out_of_reach(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, _] = roles(cluster)?;
-    let (journal, _runs) = client_beside(cluster, f).await?;
+    let (journal, _runs) = client_beside(cluster, f, TailFrom::Nearest).await?;
     journal.check_tail().await?;
     cut(cluster, beside(f), l, true);
     ensure!(
@@ -511,16 +523,14 @@ fn beside(host: Host) -> Host {
 async fn client_beside(
     cluster: &TestCluster,
     host: Host,
+    from: TailFrom,
 ) -> anyhow::Result<(RemoteJournal, journal_client::TailStream)> {
     let journal = cluster
         .world
         .client(beside(host))
         .journal_with_id(cluster.journals[0].id());
     let mut runs = journal
-        .tail_at(
-            Position(journal.check_tail().await?.tail.0 - 1),
-            TailFrom::Nearest,
-        )
+        .tail_at(Position(journal.check_tail().await?.tail.0 - 1), from)
         .await?;
     while timeout(ms(3000), runs.next()).await.is_ok() {}
     Ok((journal, runs))

@@ -15,6 +15,7 @@ mod leader;
 mod marks;
 mod near;
 mod nodes;
+mod own;
 mod probes;
 mod queue;
 mod retired;
@@ -39,6 +40,7 @@ use describe::first_to_describe;
 pub use filling::{Filling, FillingKind, NewFilling, Published};
 use leader::Leader;
 use nodes::Nodes;
+pub use own::OwnNode;
 pub use retired::{RetiredJournal, RetiredLogs};
 pub use run::RunReader;
 pub use survey::Survey;
@@ -251,9 +253,11 @@ impl RemoteJournal {
     /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of
     /// [`Settings::tail_from`].
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
+        let leader = self.leader.clone();
         match prefer {
-            TailFrom::Nearest => near::tail(self.leader.clone(), self.near.clone(), from).await,
-            prefer => tail::tail(self.leader.clone(), prefer, from).await,
+            TailFrom::Nearest => near::tail(leader, self.near.clone(), None, from).await,
+            TailFrom::Own(node) => near::tail(leader, self.near.clone(), Some(node), from).await,
+            prefer => tail::tail(leader, prefer, from).await,
         }
     }
 }

@@ -4,22 +4,24 @@
 //!
 //! Nothing relies on the near node. A reader keeps the leader's stream, and takes each position
 //! from the stream that has it first. So it need not detect a slow or dead near node, and is never
-//! slower than with the leader alone.
+//! slower than with the leader alone. Only a reader with a node on its own machine leaves the
+//! leader's stream at times (`own.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::future::{OptionFuture, join_all};
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
 use proto::Position;
 use proto::journal as wire;
 use proto::journal::tail_reply::Kind;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::leader::Leader;
+use super::own::{Offload, OwnNode};
 use super::run::RunReader;
 use super::tail::{self, TailFrom};
 use crate::error::{Error, TailError};
@@ -52,6 +54,7 @@ pub(super) type Near = Arc<watch::Sender<Option<NearNode>>>;
 pub(super) async fn tail(
     leader: Arc<Leader>,
     near: Near,
+    own: Option<OwnNode>,
     from: Position,
 ) -> Result<TailStream, Error> {
     let both = Both {
@@ -60,6 +63,7 @@ pub(super) async fn tail(
         address: None,
         changes: near.subscribe(),
         measuring: None,
+        offload: own.map(|node| Offload::new(node, Instant::now())),
         reader: RunReader::new(from),
         leader,
         near,
@@ -78,6 +82,8 @@ struct Both {
     near: Near,
     changes: watch::Receiver<Option<NearNode>>,
     measuring: Option<Measuring>,
+    offload: Option<Offload>,
+    /// Delivers nothing while the reader is with its own node alone.
     from_leader: TailStream,
     /// Ends if the near node fails.
     from_near: BoxStream<'static, Run>,
@@ -90,6 +96,7 @@ struct Both {
 impl Both {
     async fn next(&mut self) -> Option<Result<Run, TailError>> {
         loop {
+            let check_at = self.offload.as_ref().and_then(Offload::check_at);
             let run = tokio::select! {
                 biased;
                 run = self.from_leader.next() => match run? {
@@ -97,8 +104,7 @@ impl Both {
                     // Only the leader's stream is behind the trim, so let it continue where the
                     // caller is.
                     Err(TailError::Gap { start }) if start <= self.reader.next => {
-                        let again = tail::tail(self.leader.clone(), TailFrom::Leader, self.reader.next);
-                        self.from_leader = stream::once(again).map_err(TailError::from).try_flatten().boxed();
+                        self.open_leader();
                         continue;
                     }
                     Err(error) => return Some(Err(error)),
@@ -106,16 +112,22 @@ impl Both {
                 run = self.from_near.next() => match run {
                     Some(run) => run,
                     None => {
+                        if self.alone().is_some() {
+                            self.decide(Offload::on_failure);
+                        }
                         self.open_near(SETTLE);
                         continue;
                     }
                 },
                 _ = self.changes.changed() => {
-                    let address = self.changes.borrow_and_update().as_ref().map(|near| near.address.clone());
-                    if address != self.address {
-                        self.address = address;
-                        self.open_near(Duration::ZERO);
-                    }
+                    self.choose_near();
+                    continue;
+                }
+                Some(()) = OptionFuture::from(check_at.map(sleep_until)) => {
+                    let next = self.reader.next;
+                    let tail = self.leader.reported_tail();
+                    self.leader.refresh_members_if_due(self.alone());
+                    self.decide(|offload, now| offload.check(next, tail, now));
                     continue;
                 }
             };
@@ -127,8 +139,49 @@ impl Both {
                 });
             }
             if let Some(run) = unseen(&mut self.reader, run) {
+                let leader = self.leader.clone();
+                self.decide(|offload, now| offload.on_run(&run, || leader.known(), now));
                 return Some(Ok(run));
             }
+        }
+    }
+
+    /// The address of the own node, while the reader has no other stream.
+    fn alone(&self) -> Option<&str> {
+        self.offload.as_ref()?.alone()
+    }
+
+    /// Reports an event to `offload`, and then opens or closes streams as it says.
+    fn decide(&mut self, report: impl FnOnce(&mut Offload, Instant)) {
+        let Some(offload) = &mut self.offload else {
+            return;
+        };
+        let was_alone = offload.alone().is_some();
+        report(offload, Instant::now());
+        let is_alone = offload.alone().is_some();
+        if is_alone == was_alone {
+            return;
+        }
+        tracing::debug!(is_alone, "the reader changes its use of the own node");
+        if is_alone {
+            self.from_leader = stream::pending().boxed();
+        } else {
+            self.open_leader();
+        }
+        self.choose_near();
+    }
+
+    fn open_leader(&mut self) {
+        self.from_leader = tail::resume(self.leader.clone(), self.reader.next);
+    }
+
+    fn choose_near(&mut self) {
+        let near = self.changes.borrow_and_update().clone();
+        let address = self.alone().map(str::to_owned);
+        let address = address.or(near.map(|near| near.address));
+        if address != self.address {
+            self.address = address;
+            self.open_near(Duration::ZERO);
         }
     }
 

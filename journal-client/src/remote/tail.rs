@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::leader::{Failure, Leader, answer_of, no_answer};
+use super::own::OwnNode;
 use super::run::RunReader;
 use crate::backoff::Backoff;
 use crate::error::{Error, Reason, TailError};
@@ -30,6 +31,8 @@ pub enum TailFrom {
     /// the node that has it first. While such a stream follows the journal's end, tail checks use
     /// that follower, too.
     Nearest,
+    /// Like `Nearest`, but only this node while the journal is busy and the node keeps up.
+    Own(OwnNode),
     /// The node at this address. If it fails, any other node.
     Node(String),
 }
@@ -47,18 +50,7 @@ pub(super) async fn tail(
     prefer: TailFrom,
     from: Position,
 ) -> Result<TailStream, Error> {
-    let mut tail = RemoteTail {
-        leader,
-        prefer,
-        reader: RunReader::new(from),
-        source: None,
-        avoid: None,
-        next_in_turn: 0,
-        backoff: Backoff::LEADER,
-        stall_timeout: STALL_TIMEOUT,
-        invalid_run_from: None,
-        ended: false,
-    };
+    let mut tail = RemoteTail::new(leader, prefer, from);
     let deadline = Instant::now() + tail.leader.leader_timeout;
     loop {
         match tail.connect().await {
@@ -73,11 +65,12 @@ pub(super) async fn tail(
             }
         }
     }
-    Ok(stream::unfold(tail, |mut tail| async move {
-        let item = tail.next().await?;
-        Some((item, tail))
-    })
-    .boxed())
+    Ok(tail.into_stream())
+}
+
+/// Continues a tail at the leader. Like any open tail, it waits as long as no node serves it.
+pub(super) fn resume(leader: Arc<Leader>, from: Position) -> TailStream {
+    RemoteTail::new(leader, TailFrom::Leader, from).into_stream()
 }
 
 struct RemoteTail {
@@ -138,6 +131,29 @@ enum Event {
 }
 
 impl RemoteTail {
+    fn new(leader: Arc<Leader>, prefer: TailFrom, from: Position) -> RemoteTail {
+        RemoteTail {
+            leader,
+            prefer,
+            reader: RunReader::new(from),
+            source: None,
+            avoid: None,
+            next_in_turn: 0,
+            backoff: Backoff::LEADER,
+            stall_timeout: STALL_TIMEOUT,
+            invalid_run_from: None,
+            ended: false,
+        }
+    }
+
+    fn into_stream(self) -> TailStream {
+        let runs = stream::unfold(self, |mut tail| async move {
+            let item = tail.next().await?;
+            Some((item, tail))
+        });
+        runs.boxed()
+    }
+
     async fn next(&mut self) -> Option<Result<Run, TailError>> {
         if self.ended {
             return None;
@@ -273,7 +289,7 @@ impl RemoteTail {
     async fn choose(&mut self) -> Chosen {
         let usable = |address: &String| self.avoid.as_ref() != Some(address);
         match &self.prefer {
-            TailFrom::Leader | TailFrom::Nearest => {
+            TailFrom::Leader | TailFrom::Nearest | TailFrom::Own(_) => {
                 if let Ok(address) = self.leader.find().await
                     && usable(&address)
                 {

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use journal_client::{Journal, ReadJournal, Settings, TailError, TailFrom, TailStream};
+use journal_client::{
+    Journal, OwnNode, ReadJournal, RemoteJournal, Settings, TailError, TailFrom, TailStream,
+};
 use proto::Position;
 use proto::journal as wire;
 use proto::journal::tail_reply::Kind;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::world::{OnTail, World, entry, read, test_settings};
 
@@ -207,6 +209,84 @@ async fn a_tail_can_be_read_from_the_nearest_node() {
     let mut next = Position(2);
     let mut tail = world.journal_with(settings).tail(next).await.unwrap();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
+}
+
+/// A client on the machine of node 2. Its journal is busy from 1,000 bytes a second on.
+struct BesideNode {
+    world: World,
+    journal: RemoteJournal,
+    tail: TailStream,
+    next: Position,
+}
+
+impl BesideNode {
+    async fn new() -> BesideNode {
+        let world = World::new(3);
+        let journal = world.journal();
+        let own = TailFrom::Own(OwnNode {
+            address: world.address(2),
+            busy_bytes_per_second: 1000,
+        });
+        let next = Position(2);
+        let tail = journal.tail_at(next, own).await.unwrap();
+        BesideNode {
+            world,
+            journal,
+            tail,
+            next,
+        }
+    }
+
+    /// Appends ten entries a second, and reads each. Returns the longest wait for an entry.
+    async fn write(&mut self, seconds: u32, entry_bytes: usize) -> Duration {
+        let mut longest = Duration::ZERO;
+        for _ in 0..10 * seconds {
+            sleep(Duration::from_millis(100)).await;
+            let text = "x".repeat(entry_bytes);
+            self.journal.append(entry(&text)).await.unwrap();
+            let begun = Instant::now();
+            assert_eq!(take(&mut self.tail, &mut self.next, 1).await, [text]);
+            longest = longest.max(begun.elapsed());
+            // An adapter goes on waiting for the next entry, too.
+            let _ = timeout(Duration::from_millis(1), self.tail.next()).await;
+        }
+        longest
+    }
+
+    /// Whether the leader, and whether the own node, sends entries of this size.
+    async fn senders(&mut self, entry_bytes: usize) -> [bool; 2] {
+        self.write(3, entry_bytes).await;
+        let sent = |world: &World| [0, 2].map(|node| read(&world.counts(node).tail_bytes));
+        let before = sent(&self.world);
+        self.write(1, entry_bytes).await;
+        let after = sent(&self.world);
+        [after[0] > before[0], after[1] > before[1]]
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_busy_journal_is_read_from_the_own_node_alone() {
+    let mut client = BesideNode::new().await;
+    assert_eq!(client.senders(10).await, [true, false]);
+    assert_eq!(client.senders(500).await, [false, true]);
+    assert_eq!(client.senders(10).await, [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_own_node_costs_a_fifth_of_a_second_at_most() {
+    for fail in [World::freeze, World::kill] {
+        let mut client = BesideNode::new().await;
+        assert_eq!(client.senders(500).await, [false, true]);
+        fail(&client.world, 2);
+        let longest = client.write(1, 500).await;
+        assert!(longest < Duration::from_millis(220), "{longest:?}");
+        let longest = client.write(20, 500).await;
+        assert!(longest < Duration::from_millis(20), "{longest:?}");
+
+        client.world.revive(2);
+        client.write(10, 500).await;
+        assert_eq!(client.senders(500).await, [false, true]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -115,8 +115,13 @@ impl Adapters {
         let readers = Invariants::new(world.trace.clone());
         let stop_reading = CancellationToken::new();
         let mut reading = JoinSet::new();
+        let own = journal_client::OwnNode {
+            address: world.nodes[0].host.address(),
+            busy_bytes_per_second: 1,
+        };
         for (name, from) in [
             ("e-leader", TailFrom::Leader),
+            ("e-own", TailFrom::Own(own)),
             ("e-n2", TailFrom::Node(world.nodes[1].host.address())),
         ] {
             let reader = Reader {

@@ -97,8 +97,15 @@ impl Finder {
             }
         };
         let connector = Arc::new(CountingConnector { connector, metrics });
+        // A member lists its own node first.
+        let tail_from = match (&config.node, source.endpoints.first()) {
+            (Some(node), Some(address)) if !node.is_retiring => {
+                TailFrom::Own(journal_client::OwnNode::at(address.clone()))
+            }
+            _ => TailFrom::Nearest,
+        };
         let settings = Settings {
-            tail_from: TailFrom::Nearest,
+            tail_from,
             ..Settings::default()
         };
         let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;

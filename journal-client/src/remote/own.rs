@@ -1,0 +1,149 @@
+//! Offloads the leader: a client that shares its machine with a node reads a busy journal from
+//! that node alone, so that the leader need not send each entry to the machine twice (ADR 37).
+//!
+//! Only speed depends on this choice, because every node delivers only committed entries. The
+//! client hears of the journal's tail from the answers to its own appends and tail checks. So it
+//! notices a slow node whenever one of its callers waits for an entry.
+//!
+//! This module does no I/O and reads no clock.
+
+use std::time::Duration;
+
+use proto::Position;
+use tokio::time::Instant;
+
+use crate::journal::Run;
+
+/// The default for [`OwnNode::busy_bytes_per_second`]. It is about a tenth of what a leader's
+/// thread can pass on. Below that, the second copy costs little, and hides every stall of the node.
+const BUSY_BYTES_PER_SECOND: u64 = 5_000_000;
+/// The rate of bytes is averaged over at least this time.
+const RATE_PERIOD: Duration = Duration::from_secs(1);
+/// The node keeps up if it delivers an entry within this time after the client has heard of it.
+/// It is also the interval of that check, so a stall costs up to twice this time.
+const LAG_MAX: Duration = Duration::from_millis(100);
+/// After the node has fallen behind, the reader stays with the leader for this time. So a node
+/// that remains slow delays the reader for less than a hundredth of the time.
+const PAUSE: Duration = Duration::from_secs(30);
+
+/// The node on the client's machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnNode {
+    pub address: String,
+    /// From this rate of payloads on, the journal is busy. It is quiet again below half of it.
+    pub busy_bytes_per_second: u64,
+}
+
+impl OwnNode {
+    pub fn at(address: String) -> OwnNode {
+        OwnNode {
+            address,
+            busy_bytes_per_second: BUSY_BYTES_PER_SECOND,
+        }
+    }
+}
+
+/// Decides whether one reader needs the leader's stream.
+pub(super) struct Offload {
+    node: OwnNode,
+    state: State,
+    /// The payload bytes that the reader has received since `counted_since`.
+    bytes: u64,
+    counted_since: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    WithLeader {
+        at_least_until: Instant,
+    },
+    /// At `check_at`, the reader must have reached `due`.
+    Alone {
+        check_at: Instant,
+        due: Position,
+    },
+}
+
+impl Offload {
+    pub fn new(node: OwnNode, now: Instant) -> Offload {
+        Offload {
+            node,
+            state: State::WithLeader {
+                at_least_until: now,
+            },
+            bytes: 0,
+            counted_since: now,
+        }
+    }
+
+    /// The node's address, while the reader needs no other stream.
+    pub fn alone(&self) -> Option<&str> {
+        self.check_at().map(|_| self.node.address.as_str())
+    }
+
+    /// When to call [`Offload::check`].
+    pub fn check_at(&self) -> Option<Instant> {
+        match self.state {
+            State::WithLeader { .. } => None,
+            State::Alone { check_at, .. } => Some(check_at),
+        }
+    }
+
+    /// Counts a run that the reader's caller gets. `leader` returns the leader's address.
+    pub fn on_run(&mut self, run: &Run, leader: impl FnOnce() -> Option<String>, now: Instant) {
+        let bytes: usize = run.entries.iter().map(|entry| entry.payload.len()).sum();
+        self.bytes += bytes as u64;
+        let State::WithLeader { at_least_until } = self.state else {
+            return;
+        };
+        let is_busy = self.take_load(now).is_some_and(|load| load >= 1.0);
+        let has_caught_up = run.to >= run.watermark;
+        if is_busy
+            && has_caught_up
+            && now >= at_least_until
+            && leader().is_some_and(|leader| leader != self.node.address)
+        {
+            self.expect(run.to, now);
+        }
+    }
+
+    /// Call this only while the node has nothing to deliver, so that a slow caller is not taken
+    /// for a slow node. The reader is at `next`, and the client has heard of `tail`.
+    pub fn check(&mut self, next: Position, tail: Position, now: Instant) {
+        let State::Alone { due, .. } = self.state else {
+            return;
+        };
+        if next < due {
+            self.on_failure(now);
+        } else if self.take_load(now).is_some_and(|load| load < 0.5) {
+            self.state = State::WithLeader {
+                at_least_until: now,
+            };
+        } else {
+            self.expect(tail, now);
+        }
+    }
+
+    /// The node has fallen behind, or its stream has ended.
+    pub fn on_failure(&mut self, now: Instant) {
+        self.state = State::WithLeader {
+            at_least_until: now + PAUSE,
+        };
+    }
+
+    fn expect(&mut self, due: Position, now: Instant) {
+        let check_at = now + LAG_MAX;
+        self.state = State::Alone { check_at, due };
+    }
+
+    /// If a period is over, begins the next, and returns its rate relative to a busy journal's.
+    fn take_load(&mut self, now: Instant) -> Option<f64> {
+        let period = now - self.counted_since;
+        if period < RATE_PERIOD {
+            return None;
+        }
+        self.counted_since = now;
+        let rate = std::mem::take(&mut self.bytes) as f64 / period.as_secs_f64();
+        Some(rate / self.node.busy_bytes_per_second as f64)
+    }
+}
