@@ -242,6 +242,21 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
 }
 
 #[tokio::test]
+async fn the_bytes_of_puts_count_as_the_tiers_churn() {
+    let deployment = Deployment::ephemeral().start().await.unwrap();
+    let adapter = &deployment[0];
+    let mut client = deployment.client(0);
+    client.put(TABLE_KEY, "tier small").await.unwrap();
+    eventually("the churn is above 0", async || {
+        client.put("pod", "x".repeat(1 << 20)).await.unwrap();
+        let listed = run(adapter, "tier").unwrap();
+        listed.contains("churn") && !listed.contains("churn 0 %")
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
 async fn with_authentication_only_root_sees_partitions_and_usage() {
     let deployment = Deployment::ephemeral()
         .flags(["--bcrypt-cost=4"])

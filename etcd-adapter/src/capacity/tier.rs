@@ -76,7 +76,7 @@ pub async fn run(
 }
 
 async fn list(connection: &Connection) -> anyhow::Result<()> {
-    let row = |name: &str, columns: [String; 7]| {
+    let row = |name: &str, columns: [String; 8]| {
         println!(
             "{name:<12}{}",
             columns.map(|column| format!(" {column:>9}")).concat()
@@ -88,6 +88,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
             "BYTES",
             "OBJECTS",
             "WRITES/S",
+            "CHURN",
             "WATCHERS",
             "MEMORY",
             "TMPFS",
@@ -106,6 +107,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
                 size(tier.bytes),
                 objects,
                 writes,
+                churn(tier.churn_bytes as f64),
                 watchers,
                 memory,
                 store,
@@ -129,6 +131,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
             bytes,
             objects,
             writes_per_second,
+            churn_bytes,
             watchers,
             apply_busy,
         } = adapter.usage;
@@ -142,6 +145,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
                 size(bytes),
                 objects.to_string(),
                 writes,
+                churn(churn_bytes),
                 watchers.to_string(),
                 memory,
                 store,
@@ -176,6 +180,10 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+fn churn(bytes_per_second: f64) -> String {
+    format!("{:.1} MB/s", bytes_per_second / 1e6)
 }
 
 async fn set(tier: &'static Tier, skip: &[String], connection: &Connection) -> anyhow::Result<()> {

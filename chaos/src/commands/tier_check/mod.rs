@@ -184,6 +184,7 @@ fn divided(tier: &Tier, by: u64) -> Tier {
         bytes: tier.bytes / by,
         objects: tier.objects / by,
         writes_per_second: tier.writes_per_second / by,
+        churn_bytes: tier.churn_bytes / by,
         watchers: tier.watchers / by,
         disk_bytes: tier.disk_bytes / by,
         ..*tier

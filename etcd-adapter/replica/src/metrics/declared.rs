@@ -43,7 +43,7 @@ proto::declare_metrics! {
     Counter adapter_partition_refusals_total(partition) "Requests that this adapter refused because of the quota";
     Counter adapter_partition_overloads_total(partition) "Writes refused with `too many requests`, in its queue";
     Gauge adapter_tier_usage_ratio(tier, dimension)
-        "Used part of the tier's `bytes`, `objects`, `writes` and `watchers`, and of the time of `apply`";
+        "Used part of the tier's `bytes`, `objects`, `writes`, `churn` and `watchers`, and of `apply`'s time";
     Gauge adapter_versions "Versions of keys in the index";
     Gauge adapter_leases "Leases";
     Gauge adapter_swept_revision "The compact revision for which the store was last swept";

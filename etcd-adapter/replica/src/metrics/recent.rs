@@ -1,4 +1,4 @@
-//! Rates over the last minute: of changes, and of the time that apply is busy.
+//! Rates over the last minute: of changes, of their bytes, and of the time that apply is busy.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,17 @@ const SAMPLES_MAX: usize = 12;
 pub struct Sample {
     pub at: Instant,
     pub changes: u64,
+    pub put_bytes: u64,
     pub applying: Duration,
+}
+
+/// How much each total of a [`Sample`] grows in a second.
+#[derive(Debug, Default, PartialEq)]
+pub struct Rates {
+    pub changes: f64,
+    pub put_bytes: f64,
+    /// The part of the time that apply was busy.
+    pub applying: f64,
 }
 
 #[derive(Default)]
@@ -31,9 +41,8 @@ impl Recent {
         samples.push_back(sample);
     }
 
-    /// The changes a second, and the part of the time that apply was busy, from the oldest sample
-    /// until `now`.
-    pub fn rates(&self, now: Sample) -> (f64, f64) {
+    /// The rates from the oldest sample until `now`.
+    pub fn rates(&self, now: Sample) -> Rates {
         let oldest = self.0.lock().front().copied().unwrap_or(now);
         let seconds = now
             .at
@@ -41,10 +50,11 @@ impl Recent {
             .max(SAMPLE_EVERY)
             .as_secs_f64();
         let busy = now.applying.saturating_sub(oldest.applying);
-        (
-            now.changes.saturating_sub(oldest.changes) as f64 / seconds,
-            busy.as_secs_f64() / seconds,
-        )
+        Rates {
+            changes: now.changes.saturating_sub(oldest.changes) as f64 / seconds,
+            put_bytes: now.put_bytes.saturating_sub(oldest.put_bytes) as f64 / seconds,
+            applying: busy.as_secs_f64() / seconds,
+        }
     }
 }
 
@@ -59,12 +69,18 @@ mod tests {
         let sample = |tick: u32, changes, seconds| Sample {
             at: start + tick * SAMPLE_EVERY,
             changes,
+            put_bytes: 100 * changes,
             applying: Duration::from_secs(seconds),
         };
-        assert_eq!(recent.rates(sample(0, 9000, 90)), (0.0, 0.0));
+        assert_eq!(recent.rates(sample(0, 9000, 90)), Rates::default());
         recent.record(sample(0, 9000, 90));
-        assert_eq!(recent.rates(sample(2, 9500, 95)), (50.0, 0.5));
+        let rates = Rates {
+            changes: 50.0,
+            put_bytes: 5000.0,
+            applying: 0.5,
+        };
+        assert_eq!(recent.rates(sample(2, 9500, 95)), rates);
         (2..14).for_each(|tick| recent.record(sample(tick, 9500, 95)));
-        assert_eq!(recent.rates(sample(14, 9500, 95)), (0.0, 0.0));
+        assert_eq!(recent.rates(sample(14, 9500, 95)), Rates::default());
     }
 }

@@ -1,7 +1,7 @@
 //! Tiers: named sizes of a cluster, each with its envelope.
 //!
 //! Kubernetes keeps up to ten minutes of history. In each tier, the objects at 1 KiB and ten
-//! minutes of writes fit into the bytes. The needs for memory and disk assume values that compress
+//! minutes of churn fit into the bytes. The needs for memory and disk assume values that compress
 //! three times. Publish a tier only after its row of `make figures` has passed.
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,9 @@ pub struct Tier {
     /// Live keys.
     pub objects: u64,
     pub writes_per_second: u64,
+    /// The churn: bytes of keys and values that are put in a second. With large pods, a cluster
+    /// reaches this limit long before that of the writes.
+    pub churn_bytes: u64,
     /// Watchers on one adapter.
     pub watchers: u64,
     /// The memory that an adapter needs, with a store on a tmpfs.
@@ -29,6 +32,7 @@ pub struct Tier {
 }
 
 const GIB: u64 = 1 << 30;
+const MB: u64 = 1_000_000;
 
 /// All tiers, from the smallest to the largest.
 pub const TIERS: &[Tier] = &[
@@ -37,6 +41,7 @@ pub const TIERS: &[Tier] = &[
         bytes: 2 * GIB,
         objects: 500_000,
         writes_per_second: 1_000,
+        churn_bytes: 2 * MB,
         watchers: 1_000,
         memory_bytes: 3 * GIB,
         store_bytes: 2 * GIB,
@@ -47,6 +52,7 @@ pub const TIERS: &[Tier] = &[
         bytes: 8 * GIB,
         objects: 2_000_000,
         writes_per_second: 3_000,
+        churn_bytes: 8 * MB,
         watchers: 2_000,
         memory_bytes: 7 * GIB,
         store_bytes: 5 * GIB,
@@ -57,6 +63,7 @@ pub const TIERS: &[Tier] = &[
         bytes: 16 * GIB,
         objects: 4_000_000,
         writes_per_second: 3_000,
+        churn_bytes: 16 * MB,
         watchers: 2_000,
         memory_bytes: 13 * GIB,
         store_bytes: 9 * GIB,
@@ -75,7 +82,7 @@ impl Tier {
     }
 
     /// Each dimension of the envelope, with the part of it that is used.
-    pub fn ratios(&self, usage: &Usage) -> [(&'static str, f64); 4] {
+    pub fn ratios(&self, usage: &Usage) -> [(&'static str, f64); 5] {
         [
             ("bytes", usage.bytes as f64 / self.bytes as f64),
             ("objects", usage.objects as f64 / self.objects as f64),
@@ -83,6 +90,7 @@ impl Tier {
                 "writes",
                 usage.writes_per_second / self.writes_per_second as f64,
             ),
+            ("churn", usage.churn_bytes / self.churn_bytes as f64),
             ("watchers", usage.watchers as f64 / self.watchers as f64),
         ]
     }
@@ -95,6 +103,8 @@ pub struct Usage {
     pub objects: u64,
     /// Changes of keys through all adapters, averaged over the last minute.
     pub writes_per_second: f64,
+    /// Bytes that were put in a second, averaged likewise.
+    pub churn_bytes: f64,
     pub watchers: u64,
     /// The part of the last minute in which apply was busy. Apply is one thread, so 1 is the limit
     /// in every tier.
@@ -106,11 +116,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn large_pods_use_up_a_tier_long_before_its_writes() {
+        let usage = Usage {
+            writes_per_second: 100.0,
+            churn_bytes: 100.0 * 30e3,
+            ..Usage::default()
+        };
+        let ratios = TIERS[0].ratios(&usage);
+        assert!(ratios.contains(&("writes", 0.1)) && ratios.contains(&("churn", 1.5)));
+    }
+
+    #[test]
     fn objects_and_ten_minutes_of_history_fit_into_each_tier() {
         for tier in TIERS {
             // A value of 1 KiB, its key, and the fixed cost of a version.
+            let version_bytes = 1150;
+            assert!(tier.writes_per_second * version_bytes < tier.churn_bytes);
             assert!(
-                (tier.objects + 600 * tier.writes_per_second) * 1150 < tier.bytes,
+                tier.objects * version_bytes + 600 * tier.churn_bytes < tier.bytes,
                 "{}",
                 tier.name
             );

@@ -114,6 +114,7 @@ fn sample(shared: &Shared) -> Sample {
     Sample {
         at: Instant::now(),
         changes: shared.metrics.events.get(),
+        put_bytes: shared.metrics.put_bytes.get(),
         applying: shared.metrics.apply.sum(),
     }
 }
@@ -123,13 +124,14 @@ fn usage(shared: &Shared) -> Usage {
         .replica
         .view
         .with_state(|state| (state.logical_bytes(), state.index().live()));
-    let (writes_per_second, apply_busy) = shared.metrics.recent.rates(sample(shared));
+    let rates = shared.metrics.recent.rates(sample(shared));
     Usage {
         bytes,
         objects,
-        writes_per_second,
+        writes_per_second: rates.changes,
+        churn_bytes: rates.put_bytes,
         watchers: shared.replica.hub.counts().0 as u64,
-        apply_busy,
+        apply_busy: rates.applying,
     }
 }
 
