@@ -26,9 +26,8 @@ use crate::partitions::EVENTS;
 /// Bytes that one partition may have in flight. A larger command is admitted when its partition has
 /// nothing else in flight.
 pub const PARTITION_BYTES_MAX: usize = 1 << 20;
-/// The same limit for events while essential commands are in flight, whose latency grows with the
-/// bytes ahead of them. Other partitions do not yield, because a large cluster always renews some
-/// lease, and would then commit only a few large pods with each sync.
+/// The same limit for a share that yields, while essential commands are in flight. Their latency
+/// grows with the bytes ahead of them.
 const YIELDING_BYTES_MAX: usize = 256 << 10;
 /// No turn begins while a class has this many bytes in flight. So a class exceeds that amount by at
 /// most one turn.
@@ -70,11 +69,18 @@ impl Share {
 
     /// Bytes that this partition may have in flight.
     fn limit(&self, has_essential_in_flight: bool) -> usize {
-        if has_essential_in_flight && !self.is_essential && &*self.name == EVENTS {
+        if has_essential_in_flight && self.yields() {
             YIELDING_BYTES_MAX
         } else {
             PARTITION_BYTES_MAX
         }
+    }
+
+    /// Only events yield among partitions, because a large cluster always renews some node's lease,
+    /// and would otherwise commit only a few large pods with each sync. A store without partitions
+    /// yields, because only the renewals of etcd's own leases are essential there.
+    fn yields(&self) -> bool {
+        !self.is_essential && (self.is_of_store() || &*self.name == EVENTS)
     }
 
     fn held_bytes(&self, bytes: usize) -> usize {
@@ -380,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn only_events_yield_while_essential_commands_are_in_flight() {
+    fn events_yield_to_essential_commands_but_pods_do_not() {
         let admitted_beside_a_lease = |share: Share| {
             let mut shares = Shares::new(MIB);
             let lease = shares.offer(&essential("leases"), KIB, ());
@@ -388,6 +394,7 @@ mod tests {
             flood(&mut shares, &share, 16 * KIB).0
         };
         assert_eq!(admitted_beside_a_lease(ordinary("events")), 16);
+        assert_eq!(admitted_beside_a_lease(Share::of_store(false)), 16);
         assert_eq!(admitted_beside_a_lease(ordinary("pods")), 64);
         assert_eq!(admitted_beside_a_lease(essential("nodes")), 64);
     }
