@@ -12,7 +12,8 @@ pub fn read(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// A Service, a claim and a definition, each in protobuf and in JSON, and an encrypted value.
+/// A Service, a claim, a definition, a finished Job and a suspended one, each in protobuf and in
+/// JSON, and an encrypted value.
 pub fn corpus() -> Vec<Vec<u8>> {
     let text = |number, text: &str| field(number, &[text.into()]);
     let object = |api_version, kind, meta: &[Vec<u8>], spec: &[Vec<u8>]| {
@@ -39,6 +40,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
         names,
         field(9, &[vec![1 << 3, 9]]),
         owner,
+        text(14, "example.com/cleanup"),
         manager("kubectl", 2),
         manager("helm", 1),
     ];
@@ -49,10 +51,16 @@ pub fn corpus() -> Vec<Vec<u8>> {
     ]
     .concat();
     let versions = [field(7, &[text(1, "v1")]), field(7, &[text(1, "v2")])];
+    let job = |condition: &str| {
+        let type_meta = field(1, &[text(1, "batch/v1"), text(2, "Job")]);
+        let condition = field(1, &[text(1, condition), text(2, "True")]);
+        let status = field(3, &[condition]);
+        [b"k8s\0".to_vec(), type_meta, field(2, &[status])].concat()
+    };
     vec![
         object("v1", "Service", &meta, &[field(1, &[vec![5 << 3, 80]]), addresses, vec![12 << 3, 81]]),
         br#"{"apiVersion":"v1","kind":"Service","metadata":{"name":"web","namespace":"shop","uid":"u1",
-            "deletionTimestamp":"2026-12-24T14:03:09Z",
+            "deletionTimestamp":"2026-12-24T14:03:09Z","finalizers":["example.com/cleanup"],
             "ownerReferences":[{"kind":"Shop","name":"s","uid":"u2","controller":true}],
             "managedFields":[{"manager":"kubectl","time":"2026-12-24T14:03:02Z"},
                 {"manager":"helm","time":"2026-12-24T14:03:01Z"}]},
@@ -64,6 +72,12 @@ pub fn corpus() -> Vec<Vec<u8>> {
         object("apiextensions.k8s.io/v1", "CustomResourceDefinition", &[], &versions),
         br#"{"apiVersion":"apiextensions.k8s.io/v1","kind":"CustomResourceDefinition",
             "spec":{"versions":[{"name":"v1"},{"name":"v2"}]}}"#
+            .to_vec(),
+        job("Complete"),
+        br#"{"apiVersion":"batch/v1","kind":"Job","status":{"conditions":[{"type":"Failed","status":"True"}]}}"#.to_vec(),
+        job("Suspended"),
+        br#"{"apiVersion":"batch/v1","kind":"Job","status":{"conditions":[{"type":"Suspended","status":"True"},
+            {"type":"Failed","status":"False"}]}}"#
             .to_vec(),
         b"k8s:enc:aescbc:v1:key1:\x93\x07".to_vec(),
     ]

@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use super::{CLAIM, DEFINITION, Object, Owner, SERVICE, by_time};
+use super::{CLAIM, DEFINITION, JOB, Object, Owner, SERVICE, by_time, finishes_job};
 
 pub(super) fn read(bytes: &[u8]) -> Option<Object> {
     if !bytes.starts_with(b"{") {
@@ -27,6 +27,7 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
         namespace: text(&meta["namespace"]),
         uid: text(&meta["uid"]),
         is_deleting: meta["deletionTimestamp"].is_string(),
+        finalizers: list(&meta["finalizers"]).map(text).collect(),
         owners: list(&meta["ownerReferences"]).map(owner).collect(),
         managers: by_time(managers.collect()),
         ..Object::default()
@@ -44,6 +45,11 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
             object.node_ports = ports.filter_map(Json::as_u64).collect();
         }
         CLAIM => object.volume = text(&spec["volumeName"]),
+        JOB => {
+            object.is_finished = list(&json["status"]["conditions"])
+                .map(|it| (text(&it["type"]), text(&it["status"])))
+                .any(finishes_job)
+        }
         DEFINITION => {
             object.versions = list(&spec["versions"])
                 .map(|version| text(&version["name"]))

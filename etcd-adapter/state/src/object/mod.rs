@@ -17,6 +17,7 @@ const KEY_NAME_BYTES_MAX: usize = 256;
 
 const SERVICE: (&str, &str) = ("", "Service");
 const CLAIM: (&str, &str) = ("", "PersistentVolumeClaim");
+const JOB: (&str, &str) = ("batch", "Job");
 const DEFINITION: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
 
 /// What a stored value holds.
@@ -38,6 +39,7 @@ pub struct Object {
     pub uid: String,
     /// Whether the object has a deletion time, which means that it only waits for its finalizers.
     pub is_deleting: bool,
+    pub finalizers: Vec<String>,
     pub owners: Vec<Owner>,
     /// The field managers, in the order of their last changes. Kubernetes records these times in
     /// whole seconds.
@@ -49,6 +51,8 @@ pub struct Object {
     pub versions: Vec<String>,
     /// The volume of a PersistentVolumeClaim.
     pub volume: String,
+    /// Whether a Job has completed or failed, so that its controller starts no more Pods.
+    pub is_finished: bool,
 }
 
 /// An owner reference.
@@ -119,6 +123,11 @@ fn key_name(bytes: &[u8]) -> Option<String> {
     String::from_utf8(bytes.get(..end)?.to_vec()).ok()
 }
 
+/// Whether a Job has finished if a condition of this type has this status.
+fn finishes_job((condition, status): (String, String)) -> bool {
+    matches!(&condition[..], "Complete" | "Failed") && status == "True"
+}
+
 /// The names of field managers, oldest first.
 fn by_time<Time: Ord>(mut managers: Vec<(Time, String)>) -> Vec<String> {
     managers.sort_by(|a, b| a.0.cmp(&b.0));
@@ -149,6 +158,7 @@ mod tests {
             name: "web".into(),
             uid: "u1".into(),
             is_deleting: true,
+            finalizers: vec!["example.com/cleanup".into()],
             owners: vec![Owner {
                 kind: "Shop".into(),
                 name: "s".into(),
@@ -176,6 +186,8 @@ mod tests {
                 .iter()
                 .all(|definition| definition.versions == ["v1", "v2"])
         );
+        let finished: Vec<_> = objects[6..].iter().map(|job| job.is_finished).collect();
+        assert_eq!(finished, [true, true, false, false]);
     }
 
     #[test]

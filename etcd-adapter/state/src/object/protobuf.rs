@@ -1,7 +1,7 @@
 //! Kubernetes' protobuf encoding. The field numbers are those of its `generated.proto` files, and
 //! never change.
 
-use super::{CLAIM, DEFINITION, Object, Owner, SERVICE, by_time};
+use super::{CLAIM, DEFINITION, JOB, Object, Owner, SERVICE, by_time, finishes_job};
 
 #[derive(Clone, Copy)]
 enum Field<'a> {
@@ -35,6 +35,7 @@ pub(super) fn read(envelope: &[u8]) -> Option<Object> {
         namespace: meta.text(3)?,
         uid: meta.text(5)?,
         is_deleting: meta.bytes(9).next().is_some(),
+        finalizers: meta.bytes(14).map(text).collect::<Option<_>>()?,
         owners: meta.each(13, owner)?,
         managers: by_time(meta.each(17, manager)?),
         ..Object::default()
@@ -51,6 +52,11 @@ pub(super) fn read(envelope: &[u8]) -> Option<Object> {
             object.node_ports.push(spec.number(12));
         }
         CLAIM => object.volume = body.message(2)?.text(3)?,
+        JOB => {
+            let status = body.message(3)?;
+            let conditions = status.each(1, |it| Some((it.text(1)?, it.text(2)?)))?;
+            object.is_finished = conditions.into_iter().any(finishes_job);
+        }
         DEFINITION => object.versions = body.message(2)?.each(7, |version| version.text(1))?,
         _ => {}
     }
