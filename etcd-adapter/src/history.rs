@@ -6,12 +6,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use etcd_recovery::archive::moment::{Moment, time};
-use etcd_recovery::archive::store::Archive;
+use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::unless_stopped;
-use etcd_recovery::undelete::history::{self, Deletions, Event};
+use etcd_recovery::undelete::history::{self, Event, Group};
 use etcd_recovery::undelete::{Selection, Source, printable};
 use etcd_replica::config::LoadError;
 use proto::Position;
@@ -23,10 +23,12 @@ use crate::flags::{JournalFlags, Work};
 /// The most bytes of a key in the name of a file. File systems allow 255 for the whole name.
 const FILE_KEY_BYTES_MAX: usize = 200;
 
+pub const CHOOSE_GROUP: &str = "To plan the undelete of one group, add its --at and --until to:";
+
 #[derive(clap::Args)]
 #[command(after_help = "\
-It changes nothing. After deletions, it prints the command that undoes the newest ones. MANAGER is the field manager \
-that wrote a value. Only Kubernetes' audit log names the person, and the client that deleted an object.
+It changes nothing. At its end, it lists the groups of deletions, and prints the command that undoes one. MANAGER is \
+the field manager that wrote a value. Only Kubernetes' audit log names the person, and the client that deleted an object.
 
 Examples:
   etcd-adapter history --namespace shop --deleted --journal-endpoints 10.0.0.1:7400
@@ -65,13 +67,13 @@ pub struct Scope {
     /// The --etcd-prefix of the API servers
     #[arg(long, value_name = "PREFIX", default_value = "/registry")]
     etcd_prefix: String,
-    /// An archive, or `journal:NAME` for a running or closed journal [default: the journal that
-    /// --journal names]
+    /// An archive, or `journal:NAME` for a running or closed journal. `undelete` also takes a
+    /// snapshot file [default: the journal that --journal names]
     #[arg(long, value_name = "PLACE")]
     from: Option<String>,
     /// The timeline, if the archive has several: see `archive list` [default: the latest one]
     #[arg(long)]
-    timeline: Option<String>,
+    pub timeline: Option<String>,
     /// Look at the changes after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a
     /// position [default: all of a journal, and an archive since its second-newest checkpoint]
     #[arg(long, value_name = "MOMENT")]
@@ -98,6 +100,12 @@ impl Scope {
         .map_err(usage)
     }
 
+    /// The snapshot file, if `--from` names one.
+    pub fn snapshot(&self) -> Option<&Path> {
+        let from = self.from.as_deref().map(Path::new);
+        from.filter(|path| path.is_file())
+    }
+
     /// `moment` chooses among the timelines of an archive.
     pub async fn open(&self, moment: Moment) -> anyhow::Result<Source> {
         let name = match self
@@ -109,7 +117,8 @@ impl Scope {
                 let name = self.journal.journal().ok().map(|journal| journal.name);
                 let timeline = self.timeline.as_deref();
                 let name = name.as_ref().map(|name| name.as_str());
-                return Source::of_archive(Archive::open(archive)?, timeline, name, moment).await;
+                return Source::of_archive(open_archive(archive).await?, timeline, name, moment)
+                    .await;
             }
             _ if self.timeline.is_some() => {
                 return Err(usage("--timeline needs an archive as --from"));
@@ -122,6 +131,29 @@ impl Scope {
         })?;
         Source::of_journal(Arc::new(journal)).await
     }
+}
+
+/// Opens an archive that must exist already.
+async fn open_archive(place: &str) -> anyhow::Result<Archive> {
+    const PLACES: &str = "--from takes an archive, `journal:NAME` or a snapshot file";
+    if !place.contains("://") {
+        let path = Path::new(place);
+        let exists = path
+            .try_exists()
+            .with_context(|| format!("cannot read {place}"))?;
+        ensure!(exists, "{place} does not exist: {PLACES}");
+        ensure!(
+            !path.is_file(),
+            usage(format!(
+                "{place} is a file, and a snapshot holds no changes: `undelete` with this --from shows what is \
+                 missing now"
+            ))
+        );
+    }
+    let archive = Archive::open(place)?;
+    let timelines = archive.timelines().await?;
+    ensure!(!timelines.is_empty(), "{place} holds no archive: {PLACES}");
+    Ok(archive)
 }
 
 pub async fn run(
@@ -180,13 +212,18 @@ pub async fn run(
     if let Ok(error) = failures.try_recv() {
         return Err(error);
     }
-    if let Some(deletions) = deletions.filter(|_| selection.check_writable().is_ok()) {
-        say(describe(&deletions))?;
-        say(format!(
-            "To bring these back: {}",
-            undelete_command(&source, deletions.began.until)
-        ))?;
+    if deletions.groups.is_empty() || selection.check_writable().is_err() {
+        return Ok(());
     }
+    say(describe(&deletions.groups))?;
+    let command = undelete_command(source.timeline());
+    say(match deletions.only_group() {
+        Some(group) => format!(
+            "To bring these back: {command} {}",
+            span(group.began.until, group.until)
+        ),
+        None => format!("{CHOOSE_GROUP} {command}"),
+    })?;
     Ok(())
 }
 
@@ -250,38 +287,51 @@ fn show(
     Ok(writeln!(io::stdout(), "{line}")?)
 }
 
-pub fn describe(
-    Deletions {
-        began,
-        younger,
-        may_be_cut,
-        ..
-    }: &Deletions,
-) -> String {
-    let mut text = format!("The newest deletions began at {began}.");
-    if *younger > 0 {
-        text += &format!(
-            " {younger} of the deleted keys were created or changed after that. To get their last values, first \
-             undelete with the later position that `history` shows for their deletion, because no run overwrites a key."
-        );
+/// Lists groups of deletions, each with the flags that choose it.
+pub fn describe(groups: &[Group]) -> String {
+    let mut lines = vec!["Groups of deletions:".to_owned()];
+    for group in groups {
+        lines.push(format!(
+            "  {}: {} keys, beginning with {}: {}",
+            group.began,
+            group.keys,
+            printable(&group.first_key),
+            span(group.began.until, group.until)
+        ));
+        if let Some(earlier) = group.earlier {
+            lines.push(format!(
+                "    Some of these keys were deleted before, and then created anew. For the objects that they held \
+                 before, choose the group with --at {earlier}."
+            ));
+        }
+        if group.may_be_cut {
+            lines.push(
+                "    The replay begins just before that, so earlier deletions may be missing: pass an earlier \
+                 --since, or an archive as --from."
+                    .into(),
+            );
+        }
+        if group.goes_on {
+            lines.push(
+                "    The deletions went on without a pause. If the mistake lasted longer, pass a later --until."
+                    .into(),
+            );
+        }
     }
-    if *may_be_cut {
-        text += " The replay begins just before that, so earlier deletions may be missing: pass an earlier --since, \
-                 or an archive as --from.";
-    }
-    text
+    lines.join("\n")
 }
 
-/// This process's command line, changed into an undelete of a fixed moment, for a shell.
-pub fn undelete_command(source: &Source, at: Position) -> String {
+/// The flags that choose the deletions between two positions.
+pub fn span(at: Position, until: Position) -> String {
+    format!("--at {at} --until {until}")
+}
+
+/// This process's command line, changed into an undelete that names no moment yet, for a shell.
+pub fn undelete_command(timeline: Option<Timeline>) -> String {
     let mut words =
         as_undelete(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
-    words.extend(
-        source
-            .timeline()
-            .map(|timeline| format!("--timeline {timeline}")),
-    );
-    format!("{} --at {at}", words.join(" "))
+    words.extend(timeline.map(|timeline| format!("--timeline {timeline}")));
+    words.join(" ")
 }
 
 fn as_undelete(mut args: impl Iterator<Item = String>) -> Vec<String> {
@@ -298,7 +348,7 @@ fn as_undelete(mut args: impl Iterator<Item = String>) -> Vec<String> {
             .map_or((&word[..], false), |(flag, _)| (flag, true));
         match flag {
             "--deleted" | "--json" | "--yes" => {}
-            "--at" | "--since" | "--timeline" | "--values" | "--user" => {
+            "--at" | "--until" | "--since" | "--timeline" | "--values" | "--user" => {
                 if !has_value {
                     args.next();
                 }
@@ -334,6 +384,8 @@ mod tests {
             "--since",
             "1h ago",
             "--at=5",
+            "--until",
+            "6",
             "--user",
             "root:secret",
             "--yes",

@@ -1,23 +1,25 @@
 //! `etcd-adapter undelete`: brings deleted keys back while the cluster runs, or returns one prefix
 //! to a moment.
 
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use etcd_recovery::archive::moment::{End, Moment};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::until_stopped;
 use etcd_recovery::undelete::{
-    Done, Mode, Plan, Selection, Source, Target, Undelete, history, printable,
+    Done, Mode, Plan, Selection, Source, Target, Undelete, history, is_same_cluster, printable,
 };
-use journal_client::ReadJournal;
+use journal_client::{JournalIdentity, ReadJournal};
 use journal_service::values::duration;
+use proto::Position;
 use tokio::time::sleep;
 
-use crate::Conclusion;
 use crate::archive::connect;
 use crate::capacity::client::Connection;
-use crate::history::{Scope, describe, undelete_command, usage};
+use crate::history::{CHOOSE_GROUP, Scope, describe, span, undelete_command, usage};
+use crate::{Conclusion, import};
 
 /// Attempts of the final check to read the keys, and the pause between them. They outlast the
 /// restart of an adapter.
@@ -28,29 +30,49 @@ const RESTART_COLLECTOR: &str = "\
 Before you add --yes, restart the leading kube-controller-manager. Its garbage collector remembers deleted owners, and \
 may delete their dependents again, now or weeks later, although the owners are back.";
 
+const ONLY_THE_PAST: &str =
+    "that adapter only shows the past: name one of the cluster with --endpoints";
+
+const STILL_POSSIBLE: &str = "\
+This source no longer reaches back to that moment, and nothing was changed. These ways remain:
+- If an archiver ran at that time, pass its archive as --from.
+- If you have a snapshot file from before the deletion, pass it as --from, and leave out --at and --until.
+- Otherwise, create the objects anew from their manifests.";
+
+const SNAPSHOT_HAS_NO_DELETIONS: &str = "\
+A snapshot does not show what was deleted when. So this plan has every selected key that is missing now, also if it \
+was deleted on purpose, and the values are as old as the snapshot.";
+
 #[derive(clap::Args)]
 #[command(after_help = "\
-Without --yes, it only prints its plan, and the whole command that carries it out. It never overwrites a key, unless \
---exact is given. An interrupted run can be run again. The exit code is 0 if everything is back and has stayed, 3 for \
-a plan that needs --yes, and 1 for a refusal or a partial result.
+It undoes one group of deletions. If the selection has several, it lists them, each with its --at and --until. Without \
+--yes, it only prints its plan, and the whole command that carries it out. It never overwrites a key, unless --exact \
+is given. An interrupted run can be run again. The exit code is 0 if everything is back and has stayed, 3 if a group \
+must be chosen or a plan needs --yes, and 1 for a refusal or a partial result.
 
 Examples:
   etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400
-  etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400 --at 88120 --yes
+  etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400 --at 88120 --until 88121 --yes
   etcd-adapter undelete --from s3://backup/prod --definition widgets.example.com
+  etcd-adapter undelete --from nightly.db --namespace shop
   etcd-adapter undelete --from s3://backup/prod --exact /acme/ --at 'yesterday 14:03'")]
 pub struct Args {
     #[command(flatten)]
     scope: Scope,
-    /// A position, `yesterday 14:03`, `2026-12-24 14:03` (both UTC) or `2 hours ago` [default: just
-    /// before the newest deletions in the selection began]
+    /// Bring keys back as they were at this moment: a position, `yesterday 14:03`,
+    /// `2026-12-24 14:03` (both UTC) or `2 hours ago` [default: just before the only group of
+    /// deletions in the selection]
     #[arg(long, value_name = "MOMENT", conflicts_with = "since")]
     at: Option<String>,
-    /// Carry out the plan. Needs --at, so that a second run takes the same moment
+    /// Undo the deletions that began between --at and this moment, and their consequences [default:
+    /// the end of the first group after --at]
+    #[arg(long, value_name = "MOMENT", requires = "at", conflicts_with = "exact")]
+    until: Option<String>,
+    /// Carry out the plan. Needs --at or a snapshot file, so that a second run takes the same moment
     #[arg(long)]
     yes: bool,
-    /// Make one prefix equal to the moment: also overwrite and delete. Needs --at. Stop the
-    /// prefix's API servers first
+    /// Make one prefix equal to the moment: also overwrite and delete. Needs --at or a snapshot
+    /// file. Stop the prefix's API servers first
     #[arg(long, conflicts_with = "unverified")]
     exact: bool,
     /// Also write kinds that have no live value to show that their apiVersion and encryption key
@@ -64,6 +86,16 @@ pub struct Args {
     connection: Connection,
 }
 
+/// What the command has read from its source.
+struct Chosen {
+    undelete: Undelete,
+    /// The command that plans the same undelete again. All advice names it, because a run without
+    /// its moment could find other deletions, such as the operator's own clean-up.
+    command: String,
+    /// The command that saves the moment to a file, if the source is a journal, which is trimmed.
+    save: Option<String>,
+}
+
 pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
     until_stopped(args.undelete())
         .await?
@@ -72,26 +104,46 @@ pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
 
 impl Args {
     async fn undelete(&self) -> anyhow::Result<Conclusion> {
-        let (selection, moment) = self.check_flags()?;
-        let source = self.scope.open(moment.unwrap_or(Moment::Newest)).await?;
-        self.check_target(&source).await?;
-        let (end, undelete) = self.read(&source, selection, moment).await?;
+        let selection = self.check_flags()?;
+        let chosen = match self.scope.snapshot() {
+            Some(file) => Some(self.read_snapshot(file, selection).await?),
+            None => self.read_past(selection).await?,
+        };
+        match chosen {
+            Some(chosen) => self.carry_out(chosen).await,
+            None => Ok(Conclusion::Undecided(
+                "choose a group of deletions; nothing was changed",
+            )),
+        }
+    }
+
+    async fn carry_out(&self, chosen: Chosen) -> anyhow::Result<Conclusion> {
+        let Chosen {
+            undelete,
+            command,
+            save,
+        } = chosen;
         // Log in again after each long step, because tokens expire.
         let target = self.target().await?;
         let plan = undelete.plan(&target).await?;
         print_plan(&plan, self.exact);
-        let command = format!("{} --yes", undelete_command(&source, end.until));
         if !plan.refusals.is_empty() {
             let refusals: String = plan
                 .refusals
                 .iter()
                 .map(|refusal| format!("\n- {}", printable(refusal)))
                 .collect();
-            bail!("refused, and nothing was changed:{refusals}");
+            if let Some(save) = save {
+                println!("The journal keeps this moment only for a while. To save it: {save}");
+            }
+            bail!("refused, and nothing was changed:{refusals}\nThen plan again: {command}");
         }
         let planned = plan.writes().count();
         if !self.yes && planned > 0 {
-            println!("To carry this out: {command}");
+            if plan.skipped.values().any(|skip| skip.is_loss()) {
+                println!("If you follow the advice for a skipped key, plan again with: {command}");
+            }
+            println!("To carry this out: {command} --yes");
             return Ok(Conclusion::Undecided(
                 "this was a dry run, and nothing was changed",
             ));
@@ -102,7 +154,7 @@ impl Args {
         let count = done.written.len();
         written.with_context(|| {
             format!(
-                "stopped after {count} of {planned} keys. Remove the cause, and run this again: {command}\nThe cause"
+                "stopped after {count} of {planned} keys. Remove the cause, and run this again: {command} --yes\nThe cause"
             )
         })?;
         if self.yes && count + done.restored.len() > 0 {
@@ -112,22 +164,24 @@ impl Args {
             );
             sleep(self.check_after).await;
             let checked = self.check(&undelete, &mut done).await;
-            checked.context("the final check could not read the keys: run this command again")?;
+            checked.with_context(|| {
+                format!("the final check could not read the keys. Run this again: {command} --yes\nThe cause")
+            })?;
         }
         done.lost
             .iter()
             .for_each(|(key, why)| println!("not back   {}: {why}", printable(key)));
         ensure!(
             done.lost.is_empty(),
-            "{} keys are not back. If keys were deleted again or meanwhile, stop what deletes them, restart the leading \
-             kube-controller-manager, and run this command again",
+            "{} keys are not back. If keys were deleted again or meanwhile, stop what deletes them, and restart the \
+             leading kube-controller-manager. Once you have removed the causes, plan again with: {command}",
             done.lost.len()
         );
         if self.yes && count + done.restored.len() > 0 {
             println!("Done: nothing has vanished.");
         } else {
             println!(
-                "There is nothing to write. `etcd-adapter history` shows whether another moment has more."
+                "There is nothing to write. `etcd-adapter history` shows whether other deletions have more."
             );
         }
         Ok(Conclusion::Done)
@@ -144,7 +198,7 @@ impl Args {
         }
     }
 
-    fn check_flags(&self) -> anyhow::Result<(Selection, Option<Moment>)> {
+    fn check_flags(&self) -> anyhow::Result<Selection> {
         let selection = self.scope.selection()?;
         selection.check_writable().map_err(usage)?;
         ensure!(
@@ -154,29 +208,38 @@ impl Args {
                     .is_some_and(|prefix| prefix.ends_with('/')),
             usage("--exact takes one prefix that ends with a slash, and nothing else")
         );
+        if self.scope.snapshot().is_some() {
+            ensure!(
+                self.at.is_none() && self.scope.since.is_none() && self.scope.timeline.is_none(),
+                usage(
+                    "a snapshot file has one moment: leave out --at, --until, --since and --timeline"
+                )
+            );
+            return Ok(selection);
+        }
         ensure!(
             !self.exact || self.at.is_some(),
             usage("--exact needs --at: `etcd-adapter history` shows the moments")
         );
-        let is_fixed = |at: &String| {
-            ["ago", "today", "yesterday"]
-                .iter()
-                .all(|word| !at.contains(word))
-        };
         ensure!(
-            !self.yes || self.at.as_ref().is_some_and(is_fixed),
+            !self.yes
+                || self.at.as_deref().is_some_and(is_fixed)
+                    && self.until.as_deref().is_none_or(is_fixed),
             usage(
                 "--yes needs --at with a fixed moment: run this without --yes, and it prints the whole command"
             )
         );
-        Ok((
-            selection,
-            self.at
-                .as_deref()
-                .map(str::parse::<Moment>)
-                .transpose()
-                .map_err(usage)?,
-        ))
+        Ok(selection)
+    }
+
+    fn mode(&self) -> Mode {
+        if self.exact {
+            Mode::Exact
+        } else {
+            Mode::Missing {
+                is_unverified: self.unverified,
+            }
+        }
     }
 
     async fn target(&self) -> anyhow::Result<Target> {
@@ -189,17 +252,13 @@ impl Args {
             .target)
     }
 
-    /// Fails unless the caller is root, and the adapter serves the source's journal or a
+    /// Fails unless the caller is root, and the adapter serves the `earlier` journal or a
     /// replacement of it.
-    async fn check_target(&self, source: &Source) -> anyhow::Result<()> {
+    async fn check_target(&self, earlier: JournalIdentity) -> anyhow::Result<()> {
         let summary = self.target().await?.summary().await?;
         let serves = summary.journal();
-        let earlier = source.description.identity();
         if serves.lineage == earlier.lineage {
-            ensure!(
-                !summary.is_ephemeral,
-                "that adapter only shows the past: name one of the cluster with --endpoints"
-            );
+            ensure!(!summary.is_ephemeral, ONLY_THE_PAST);
             return Ok(());
         }
         // A restore from another cluster's snapshot changes the lineage. Only the nodes know what
@@ -220,46 +279,157 @@ impl Args {
         Ok(())
     }
 
-    /// Replays the source once. The temporary copy of the data is deleted before the first write.
-    async fn read(
+    /// The temporary copy of the data is deleted before the first write.
+    async fn read_snapshot(&self, file: &Path, selection: Selection) -> anyhow::Result<Chosen> {
+        let summary = self.target().await?.summary().await?;
+        ensure!(!summary.is_ephemeral, ONLY_THE_PAST);
+        let work = self.scope.work.begin()?;
+        let content = import::read(file, None, work.path()).await?;
+        println!("Source: {}, with {}.", file.display(), content.summary());
+        // A file that etcd has written names no journal. And a cluster that went to etcd and back
+        // has another journal than its older files name.
+        let is_same = is_same_cluster(&content, &selection, &self.target().await?).await?;
+        match (is_same, content.source) {
+            (Some(is_same), _) => ensure!(
+                is_same,
+                "the snapshot is of another Kubernetes cluster, because its namespace kube-system has another UID: \
+                 check --endpoints and --from"
+            ),
+            (None, Some(source)) => self.check_target(source.journal).await?,
+            (None, None) => {
+                println!("Nothing shows whether this snapshot is of the cluster at --endpoints.")
+            }
+        }
+        if !self.exact {
+            println!("{SNAPSHOT_HAS_NO_DELETIONS}");
+        }
+        Ok(Chosen {
+            undelete: Undelete::before(&content, None, selection, self.mode())?,
+            command: undelete_command(None),
+            save: None,
+        })
+    }
+
+    /// Replays a journal or an archive once. Returns `None` if the operator must choose among the
+    /// groups of deletions. The temporary copy of the data is deleted before the first write.
+    async fn read_past(&self, selection: Selection) -> anyhow::Result<Option<Chosen>> {
+        let at = parse_moment(self.at.as_deref())?;
+        let until = parse_moment(self.until.as_deref())?;
+        let source = self.scope.open(at.unwrap_or(Moment::Newest)).await?;
+        self.check_target(source.description.identity()).await?;
+        let Some(at) = at else {
+            return self.read_only_group(&source, selection).await;
+        };
+        let end = find(&source, at).await?;
+        println!(
+            "Source: the journal `{}` as it was at {end}.",
+            source.description.name
+        );
+        let at = end.until;
+        let work = self.scope.work.begin()?;
+        let env = env(work.path());
+        if self.exact {
+            let undelete = Undelete::at(&source, end, selection, Mode::Exact, &env).await?;
+            return Ok(Some(Chosen::of(undelete, &source, at, None)));
+        }
+        let until = match until {
+            Some(until) => Some(source.find(until).await?.until),
+            None => None,
+        };
+        ensure!(
+            until.is_none_or(|until| until > at),
+            usage("--until must be later than --at")
+        );
+        let (content, deletions) =
+            history::replay_after(&source, at, until, &selection, &env).await?;
+        ensure!(
+            !deletions.is_empty(),
+            "no key that the selection had at that moment was deleted {}: check the names, or list the groups of \
+             deletions with --since instead of --at",
+            if until.is_some() {
+                "before --until"
+            } else {
+                "in the following minutes"
+            }
+        );
+        print_deletions(&deletions);
+        let until = Some(deletions.until);
+        let undelete = Undelete::before(&content, Some(deletions), selection, self.mode())?;
+        Ok(Some(Chosen::of(undelete, &source, at, until)))
+    }
+
+    /// Never guesses among several groups, because the newest one may be the operator's own
+    /// clean-up, or a permission that was revoked on purpose.
+    async fn read_only_group(
         &self,
         source: &Source,
         selection: Selection,
-        moment: Option<Moment>,
-    ) -> anyhow::Result<(End, Undelete)> {
-        let mode = if self.exact {
-            Mode::Exact
-        } else {
-            Mode::Missing {
-                is_unverified: self.unverified,
-            }
-        };
+    ) -> anyhow::Result<Option<Chosen>> {
         let work = self.scope.work.begin()?;
         let env = env(work.path());
-        if let Some(moment) = moment {
-            let end = source.find(moment).await?;
-            println!(
-                "Source: the journal `{}` as it was at {end}.",
-                source.description.name
-            );
-            return Ok((end, Undelete::at(source, end, selection, mode, &env).await?));
-        }
         let window = source.window(self.scope.since).await?;
         let (content, deletions) =
             history::replay(source, window, &selection, &env, |_| ()).await?;
-        let deletions = deletions.with_context(|| {
-            format!(
-                "nothing that can come back was deleted in this selection since {}: check the names, or pass an \
-                 earlier --since. {}",
-                window.start,
-                source.reach()
-            )
-        })?;
-        println!("{}", describe(&deletions));
-        Ok((
-            deletions.began,
-            Undelete::before(&content, Some(deletions), selection, mode)?,
-        ))
+        ensure!(
+            !deletions.groups.is_empty(),
+            "nothing that can come back was deleted in this selection since {}: check the names, or pass an earlier \
+             --since. {} A snapshot file from before the deletion serves as --from, too.",
+            window.start,
+            source.reach()
+        );
+        let Some(at) = deletions.only_group().map(|group| group.began.until) else {
+            println!("{}", describe(&deletions.groups));
+            println!("{CHOOSE_GROUP} {}", undelete_command(source.timeline()));
+            return Ok(None);
+        };
+        print_deletions(&deletions);
+        println!("The selection has no other group since {}.", window.start);
+        let until = Some(deletions.until);
+        let undelete = Undelete::before(&content, Some(deletions), selection, self.mode())?;
+        Ok(Some(Chosen::of(undelete, source, at, until)))
+    }
+}
+
+impl Chosen {
+    /// Only an exact undelete has no `until`.
+    fn of(undelete: Undelete, source: &Source, at: Position, until: Option<Position>) -> Chosen {
+        let flags = until.map_or_else(|| format!("--at {at}"), |until| span(at, until));
+        let name = &source.description.name;
+        let save = format!("etcd-adapter restore --from journal:{name} --at {at} --file moment.db");
+        Chosen {
+            undelete,
+            command: format!("{} {flags}", undelete_command(source.timeline())),
+            save: source.timeline().is_none().then_some(save),
+        }
+    }
+}
+
+fn parse_moment(text: Option<&str>) -> anyhow::Result<Option<Moment>> {
+    text.map(str::parse::<Moment>).transpose().map_err(usage)
+}
+
+/// Whether a moment means the same in a later run, because it is a position or begins with a year.
+fn is_fixed(moment: &str) -> bool {
+    let first = moment.split('-').next();
+    first.is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
+/// Finds a moment. If the moment has expired, the error says what is still possible.
+async fn find(source: &Source, moment: Moment) -> anyhow::Result<End> {
+    match source.find(moment).await {
+        Err(error) if source.has_lost(moment) => Err(anyhow!("{error:#}\n{STILL_POSSIBLE}")),
+        found => found,
+    }
+}
+
+fn print_deletions(deletions: &history::Deletions) {
+    println!("{}", describe(&deletions.groups));
+    let younger = deletions.younger();
+    if younger > 0 {
+        println!(
+            "{younger} of the deleted keys were created or changed after the moment. To get their last values, first \
+             undelete with the later position that `history` shows for their deletion, because no run overwrites a key."
+        );
     }
 }
 
@@ -277,6 +447,13 @@ fn print_plan(plan: &Plan, is_exact: bool) {
     plan.skipped
         .iter()
         .for_each(|(key, skip)| println!("skip       {}: {}", printable(key), skip.reason()));
+    for (key, finalizers) in &plan.held {
+        println!(
+            "held       {}: its deletion waits for {}",
+            printable(key),
+            printable(finalizers.join(", "))
+        );
+    }
     for claim in &plan.without_volume {
         println!(
             "The volume of {} is gone, and so is its data, unless its policy was Retain.",
@@ -314,6 +491,20 @@ fn print_plan(plan: &Plan, is_exact: bool) {
         println!(
             "Skipped because their controllers or clients make them anew: {}.",
             kinds.join(", ")
+        );
+    }
+    if plan.deleted_later > 0 {
+        println!(
+            "{} other keys of that moment stay deleted, because these deletions did not remove them.",
+            plan.deleted_later
+        );
+    }
+    if !plan.node_ports.is_empty() {
+        let ports: Vec<_> = plan.node_ports.iter().map(u64::to_string).collect();
+        println!(
+            "The API servers reserve a node port that comes back only at their next periodic repair. For some minutes, \
+             a new Service can get one of these ports too: {}.",
+            ports.join(", ")
         );
     }
     if plan.has_dependents {

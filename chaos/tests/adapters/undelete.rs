@@ -4,6 +4,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::time::Duration;
 
 use local_cluster::{Deployment, eventually, let_pass, run};
 use serde_json::Value;
@@ -56,6 +57,14 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let expect = |line: &str, code, text: &str| expect(&deployment, line, code, text);
     let recorder = deployment.record();
     let mut client = deployment.client(0);
+    // A tool creates a deleted key anew. The end of this test goes on from here.
+    client.put("/shop/password", "original").await.unwrap();
+    ctl.stdout(&["del", "/shop/password"]);
+    client.put("/shop/password", "regenerated").await.unwrap();
+    let pause = tokio::spawn(let_pass(
+        Duration::from_secs(31),
+        "the pause that ends a group of deletions",
+    ));
     // `history` and `undelete` must read this value from compressed entries.
     let old = compressible();
     for number in 0..100 {
@@ -205,11 +214,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         .unwrap();
     while refused.runs() {
         renewer.put(identity, "x").await.unwrap();
-        let_pass(
-            std::time::Duration::from_millis(500),
-            "the pace of the renewals",
-        )
-        .await;
+        let_pass(Duration::from_millis(500), "the pace of the renewals").await;
     }
     assert!(
         refused
@@ -245,7 +250,86 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
             .unwrap_err()
             .contains("/kept/b: it was deleted meanwhile")
     );
+
+    // After the operator has deleted the new key, only the advised command has a plan.
+    pause.await.unwrap();
+    let advice = expect("undelete /shop/", 1, "the key was created anew");
+    let flags = format!("--at {}", advice.rsplit_once("--at ").unwrap().1.trim());
+    ctl.stdout(&["del", "/shop/password"]);
+    let listed = expect("undelete /shop/", 3, "choose a group of deletions");
+    assert!(
+        listed.contains(&flags) && !listed.contains("To carry this out"),
+        "{listed}"
+    );
+    let line = format!("undelete /shop/ {flags} --yes --check-after=0s");
+    expect(&line, 0, "1 keys are written");
+    let password = client.get("/shop/password").await.unwrap();
+    assert_eq!(password.unwrap().0, "original");
+
+    // The printed command does not undo what is deleted just after its plan.
+    for key in ["/prune/mistake", "/prune/revoked"] {
+        client.put(key, "x").await.unwrap();
+    }
+    ctl.stdout(&["del", "/prune/mistake"]);
+    let plan = expect("undelete /prune/", 3, "To carry this out: ");
+    let flags = plan.rsplit_once("--at ").unwrap().1.lines().next().unwrap();
+    ctl.stdout(&["del", "/prune/revoked"]);
+    let line = format!("undelete /prune/ --at {flags} --check-after=0s");
+    expect(&line, 0, "1 other keys of that moment stay deleted");
+    assert!(client.get("/prune/mistake").await.unwrap().is_some());
+    assert_eq!(client.get("/prune/revoked").await.unwrap(), None);
     recorder.check(&deployment).await.unwrap();
+}
+
+#[tokio::test]
+async fn keys_come_back_from_a_snapshot_of_this_cluster() {
+    let deployment = Deployment::separate(1).start().await.unwrap();
+    let Some(ctl) = Etcdctl::of(&deployment) else {
+        return;
+    };
+    let expect = |line: &str, code, text: &str| expect(&deployment, line, code, text);
+    let mut client = deployment.client(0);
+    let file = deployment.path("nightly.db");
+    client.put("/app/a", "old").await.unwrap();
+    ctl.stdout(&["snapshot", "save", &file]);
+    ctl.stdout(&["del", "/app/a"]);
+
+    let empty = deployment.path("empty");
+    std::fs::create_dir(&empty).unwrap();
+    let typo = deployment.path("typo");
+    expect(
+        &format!("undelete /app/ --from={typo}"),
+        1,
+        "does not exist",
+    );
+    expect(
+        &format!("history /app/ --from={empty}"),
+        1,
+        "holds no archive",
+    );
+    expect(
+        &format!("history /app/ --from={file}"),
+        2,
+        "holds no changes",
+    );
+    let undelete = format!("undelete /app/ --from={file}");
+    expect(&format!("{undelete} --at=5"), 2, "has one moment");
+    expect(&undelete, 3, "also if it was deleted on purpose");
+    expect(&format!("{undelete} --yes --check-after=0s"), 0, "Done");
+    assert_eq!(client.get("/app/a").await.unwrap().unwrap().0, "old");
+
+    // A file of etcd names no journal, so Kubernetes' own identity decides.
+    let system = "/registry/namespaces/kube-system";
+    let with_uid = |uid: &str| {
+        format!(r#"{{"apiVersion":"v1","kind":"Namespace","metadata":{{"uid":"{uid}"}}}}"#)
+    };
+    let file = deployment.path("kubernetes.db");
+    let undelete = format!("undelete /app/ --from={file}");
+    client.put(system, with_uid("one")).await.unwrap();
+    ctl.stdout(&["snapshot", "save", &file]);
+    expect(&undelete, 0, "There is nothing to write");
+    client.put(system, with_uid("other")).await.unwrap();
+    expect(&undelete, 1, "another Kubernetes cluster");
 }
 
 #[tokio::test]
@@ -279,7 +363,8 @@ async fn an_undelete_says_what_has_stopped_it() {
         .unwrap();
     deployment[0].set_flag("max-request-bytes", "1000000");
     deployment[0].restart().await.unwrap();
-    expect(&format!("undelete app/ --at={at}"), 1, "is trimmed");
+    let expired = expect(&format!("undelete app/ --at={at}"), 1, "is trimmed");
+    assert!(expired.contains("If you have a snapshot file"), "{expired}");
     let undelete =
         format!("undelete app/ --from=journal:{closed} --at={at} --yes --check-after=0s");
 

@@ -49,15 +49,15 @@ impl Undeletes {
             plan.contains("To bring these back") && plan.contains("2 to create"),
             "{plan}"
         );
-        let at = plan
-            .rsplit_once("--at ")
-            .unwrap()
-            .1
-            .split_whitespace()
-            .next()
-            .unwrap();
+        let [at, until] = ["--at ", "--until "].map(|flag| {
+            let (_, rest) = plan.rsplit_once(flag).unwrap();
+            rest.split_whitespace().next().unwrap()
+        });
         let shell = shell
-            .replacing("88120", at)
+            .replacing(
+                "--at 88120 --until 88121",
+                &format!("--at {at} --until {until}"),
+            )
             .replacing("s3://backup/prod", "/mnt/backup");
         let archived = page.block("Go further back", "history");
         let printed = shell
@@ -80,7 +80,7 @@ impl Undeletes {
                 .run(&dry_run(from_archive))
                 .await
                 .unwrap()
-                .contains(&format!("--at {at} --yes"))
+                .contains(&format!("--at {at} --until "))
         );
         shell
             .run(&page.block("Look at old versions", "--values"))

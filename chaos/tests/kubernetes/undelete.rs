@@ -61,13 +61,15 @@ async fn delete_namespaces(rounds: usize) {
             "{history}"
         );
         let (plan, command) = cluster.plan(&format!("-n {shop}")).await;
+        assert!(plan.contains("reserve a node port"), "{plan}");
         assert!(
             plan.contains("restart the leading kube-controller-manager") && plan.contains("2 pods"),
             "{plan}"
         );
-        assert_eq!(
-            history.rsplit_once("--at ").unwrap().1.trim(),
-            command.rsplit(' ').nth(1).unwrap()
+        let flags = history.rsplit_once("--at ").unwrap().1.trim();
+        assert!(
+            command.ends_with(&format!("--at {flags} --yes")),
+            "{command}"
         );
         cluster.restart_controllers().await;
         let undelete = cluster.tool(&command);
@@ -105,19 +107,21 @@ async fn a_definition_comes_back_even_if_runs_are_killed() {
         definitions.len() + store.versions("/registry/example.com/").await.len()
     };
     for is_killed in [false, true] {
+        let flags = format!(
+            "--definition widgets.example.com --at {}",
+            cluster.now().await
+        );
         cluster
             .delete(&format!("{DEFINITIONS}/widgets.example.com"))
             .await;
         // There is no other definition.
         let refused = cluster
-            .tool("undelete --definition widgets.example.com")
+            .tool(&format!("undelete {flags}"))
             .finish()
             .await
             .unwrap_err();
         assert!(refused.contains("add --unverified"), "{refused}");
-        let (plan, command) = cluster
-            .plan("--definition widgets.example.com --unverified")
-            .await;
+        let (plan, command) = cluster.plan(&format!("{flags} --unverified")).await;
         assert!(plan.contains("1001 to create"), "{plan}");
         if is_killed {
             cluster.tool(&command).wait_printed("Source").await.unwrap();
@@ -193,10 +197,13 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
         created["metadata"]["uid"]
     );
 
+    let at = cluster.now().await;
     cluster.delete(&claim).await;
     cluster.delete(VOLUME).await;
     let (plan, _) = cluster
-        .plan("/registry/persistentvolumeclaims/default/data --unverified")
+        .plan(&format!(
+            "/registry/persistentvolumeclaims/default/data --unverified --at {at}"
+        ))
         .await;
     assert!(plan.contains("is gone, and so is its data"), "{plan}");
     cluster.stop().await;
@@ -279,16 +286,7 @@ async fn one_tenant_goes_back_while_the_other_watches() {
         acme.create(BUSY, map(name)).await.unwrap();
     }
     let before = maps(&acme).await;
-    let journal = stack
-        .deployment
-        .cluster()
-        .journal("kubernetes")
-        .await
-        .unwrap();
-    let command = format!(
-        "undelete --exact /acme/ --at {} --yes",
-        journal.check_tail().await.unwrap().tail
-    );
+    let command = format!("undelete --exact /acme/ --at {} --yes", cluster.now().await);
     acme.patch(
         &format!("{BUSY}/changed"),
         json!({ "data": { "color": "blue" } }),
@@ -526,6 +524,13 @@ impl Cluster {
         eventually("the object is gone", async || self.api.is_gone(path).await)
             .await
             .unwrap();
+    }
+
+    /// The position of the present moment, for `--at`.
+    async fn now(&self) -> u64 {
+        let deployment = &self.stack.deployment;
+        let journal = deployment.cluster().journal("kubernetes").await.unwrap();
+        journal.check_tail().await.unwrap().tail.0
     }
 
     fn tool(&self, line: &str) -> Running {

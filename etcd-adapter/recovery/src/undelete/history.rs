@@ -1,9 +1,17 @@
-//! The changes of a selection, and the moment before its newest deletions.
+//! The changes of a selection, and the groups of its deletions.
 //!
 //! A deletion *begins* when an object gets a deletion time, or when a key disappears without one.
-//! Deletions belong together until one of two things happens: none follows for `QUIET_MS` while no
-//! namespace or definition is being deleted, or a deleted object comes back. Keys that an undelete
-//! always skips do not count.
+//! It joins a group by the first of these rules that applies:
+//!
+//! 1. If its namespace or its definition is being deleted, or if all its owners are deleted, it is
+//!    a *consequence*. It joins the group of that cause, however late it comes. It does not prolong
+//!    that group, so a namespace that hangs attracts no other deletions.
+//! 2. It joins the newest group, unless that group has paused for `QUIET_MS`, or has lasted for
+//!    `LONGEST_MS`.
+//! 3. It begins a new group.
+//!
+//! Keys that an undelete always skips do not count. Two positions name a group, so a later run
+//! finds the same deletions without these rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +22,7 @@ use etcd_state::mvcc::Key;
 use parking_lot::Mutex;
 use proto::Position;
 
-use super::keys::{Item, Selection};
+use super::keys::{Item, Items, Selection};
 use super::source::{Source, Window};
 use crate::archive::moment::End;
 use crate::transfer::Content;
@@ -23,6 +31,12 @@ use crate::transfer::Content;
 /// pauses for seconds, and routine deletions, such as those of a CronJob's Jobs, are at least a
 /// minute apart.
 const QUIET_MS: u64 = 30_000;
+/// The longest time that a group lasts, in milliseconds. A large selection in a busy cluster never
+/// pauses, and all its deletions would otherwise be one group.
+const LONGEST_MS: u64 = 5 * 60_000;
+/// How far after a given moment a replay looks for a group, in milliseconds. A replay to the
+/// source's end could take hours.
+const AHEAD_MS: u64 = 2 * LONGEST_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -44,75 +58,194 @@ pub struct Event<'a> {
     pub manager: Option<&'a str>,
 }
 
-/// The newest deletions in a selection.
-pub struct Deletions {
+/// Deletions that belong together.
+pub struct Group {
     /// The moment just before they began, with the time of the first one.
     pub began: End,
-    /// How many of the deleted keys were created or changed after that moment.
-    pub younger: usize,
+    /// The position after the last one that is no consequence.
+    pub until: Position,
+    pub first_key: Key,
+    /// The number of deleted keys, including the consequences.
+    pub keys: usize,
+    /// Where an earlier group began that had deleted one of these keys already. Then this group may
+    /// have deleted only what a tool created in the place of the original objects.
+    pub earlier: Option<Position>,
     /// Whether they began so soon after the start of the replay that earlier ones may belong to
     /// them.
     pub may_be_cut: bool,
-    /// The position and the time of the last one.
-    last: (Position, u64),
-    /// The namespaces and definitions that are still being deleted.
-    open: BTreeSet<Key>,
-    is_undone: bool,
-    /// For each key that has changed since they began, its version at that moment.
-    pub(super) before: BTreeMap<Key, Option<Item>>,
+    /// Whether the group ends without a pause, so that later deletions may belong to it.
+    pub goes_on: bool,
+    /// The times of the first one, and of the last one that is no consequence.
+    first_ms: u64,
+    last_ms: u64,
+}
+
+/// What a replay has found. An undelete of it undoes the deletions that began between the *moment*
+/// and `until`. The moment is the given one, or else the beginning of the first group.
+pub struct Deletions {
+    /// Oldest first.
+    pub groups: Vec<Group>,
+    /// The given position, or else the end of the first group.
+    pub until: Position,
+    traces: Traces,
+    /// The positions of the deletions whose keys were created or changed after the moment.
+    younger: Vec<Position>,
+}
+
+/// What has happened to a key since a moment.
+#[derive(Clone)]
+struct Trace {
+    /// Its version at that moment.
+    then: Option<Item>,
+    /// Where the deletion of that version began.
+    deleted: Option<Position>,
+}
+
+/// Has no entry for a key that is as it was at the moment.
+type Traces = BTreeMap<Key, Trace>;
+
+/// Where the changes of interest begin.
+#[derive(Clone, Copy)]
+pub(super) enum Start {
+    /// A group that ends after this position counts as a whole.
+    Window(Position),
+    /// The operator has chosen this moment, so nothing before it counts.
+    Moment(Position),
 }
 
 pub(super) struct History<F> {
     selection: Selection,
-    since: Position,
+    start: Start,
     on_event: F,
     seen: Mutex<Seen>,
 }
 
+/// The maps hold indexes of `groups`. They take a key and a UID for each deletion, but no value.
 #[derive(Default)]
 struct Seen {
-    newest: Option<Deletions>,
-    /// The current entry, with the versions that it has replaced so far. A moment lies between two
-    /// entries.
-    entry: (Position, BTreeMap<Key, Option<Item>>),
+    groups: Vec<Group>,
+    traces: Traces,
+    younger: Vec<Position>,
+    /// The current entry, with its own traces. A moment lies between two entries.
+    entry: (Position, Traces),
+    /// The namespaces and definitions that are still being deleted.
+    open: BTreeMap<Bytes, usize>,
+    /// The UIDs of the deleted objects.
+    uids: BTreeMap<String, usize>,
+    /// The latest deletion of each key.
+    keys: BTreeMap<Key, usize>,
 }
 
 /// Replays a window, and passes each change of the selection to `on_event`. Returns the state at
-/// the source's end, and the newest deletions if any of them is in the window.
+/// the source's end, and the deletions in the window.
 pub async fn replay(
     source: &Source,
     window: Window,
     selection: &Selection,
     env: &Env,
     on_event: impl Fn(Event<'_>) + Send + Sync + 'static,
-) -> anyhow::Result<(Content, Option<Deletions>)> {
-    let history = Arc::new(History::new(
-        selection.clone(),
-        window.start.until,
-        on_event,
-    ));
-    let content = source
-        .replay_window(
-            window,
-            &Env {
-                observer: Some(history.clone()),
-                ..env.clone()
-            },
-        )
-        .await?;
-    let is_early = |began: End| {
-        window
+) -> anyhow::Result<(Content, Deletions)> {
+    let start = Start::Window(window.start.until);
+    let history = Arc::new(History::new(selection.clone(), start, on_event));
+    let env = observed(env, history.clone());
+    let content = source.replay_window(window, &env).await?;
+    let mut deletions = history.deletions();
+    if let Some(first) = deletions.groups.first_mut() {
+        first.may_be_cut = window
             .base_ms
-            .zip(began.time_ms)
-            .is_some_and(|(base, at)| at < base + QUIET_MS)
+            .is_some_and(|base_ms| first.first_ms < base_ms + QUIET_MS);
+    }
+    Ok((content, deletions))
+}
+
+/// Finds the deletions between `at` and `until`. Without `until`, finds the first group that
+/// follows soon after `at`. Also returns the state at the end of the replay.
+pub async fn replay_after(
+    source: &Source,
+    at: Position,
+    until: Option<Position>,
+    selection: &Selection,
+    env: &Env,
+) -> anyhow::Result<(Content, Deletions)> {
+    let end = match until {
+        Some(until) => End {
+            until,
+            time_ms: None,
+        },
+        None => source.end_after(at, AHEAD_MS).await?,
     };
-    Ok((
-        content,
-        history.newest().map(|it| Deletions {
-            may_be_cut: is_early(it.began),
-            ..it
-        }),
-    ))
+    let history = Arc::new(History::new(selection.clone(), Start::Moment(at), |_| ()));
+    let env = observed(env, history.clone());
+    let content = source.replay_across(at, end.until, &env).await?;
+    let mut deletions = history.deletions();
+    match until {
+        Some(until) => deletions.until = until,
+        None => deletions.groups.truncate(1),
+    }
+    if let Some(first) = deletions.groups.first_mut()
+        && let Some(end_ms) = end.time_ms
+    {
+        first.goes_on |= end_ms.abs_diff(first.last_ms) <= QUIET_MS;
+    }
+    Ok((content, deletions))
+}
+
+fn observed(env: &Env, observer: Arc<dyn Observer>) -> Env {
+    Env {
+        observer: Some(observer),
+        ..env.clone()
+    }
+}
+
+impl Deletions {
+    /// The only group, if nothing suggests that the operator may mean another one.
+    pub fn only_group(&self) -> Option<&Group> {
+        match &self.groups[..] {
+            [group] if group.earlier.is_none() => Some(group),
+            _ => None,
+        }
+    }
+
+    /// Whether none of the keys that existed at the moment is deleted.
+    pub fn is_empty(&self) -> bool {
+        !self.traces.values().any(|it| it.is_deleted(self.until))
+    }
+
+    /// How many of the deleted keys were created or changed after the moment.
+    pub fn younger(&self) -> usize {
+        self.younger.iter().filter(|at| **at < self.until).count()
+    }
+
+    /// Takes `items` from the end of the replay back to the moment. Returns the keys whose
+    /// deletions began before `until`.
+    pub(super) fn rewind(self, items: &mut Items) -> BTreeSet<Bytes> {
+        let mut deleted = BTreeSet::new();
+        for (key, trace) in self.traces {
+            let key = Bytes::copy_from_slice(&key);
+            if trace.is_deleted(self.until) {
+                deleted.insert(key.clone());
+            }
+            match trace.then {
+                Some(item) => items.insert(key, item),
+                None => items.remove(&key),
+            };
+        }
+        deleted
+    }
+}
+
+impl Trace {
+    fn is_deleted(&self, until: Position) -> bool {
+        self.then.is_some() && self.deleted.is_some_and(|at| at < until)
+    }
+}
+
+impl Start {
+    fn position(self) -> Position {
+        match self {
+            Start::Window(position) | Start::Moment(position) => position,
+        }
+    }
 }
 
 impl Kind {
@@ -131,83 +264,157 @@ impl Kind {
 }
 
 impl<F: Fn(Event<'_>)> History<F> {
-    pub fn new(selection: Selection, since: Position, on_event: F) -> History<F> {
+    pub fn new(selection: Selection, start: Start, on_event: F) -> History<F> {
         History {
             selection,
-            since,
+            start,
             on_event,
             seen: Mutex::default(),
         }
     }
 
-    pub fn newest(&self) -> Option<Deletions> {
-        self.seen
-            .lock()
-            .newest
-            .take()
-            .filter(|deletions| deletions.last.0 >= self.since)
+    /// Takes what the replay has shown so far.
+    pub fn deletions(&self) -> Deletions {
+        let seen = std::mem::take(&mut *self.seen.lock());
+        let since = self.start.position();
+        let mut groups = seen.groups;
+        groups.retain(|group| group.until > since);
+        Deletions {
+            until: groups.first().map_or(since, |first| first.until),
+            groups,
+            traces: seen.traces,
+            younger: seen.younger,
+        }
     }
 
-    /// Updates the newest deletions. `item` is the new version, or the last one of a deleted key.
+    /// `item` is the new version, or the last one of a deleted key.
     fn note(&self, change: &Change<'_>, kind: Kind, previous: Option<&Item>, item: &Item) {
-        let key = &change.row.key;
-        let position = change.position;
-        let time_ms = change.time_ms;
-        let Seen { newest, entry } = &mut *self.seen.lock();
-        if entry.0 != position {
-            *entry = (position, BTreeMap::new());
-        }
-        entry
-            .1
-            .entry(key.clone())
-            .or_insert_with(|| previous.cloned());
-        let counts = kind.is_deletion() && self.selection.transient_kind(key, item).is_none();
-        let begins = counts && !previous.is_some_and(Item::is_deleting);
-        let is_over = |it: &Deletions| {
-            it.is_undone || it.open.is_empty() && time_ms.abs_diff(it.last.1) > QUIET_MS
-        };
-        if newest.as_ref().map_or(counts, |it| begins && is_over(it)) {
-            let began = End {
-                until: position,
-                time_ms: Some(time_ms),
+        let key = &change.row.key[..];
+        let mut seen = self.seen.lock();
+        let counts = self.selection.transient_kind(key, item).is_none() && !item.is_of_pod();
+        // The end of a deletion counts only if nothing precedes it. Its beginning then lies before
+        // the start, and the plan says that the moment is too late.
+        let is_first = counts && seen.groups.is_empty();
+        let begins = kind.is_deletion() && (is_first || !previous.is_some_and(Item::is_deleting));
+        seen.trace(change, previous, begins);
+        if begins && counts {
+            let group = match seen.cause(&self.selection, key, item) {
+                Some(group) => group,
+                None => {
+                    let group = seen.join_or_begin(change, self.start);
+                    seen.note_younger(change, previous);
+                    group
+                }
             };
-            let last = (position, time_ms);
-            let open = BTreeSet::new();
-            let before = entry.1.clone();
-            *newest = Some(Deletions {
-                began,
-                younger: 0,
-                may_be_cut: false,
-                last,
-                open,
-                is_undone: false,
-                before,
-            });
+            seen.count(group, &change.row.key, item);
+            if self.selection.is_container(key) {
+                seen.open.insert(Bytes::copy_from_slice(key), group);
+            }
         }
-        let Some(newest) = newest else { return };
-        let before = newest
-            .before
-            .entry(key.clone())
-            .or_insert_with(|| previous.cloned());
-        newest.is_undone |=
-            kind == Kind::Created && before.as_ref().is_some_and(|it| it.is_same_object(item));
-        // The end of an older deletion must not prolong these.
-        if counts
-            && (position == newest.began.until || !before.as_ref().is_some_and(Item::is_deleting))
+        if kind == Kind::Deleted {
+            seen.open.remove(key);
+        }
+        // An undelete has brought this object back.
+        if kind == Kind::Created
+            && let Some(uid) = item.uid()
         {
-            newest.last = (position, time_ms);
-            // While a namespace is deleted, its controllers keep changing the objects that are
-            // left.
-            let is_changed = |then: &Item| {
-                newest.open.is_empty() && Some(then.modified) != previous.map(|it| it.modified)
-            };
-            newest.younger += usize::from(begins && before.as_ref().is_none_or(is_changed));
+            seen.uids.remove(uid);
         }
-        if kind == Kind::Deleting && self.selection.is_container(key) {
-            newest.open.insert(key.clone());
-        } else if kind == Kind::Deleted {
-            newest.open.remove(key);
+    }
+}
+
+impl Seen {
+    fn trace(&mut self, change: &Change<'_>, previous: Option<&Item>, begins: bool) {
+        let key = &change.row.key;
+        if self.entry.0 != change.position {
+            self.entry = (change.position, Traces::new());
         }
+        for traces in [&mut self.entry.1, &mut self.traces] {
+            let trace = traces.entry(key.clone()).or_insert_with(|| Trace {
+                then: previous.cloned(),
+                deleted: None,
+            });
+            if begins && trace.deleted.is_none() {
+                trace.deleted = Some(change.position);
+            }
+            if trace.then.is_none() && change.row.is_tombstone() {
+                traces.remove(key);
+            }
+        }
+    }
+
+    /// The group of which this deletion is a consequence.
+    fn cause(&self, selection: &Selection, key: &[u8], item: &Item) -> Option<usize> {
+        let container = selection
+            .containers_of(key)
+            .find_map(|container| self.open.get(&container).copied());
+        let owners: Option<Vec<usize>> = item
+            .owners()
+            .iter()
+            .map(|owner| self.uids.get(&owner.uid).copied())
+            .collect();
+        container.or(owners.and_then(|groups| groups.into_iter().max()))
+    }
+
+    /// The group of a deletion that is no consequence.
+    fn join_or_begin(&mut self, change: &Change<'_>, start: Start) -> usize {
+        let time_ms = change.time_ms;
+        let count = self.groups.len();
+        if let Some(newest) = self.groups.last_mut()
+            && time_ms.abs_diff(newest.last_ms) <= QUIET_MS
+        {
+            if time_ms.abs_diff(newest.first_ms) <= LONGEST_MS {
+                newest.until = change.position.next();
+                newest.last_ms = time_ms;
+                return count - 1;
+            }
+            newest.goes_on = true;
+        }
+        // Unless an earlier group reaches into the window, the moment is the beginning of this one.
+        if let Start::Window(since) = start
+            && self.groups.last().is_none_or(|it| it.until <= since)
+        {
+            self.traces = self.entry.1.clone();
+            self.younger.clear();
+        }
+        self.groups.push(Group {
+            began: End {
+                until: change.position,
+                time_ms: Some(time_ms),
+            },
+            until: change.position.next(),
+            first_key: change.row.key.clone(),
+            keys: 0,
+            earlier: None,
+            may_be_cut: false,
+            goes_on: false,
+            first_ms: time_ms,
+            last_ms: time_ms,
+        });
+        count
+    }
+
+    fn note_younger(&mut self, change: &Change<'_>, previous: Option<&Item>) {
+        let trace = self.traces.get(&change.row.key);
+        let then = trace.and_then(|trace| trace.then.as_ref());
+        if then.map(|it| it.modified) != previous.map(|it| it.modified) {
+            self.younger.push(change.position);
+        }
+    }
+
+    /// Adds a deleted key to a group.
+    fn count(&mut self, group: usize, key: &Key, item: &Item) {
+        if let Some(uid) = item.uid() {
+            self.uids.insert(uid.to_owned(), group);
+        }
+        let before = self.keys.insert(key.clone(), group);
+        if before == Some(group) {
+            return;
+        }
+        let earlier = before.map(|before| self.groups[before].began.until);
+        let group = &mut self.groups[group];
+        group.keys += 1;
+        group.earlier = group.earlier.or(earlier);
     }
 }
 
@@ -217,6 +424,9 @@ impl<F: Fn(Event<'_>) + Send + Sync> Observer for History<F> {
     }
 
     fn on_change(&self, change: Change<'_>) {
+        if matches!(self.start, Start::Moment(at) if change.position < at) {
+            return;
+        }
         let previous = change.previous.as_ref().map(Item::of_row);
         let new = (!change.row.is_tombstone()).then(|| Item::of_row(change.row));
         let (kind, item) = match (&previous, &new) {
@@ -232,7 +442,7 @@ impl<F: Fn(Event<'_>) + Send + Sync> Observer for History<F> {
             return;
         }
         self.note(&change, kind, previous.as_ref(), item);
-        if change.position >= self.since {
+        if change.position >= self.start.position() {
             let manager = item.value.newest_manager().filter(|_| !kind.is_deletion());
             (self.on_event)(Event {
                 change: &change,

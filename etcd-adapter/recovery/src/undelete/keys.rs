@@ -6,11 +6,12 @@ use anyhow::{bail, ensure};
 use bytes::Bytes;
 use etcd_replica::partitions::COMPACTOR_KEY;
 use etcd_state::mvcc::{Revision, Row};
-use etcd_state::object::{Object, Value};
+use etcd_state::object::{Object, Owner, Value};
 
 pub(super) const NAMESPACES: &str = "namespaces";
 pub(super) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 pub(super) const SERVICES: &str = "services/specs";
+pub(super) const CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const VOLUMES: &str = "persistentvolumes";
 /// The prefix of the keys that configure the adapters.
 const OWN_PREFIX: &str = "/etcd-adapter/";
@@ -152,8 +153,13 @@ impl Selection {
                     .is_none_or(|it| it.namespace == place.namespace)
     }
 
-    fn names(&self, key: &[u8]) -> bool {
+    /// Whether the operator has named exactly this key.
+    pub(super) fn names_alone(&self, key: &[u8]) -> bool {
         self.keys.iter().any(|it| it.as_bytes() == key)
+    }
+
+    fn names(&self, key: &[u8]) -> bool {
+        self.names_alone(key)
             || self
                 .prefixes
                 .iter()
@@ -211,6 +217,13 @@ impl Selection {
         (!is_built_in).then(|| self.key(DEFINITIONS, &format!("{plural}.{group}")))
     }
 
+    /// The keys of the namespace and of the definition, as far as this key has them.
+    pub(super) fn containers_of(&self, key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
+        [self.namespace_of(key), self.definition_of(key)]
+            .into_iter()
+            .flatten()
+    }
+
     pub(super) fn volume_of(&self, item: &Item) -> Option<Bytes> {
         item.object()
             .filter(|claim| !claim.volume.is_empty())
@@ -266,6 +279,20 @@ impl Item {
 
     pub fn is_deleting(&self) -> bool {
         self.object().is_some_and(|object| object.is_deleting)
+    }
+
+    pub fn uid(&self) -> Option<&str> {
+        let uid = self.object().map(|object| &object.uid[..]);
+        uid.filter(|uid| !uid.is_empty())
+    }
+
+    pub fn owners(&self) -> &[Owner] {
+        self.object().map_or(&[], |object| &object.owners)
+    }
+
+    /// Whether the object has owners, and all of them are Pods.
+    pub fn is_of_pod(&self) -> bool {
+        !self.owners().is_empty() && self.owners().iter().all(|owner| owner.kind == "Pod")
     }
 
     /// Whether both are versions of one object, as far as the values show it.

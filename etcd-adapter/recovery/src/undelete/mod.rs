@@ -1,8 +1,9 @@
 //! The work of `etcd-adapter history` and `etcd-adapter undelete`: brings old keys back while the
 //! cluster runs.
 //!
-//! One replay of the [`Source`] gives the selected keys as they were. A [`Plan`] compares them with
-//! the live keys, and the [`Target`] gets the plan's Txns. These invariants hold:
+//! One replay of the [`Source`] gives the selected keys as they were, and the deletions to undo. A
+//! snapshot file gives only the keys. A [`Plan`] compares them with the live keys, and the
+//! [`Target`] gets the plan's Txns. These invariants hold:
 //!
 //! 1. All writes are ordinary Txns through an adapter, so permissions, quotas and watches work as
 //!    always.
@@ -12,9 +13,12 @@
 //!    renamed or edited.
 //! 4. There is no state between runs. After an interruption, the same command plans what is still
 //!    missing.
-//! 5. A run succeeds only if the selected keys are back, and are all still there at the final
-//!    check.
+//! 5. A run succeeds only if the deleted keys are back, and the selected keys are all still there
+//!    at the final check.
+//! 6. Unless the undelete is exact or reads a snapshot file, it writes only the keys that the
+//!    chosen deletions have removed. Any other deletion may have been meant.
 
+mod deleted;
 pub mod history;
 mod keys;
 mod plan;
@@ -32,8 +36,9 @@ use etcd_replica::env::Env;
 use etcd_state::mvcc::Revision;
 use tokio::time::sleep;
 
+use self::deleted::Deleted;
 use self::history::Deletions;
-use self::keys::{Item, Items, SERVICES};
+use self::keys::{Item, Items, NAMESPACES, SERVICES};
 pub use self::keys::{Selection, printable};
 pub use self::plan::{Plan, Skip, Step, Write};
 pub use self::source::{Source, Window};
@@ -67,6 +72,7 @@ pub struct Undelete {
     selection: Selection,
     mode: Mode,
     old: Items,
+    deleted: Deleted,
     /// The keys that have the names of owners. A reference names a kind, from which the key does
     /// not follow.
     owners: BTreeSet<Bytes>,
@@ -108,12 +114,7 @@ impl Undelete {
             .into_iter()
             .map(|row| (row.key.to_vec().into(), Item::of_row(&row)))
             .collect();
-        for (key, item) in deletions.into_iter().flat_map(|deletions| deletions.before) {
-            match item {
-                Some(item) => old.insert(key.to_vec().into(), item),
-                None => old.remove(&key[..]),
-            };
-        }
+        let keys = deletions.map(|deletions| deletions.rewind(&mut old));
         old.retain(|key, item| selection.has(key, item));
         // Otherwise a mistyped name would look like a success, and an exact undelete would delete
         // the whole prefix.
@@ -123,9 +124,13 @@ impl Undelete {
                  A prefix ends with a slash"
             );
         }
+        let deleted = match keys {
+            Some(keys) => Deleted::with_consequences(&selection, &old, keys),
+            None => Deleted::Unknown,
+        };
         let mut names = BTreeSet::new();
         for (key, item) in &old {
-            for owner in plan::owners(item) {
+            for owner in item.owners() {
                 names.extend([
                     (selection.place(key).namespace, &owner.name[..]),
                     ("", &owner.name[..]),
@@ -146,6 +151,7 @@ impl Undelete {
             selection,
             mode,
             old,
+            deleted,
             owners,
         })
     }
@@ -156,6 +162,7 @@ impl Undelete {
             Mode::Missing { is_unverified } => Ok(plan::missing(
                 &self.selection,
                 &self.old,
+                &self.deleted,
                 &self.read_live(target).await?,
                 is_unverified,
             )),
@@ -213,6 +220,7 @@ impl Undelete {
         for (key, item) in old {
             let kind = selection.place(key).kind;
             if !kind.is_empty()
+                && self.deleted.contains(key)
                 && !live.contains_key(key)
                 && selection.transient_kind(key, item).is_none()
             {
@@ -304,7 +312,10 @@ impl Undelete {
         for (keys, why) in [
             (&done.written, again),
             (&done.restored, again),
-            (&done.kept, "it was deleted meanwhile"),
+            (
+                &done.kept,
+                "it was deleted meanwhile, which needs an undelete of its own",
+            ),
         ] {
             let live = target.get(keys.keys()).await?;
             let stays = |key, created| {
@@ -317,6 +328,22 @@ impl Undelete {
         }
         Ok(())
     }
+}
+
+/// Whether `content` and the target hold the same Kubernetes cluster, by the UID of the namespace
+/// `kube-system`, which cannot be deleted. `None` unless both show that UID.
+pub async fn is_same_cluster(
+    content: &Content,
+    selection: &Selection,
+    target: &Target,
+) -> anyhow::Result<Option<bool>> {
+    let key = selection.key(NAMESPACES, "kube-system");
+    let rows = content.live_rows(|it| it == &key[..])?;
+    let then = rows.first().map(Item::of_row);
+    let live = target.get(std::iter::once(&key)).await?;
+    let then = then.as_ref().and_then(Item::uid);
+    let now = live.get(&key).and_then(Item::uid);
+    Ok(then.zip(now).map(|(then, now)| then == now))
 }
 
 /// If the plan replaces the identities of API servers, waits for their next renewal. Returns a key

@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etcd_state::mvcc::Revision;
-use etcd_state::object::{Object, Owner, Value};
+use etcd_state::object::{Object, Value};
 
-use super::keys::{DEFINITIONS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
+use super::deleted::Deleted;
+use super::keys::{CLAIMS, DEFINITIONS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
 
 /// The most writes in one Txn, which is the default of `--max-txn-ops`.
 const TXN_WRITES_MAX: usize = 128;
@@ -25,6 +26,12 @@ const WITH_NAMESPACE: [(&str, &str); 2] = [
     ("serviceaccounts", "default"),
     ("configmaps", "kube-root-ca.crt"),
 ];
+/// The kinds that give permissions to users.
+const BINDINGS: [&str; 2] = ["rolebindings", "clusterrolebindings"];
+/// How an operator ends deletions whose controllers were deleted too.
+const RELEASE: &str = "delete the webhook configurations and APIServices whose Services are gone, set the reclaim \
+    policy Retain on the volumes of the claims that are left, and then remove the finalizers of the objects that are \
+    listed as `held`";
 
 #[derive(Clone, Debug)]
 pub struct Write {
@@ -48,9 +55,12 @@ pub struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Skip {
     BarePod,
+    UnfinishedJob,
+    MaybeRevoked,
     WasDeleting,
     OfPod,
     Replaced,
+    ReplacedClaim,
     StillDeleting,
     NoOwner,
     NoNamespace,
@@ -64,6 +74,8 @@ pub struct Plan {
     pub refusals: BTreeSet<String>,
     /// The number of keys that exist, and are left as they are.
     pub existing: usize,
+    /// The number of missing keys that stay deleted, because other deletions have removed them.
+    pub deleted_later: usize,
     /// The keys that an earlier run has brought back, with the revisions of their creation.
     pub restored: BTreeMap<Bytes, Revision>,
     /// The other keys that exist, and must still exist at the final check, with the revisions of
@@ -73,6 +85,11 @@ pub struct Plan {
     /// the moment.
     pub doomed: Vec<Bytes>,
     pub skipped: BTreeMap<Bytes, Skip>,
+    /// The objects whose deletion has not ended, with the finalizers that they wait for.
+    pub held: BTreeMap<Bytes, Vec<String>>,
+    /// The node ports of the Services to be created. The API servers keep the ports in use under a
+    /// key of their own, which only their periodic repair brings up to date.
+    pub node_ports: BTreeSet<u64>,
     /// The numbers of the skipped keys that are not listed, by kind.
     pub transient: BTreeMap<&'static str, usize>,
     /// The claims to be created whose volumes were deleted.
@@ -89,25 +106,37 @@ impl Skip {
     pub fn reason(self) -> &'static str {
         match self {
             Skip::BarePod => "it is a Pod without a controller, and would run a second time",
+            Skip::UnfinishedJob => {
+                "it is a Job that had not finished, and would run a second time: if it should, add its key"
+            }
+            Skip::MaybeRevoked => {
+                "it grants permissions, and a snapshot does not show whether they were revoked: if not, add its key"
+            }
             Skip::WasDeleting => {
-                "it was being deleted at that moment already: pass an earlier --at"
+                "it was being deleted at that moment already: take an earlier moment"
             }
             Skip::OfPod => "it belongs to a Pod",
             Skip::Replaced => {
                 "the key was created anew, and holds another value now: to get the old one, delete it"
             }
-            Skip::StillDeleting => {
-                "it is still being deleted: run this command again once it is gone"
+            Skip::ReplacedClaim => {
+                "the claim was created anew, and deleting it can destroy its volume: to get the old claim, first set \
+                 the reclaim policy Retain on that volume, and then delete the new claim"
             }
-            Skip::NoOwner => "its owner neither exists nor comes back: add the owner's key",
-            Skip::NoNamespace => "its namespace neither exists nor comes back: add --namespace",
+            Skip::StillDeleting => "it is still being deleted, and can come back once it is gone",
+            Skip::NoOwner => {
+                "its owner neither exists nor comes back: add the owner's key, or undelete the owner first"
+            }
+            Skip::NoNamespace => {
+                "its namespace neither exists nor comes back: add --namespace, or undelete the namespace first"
+            }
             Skip::AddressInUse => "another Service has its address or node port now",
         }
     }
 
     /// Whether the key should have come back, so that the result is partial.
     pub fn is_loss(self) -> bool {
-        !matches!(self, Skip::BarePod | Skip::OfPod)
+        !matches!(self, Skip::BarePod | Skip::UnfinishedJob | Skip::OfPod)
     }
 }
 
@@ -194,18 +223,20 @@ pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option
     }
 }
 
-/// Creates the old keys that do not exist. Besides the selected keys, `live` must have the
+/// Creates the `deleted` keys that do not exist. Besides the selected keys, `live` must have the
 /// namespaces, definitions, owners and volumes of the missing ones, all Services, and samples of
 /// their kinds.
 pub(super) fn missing(
     selection: &Selection,
     old: &Items,
+    deleted: &Deleted,
     live: &Items,
     is_unverified: bool,
 ) -> Plan {
     let mut planner = Planner {
         selection,
         old,
+        deleted,
         live,
         wanted: BTreeMap::new(),
         plan: Plan::default(),
@@ -213,6 +244,7 @@ pub(super) fn missing(
     planner.choose();
     let parents = planner.drop_orphans();
     planner.check(is_unverified);
+    planner.check_containers();
     planner.order(&parents);
     planner.plan
 }
@@ -220,6 +252,7 @@ pub(super) fn missing(
 struct Planner<'a> {
     selection: &'a Selection,
     old: &'a Items,
+    deleted: &'a Deleted,
     live: &'a Items,
     /// The keys to create.
     wanted: BTreeMap<&'a Bytes, &'a Item>,
@@ -245,11 +278,15 @@ impl<'a> Planner<'a> {
         let addresses: BTreeSet<_> = services.clone().flat_map(|it| &it.addresses).collect();
         let ports: BTreeSet<_> = services.flat_map(|it| &it.node_ports).collect();
         for (key, item) in old {
+            if !self.deleted.contains(key) {
+                self.leave(key, item);
+                continue;
+            }
             let is_taken = item.object().is_some_and(|it| {
                 it.addresses.iter().any(|it| addresses.contains(it))
                     || it.node_ports.iter().any(|it| ports.contains(it))
             });
-            let is_bare = !owners(item).iter().any(|owner| owner.is_controller);
+            let is_bare = !item.owners().iter().any(|owner| owner.is_controller);
             // A new namespace or definition serves as well as the old one, and so does what
             // controllers put into it.
             let place = selection.place(key);
@@ -258,7 +295,7 @@ impl<'a> Planner<'a> {
             if item.is_deleting() && selection.is_container(key) {
                 self.plan.refusals.insert(format!(
                     "{} was being deleted at that moment already, and would be deleted again: find the position of \
-                     its change `deleting` with `etcd-adapter history`, and pass it as --at",
+                     its change `deleting` with `etcd-adapter history`, and pass it as --at, or take an older snapshot",
                     printable(key)
                 ));
             }
@@ -270,17 +307,24 @@ impl<'a> Planner<'a> {
                 }
                 (None, None) if item.is_deleting() => Skip::WasDeleting,
                 (None, None) if is_taken => Skip::AddressInUse,
-                (None, None) => {
-                    self.wanted.insert(key, item);
-                    continue;
-                }
+                (None, None) => match self.risk(key, item) {
+                    Some(skip) => skip,
+                    None => {
+                        self.wanted.insert(key, item);
+                        continue;
+                    }
+                },
                 (Some(now), None) if now.is_deleting() && !item.is_deleting() => {
                     Skip::StillDeleting
                 }
                 (Some(now), None)
                     if now.created != item.created && !now.is_same_object(item) && !is_routine =>
                 {
-                    Skip::Replaced
+                    if place.kind == CLAIMS {
+                        Skip::ReplacedClaim
+                    } else {
+                        Skip::Replaced
+                    }
                 }
                 (Some(now), transient) => {
                     self.plan.existing += 1;
@@ -297,6 +341,34 @@ impl<'a> Planner<'a> {
                 }
             };
             self.plan.skipped.insert(key.clone(), skip);
+        }
+    }
+
+    /// Counts a key that the chosen deletions have not touched.
+    fn leave(&mut self, key: &Bytes, item: &Item) {
+        let is_lasting = self.selection.transient_kind(key, item).is_none();
+        let Some(now) = self.live.get(key) else {
+            self.plan.deleted_later += usize::from(is_lasting);
+            return;
+        };
+        self.plan.existing += 1;
+        if is_lasting && !now.is_deleting() {
+            self.plan.kept.insert(key.clone(), now.created);
+        }
+    }
+
+    /// Why this object comes back only if the operator names its key.
+    fn risk(&self, key: &[u8], item: &Item) -> Option<Skip> {
+        let kind = self.selection.place(key).kind;
+        if self.selection.names_alone(key) {
+            None
+        } else if kind == "jobs" && !item.object().is_some_and(|job| job.is_finished) {
+            // Its Pods do not come back, and they may have done their work since the moment.
+            Some(Skip::UnfinishedJob)
+        } else if BINDINGS.contains(&kind) && matches!(self.deleted, Deleted::Unknown) {
+            Some(Skip::MaybeRevoked)
+        } else {
+            None
         }
     }
 
@@ -330,9 +402,9 @@ impl<'a> Planner<'a> {
                     .is_some_and(|namespace| self.future(&namespace).is_none())
                 {
                     Some(Skip::NoNamespace)
-                } else if has_owner || owners(item).is_empty() {
+                } else if has_owner || item.owners().is_empty() {
                     None
-                } else if owners(item).iter().all(|owner| owner.kind == "Pod") {
+                } else if item.is_of_pod() {
                     Some(Skip::OfPod)
                 } else {
                     Some(Skip::NoOwner)
@@ -351,7 +423,7 @@ impl<'a> Planner<'a> {
                 self.plan.skipped.insert(key.clone(), skip);
             }
         }
-        self.plan.has_dependents = self.wanted.values().any(|item| !owners(item).is_empty())
+        self.plan.has_dependents = self.wanted.values().any(|item| !item.owners().is_empty())
             || parents
                 .values()
                 .flatten()
@@ -372,11 +444,6 @@ impl<'a> Planner<'a> {
             live,
             ..
         } = *self;
-        let mut containers: BTreeSet<Bytes> = old
-            .keys()
-            .filter(|key| selection.is_container(key))
-            .cloned()
-            .collect();
         let known: BTreeSet<_> = live
             .iter()
             .map(|(key, item)| (selection.place(key).kind, encoding(selection, key, item)))
@@ -409,7 +476,8 @@ impl<'a> Planner<'a> {
             {
                 self.plan.without_volume.push((*key).clone());
             }
-            containers.extend(selection.namespace_of(key));
+            let ports = item.object().into_iter().flat_map(|it| &it.node_ports);
+            self.plan.node_ports.extend(ports);
             if let Some(definition) = selection.definition_of(key) {
                 let version = item
                     .object()
@@ -424,7 +492,6 @@ impl<'a> Planner<'a> {
                     )),
                     _ => {}
                 }
-                containers.insert(definition);
             }
             let needed = encoding(selection, key, item);
             if let Some(needed) = needed
@@ -445,16 +512,54 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        let terminating = containers
-            .iter()
-            .filter(|key| live.get(*key).is_some_and(Item::is_deleting));
-        refusals.extend(terminating.map(|key| {
-            format!(
-                "{} is still terminating: wait until it is gone",
-                printable(key)
-            )
-        }));
         self.plan.refusals.extend(refusals);
+    }
+
+    /// Refuses while the deletion of a namespace or a definition has not ended. A controller that
+    /// came back would run the finalizers that are left, and these often destroy data.
+    fn check_containers(&mut self) {
+        let Planner {
+            selection,
+            old,
+            deleted,
+            live,
+            ..
+        } = *self;
+        let mut containers: BTreeSet<Bytes> = self
+            .wanted
+            .keys()
+            .flat_map(|key| selection.containers_of(key))
+            .collect();
+        let mut with_held = BTreeSet::new();
+        for key in old.keys().filter(|key| deleted.contains(key)) {
+            if selection.is_container(key) {
+                containers.insert(key.clone());
+            } else if let Some(now) = live.get(key).and_then(Item::object)
+                && now.is_deleting
+                && !now.finalizers.is_empty()
+            {
+                self.plan.held.insert(key.clone(), now.finalizers.clone());
+                with_held.extend(selection.containers_of(key));
+            }
+        }
+        for key in &containers {
+            let name = printable(key);
+            let now = live.get(key);
+            let was_removed = old
+                .get(key)
+                .is_some_and(|then| now.is_none_or(|now| now.created != then.created));
+            if now.is_some_and(Item::is_deleting) {
+                self.plan.refusals.insert(format!(
+                    "{name} is still terminating: wait until it is gone. If it stays, {RELEASE}. Do not force it \
+                     away, because these objects would remain"
+                ));
+            } else if was_removed && with_held.contains(key) {
+                self.plan.refusals.insert(format!(
+                    "{name} was removed before its objects, and a controller that comes back would run their \
+                     finalizers: create it anew for a while, {RELEASE}"
+                ));
+            }
+        }
     }
 
     /// Packs the families into Txns: definitions, namespaces, service accounts, other objects, and
@@ -558,19 +663,15 @@ fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
     families
 }
 
-pub(super) fn owners(item: &Item) -> &[Owner] {
-    item.object().map_or(&[], |object| &object.owners)
-}
-
 /// Finds the keys that owner references lead to.
-struct Owners<'a> {
+pub(super) struct Owners<'a> {
     selection: &'a Selection,
     /// By `NAMESPACE/NAME`.
     by_name: BTreeMap<String, Vec<(&'a Bytes, &'a Item)>>,
 }
 
 impl<'a> Owners<'a> {
-    fn among(selection: &'a Selection, items: &'a Items) -> Owners<'a> {
+    pub fn among(selection: &'a Selection, items: &'a Items) -> Owners<'a> {
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, item) in items {
             let place = selection.place(key);
@@ -582,10 +683,10 @@ impl<'a> Owners<'a> {
         Owners { selection, by_name }
     }
 
-    fn of(&self, key: &[u8], item: &Item) -> Vec<&'a Bytes> {
+    pub fn of(&self, key: &[u8], item: &Item) -> Vec<&'a Bytes> {
         let mut found = Vec::new();
         let namespaces = BTreeSet::from(["", self.selection.place(key).namespace]);
-        for owner in owners(item) {
+        for owner in item.owners() {
             // An opaque value hides its UID, so compare the kind with the resource, which is its
             // plural.
             let stem = owner.kind.to_lowercase();

@@ -166,6 +166,15 @@ impl Source {
         Ok(end)
     }
 
+    /// Whether this source no longer holds a moment that lies before its end.
+    pub fn has_lost(&self, moment: Moment) -> bool {
+        match moment {
+            Moment::Time(time_ms) => self.periods.first().is_some_and(|it| time_ms < it.0),
+            Moment::Position(position) => position < self.end.until && !self.has_base_for(position),
+            Moment::Newest => false,
+        }
+    }
+
     fn has_base_for(&self, until: Position) -> bool {
         match &self.kept {
             Kept::Journal(_) => self.bases.iter().any(|base| *base < until),
@@ -231,6 +240,70 @@ impl Source {
         self.replay(Some(window.base), self.end.until, env).await
     }
 
+    /// Replays up to `until`, from a checkpoint that is early enough to show all changes since
+    /// `at`.
+    pub(super) async fn replay_across(
+        &self,
+        at: Position,
+        until: Position,
+        env: &Env,
+    ) -> anyhow::Result<Content> {
+        let (base, end) = self.stretch_around(at)?;
+        ensure!(
+            until <= end,
+            "the source has a gap after position {end}: pass that position as --until"
+        );
+        self.replay(Some(base), until, env).await
+    }
+
+    /// The first entry that is more than `span_ms` younger than the entry at `at`. If the source
+    /// ends sooner, or has a gap, returns that position without a time.
+    pub(super) async fn end_after(&self, at: Position, span_ms: u64) -> anyhow::Result<End> {
+        let (base, until) = self.stretch_around(at)?;
+        let entries = self.cut(Some(base), until).await?;
+        let mut runs = entries.tail(at).await?;
+        let mut first_ms = None;
+        let mut next = at;
+        while next < until {
+            let run = runs
+                .next()
+                .await
+                .context("the stream of the journal's entries ended early")??;
+            for entry in run.entries.iter().filter(|entry| entry.position < until) {
+                if entry
+                    .time_ms
+                    .saturating_sub(*first_ms.get_or_insert(entry.time_ms))
+                    > span_ms
+                {
+                    return Ok(End {
+                        until: entry.position,
+                        time_ms: Some(entry.time_ms),
+                    });
+                }
+            }
+            next = run.to;
+        }
+        Ok(End {
+            until,
+            time_ms: None,
+        })
+    }
+
+    /// The newest base before `at`, and the position up to which the entries follow without a gap.
+    fn stretch_around(&self, at: Position) -> anyhow::Result<(Position, Position)> {
+        let (base, end) = match &self.kept {
+            Kept::Journal(_) => (
+                self.bases.iter().copied().rfind(|base| *base < at),
+                self.end.until,
+            ),
+            Kept::Archive(_, _, contents) => {
+                (contents.bases_before(at).next_back(), contents.end_from(at))
+            }
+        };
+        let base = base.with_context(|| format!("position {at} has no checkpoint before it"))?;
+        Ok((base, end))
+    }
+
     async fn replay(
         &self,
         base: Option<Position>,
@@ -262,11 +335,16 @@ impl Source {
                     .await?
                     .with_base(base.unwrap_or(until)),
             ),
-            (Kept::Archive(archive, timeline, _), Some(base)) => Arc::new(
-                ArchivedJournal::after(archive, *timeline, base..base.next(), until)
-                    .await?
-                    .0,
-            ),
+            (Kept::Archive(archive, timeline, contents), Some(base)) => {
+                // An older checkpoint serves if the one at `base` is damaged.
+                let oldest = contents.bases_before(until).next().unwrap_or(base);
+                let bases = oldest..base.next();
+                Arc::new(
+                    ArchivedJournal::after(archive, *timeline, bases, until)
+                        .await?
+                        .0,
+                )
+            }
             (Kept::Archive(archive, timeline, _), None) => {
                 Arc::new(ArchivedJournal::open(archive, *timeline, until).await?.0)
             }

@@ -1,4 +1,4 @@
-//! Plans and proposed moments, without a cluster.
+//! Plans and groups of deletions, without a cluster.
 
 use etcd_replica::env::{Change, Observer};
 use etcd_state::mvcc::{At, Row};
@@ -7,7 +7,7 @@ use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Run};
 use proto::Position;
 use serde_json::{Value, json};
 
-use super::history::History;
+use super::history::{History, Start};
 use super::*;
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
@@ -79,6 +79,7 @@ fn plan_of(old: &[Pair], live: &[Pair], is_unverified: bool) -> Plan {
     plan::missing(
         &shop(),
         &old.iter().cloned().collect(),
+        &Deleted::Keys(old.iter().map(|(key, _)| key.clone()).collect()),
         &live.iter().cloned().collect(),
         is_unverified,
     )
@@ -209,7 +210,7 @@ fn owners_come_first_and_families_stay_together() {
     old.extend((0..123).map(|number| plain(&format!("configmaps/shop/{number}"))));
     old.extend([
         owned("deployments/shop/child", "Any", "parent"),
-        owned("jobs/shop/grandchild", "Any", "child"),
+        owned("replicasets/shop/grandchild", "Any", "child"),
     ]);
     old.extend([
         plain("z/shop/parent"),
@@ -380,6 +381,77 @@ fn a_namespace_or_definition_in_deletion_is_refused() {
 }
 
 #[test]
+fn a_hanging_namespace_gets_advice_about_its_finalizers() {
+    const HELD: &str = "a/shop/held";
+    let held = with(HELD, |it| {
+        it["metadata"]["deletionTimestamp"] = "2026-12-24T14:03:11Z".into();
+        it["metadata"]["finalizers"] = json!(["example.com/cleanup"]);
+    });
+    let old = [SHOP, HELD, "deployments/shop/controller"].map(plain);
+    let hanging = plan_of(&old, &[deleting(SHOP), held.clone()], true);
+    assert_eq!(hanging.held[&held.0], ["example.com/cleanup"]);
+    assert_refused(hanging, "remove the finalizers");
+
+    // The namespace was forced away, and perhaps created anew.
+    let mut anew = plain(SHOP);
+    anew.1.created = 9;
+    for live in [vec![held.clone()], vec![anew, held.clone()]] {
+        assert_refused(plan_of(&old, &live, true), "removed before its objects");
+    }
+    // A namespace that was never deleted is no reason to refuse.
+    let plan = plan_of(&old, &[plain(SHOP), held], true);
+    assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
+}
+
+#[test]
+fn the_advice_for_a_new_claim_warns_of_its_volume() {
+    const CLAIM: &str = "persistentvolumeclaims/shop/data";
+    let mut new = with(CLAIM, |it| it["metadata"]["uid"] = "new".into());
+    new.1.created = 9;
+    let plan = plan_of(&[plain(CLAIM)], &[plain(SHOP), new.clone()], true);
+    let skip = plan.skipped[&new.0];
+    assert!(skip.is_loss() && skip.reason().contains("can destroy its volume"));
+}
+
+#[test]
+fn a_plan_names_the_node_ports_that_come_back() {
+    let service = with("services/specs/shop/web", |it| {
+        it["kind"] = "Service".into();
+        it["spec"] = json!({ "ports": [{ "nodePort": 31_080 }, { "port": 80 }] });
+    });
+    let plan = plan_of(&[service], &[plain(SHOP)], true);
+    assert_eq!(plan.node_ports, BTreeSet::from([31_080]));
+}
+
+#[test]
+fn running_jobs_and_a_snapshots_bindings_need_their_keys() {
+    const RUNNING: &str = "jobs/shop/running";
+    const BINDING: &str = "rolebindings/shop/admin";
+    let finished = with("jobs/shop/finished", |it| {
+        it["apiVersion"] = "batch/v1".into();
+        it["kind"] = "Job".into();
+        it["status"] = json!({ "conditions": [{ "type": "Complete", "status": "True" }] });
+    });
+    let old = [finished, plain(RUNNING), plain(BINDING)];
+    let of_group = plan_of(&old, &[plain(SHOP)], true);
+    assert_eq!(written(&of_group), ["finished", "admin"]);
+
+    let of_snapshot = |keys: &[String]| {
+        let selection = Selection::new("/registry", &["shop".into()], &[], keys, false).unwrap();
+        let old = Items::from(old.clone());
+        let live = Items::from([plain(SHOP)]);
+        plan::missing(&selection, &old, &Deleted::Unknown, &live, true)
+    };
+    let skipped: Vec<_> = of_snapshot(&[]).skipped.into_values().collect();
+    assert_eq!(skipped, [Skip::UnfinishedJob, Skip::MaybeRevoked]);
+    let keys = [RUNNING, BINDING].map(|path| format!("/registry/{path}"));
+    assert_eq!(
+        written(&of_snapshot(&keys)),
+        ["finished", "running", "admin"]
+    );
+}
+
+#[test]
 fn a_custom_resource_needs_its_definition_and_version() {
     assert_refused(
         plan_of(&[widget()], &[plain(SHOP)], true),
@@ -468,17 +540,24 @@ fn an_exact_plan_compares_revisions_and_spares_leases() {
     assert_eq!(plan::exact(&[doomed].into(), &Items::new()).doomed.len(), 1);
 }
 
+#[derive(Clone)]
 enum Did {
     Put(Pair),
     Delete(&'static str),
 }
 
-/// The newest deletions after these changes of the `initial` keys. A change's position is its time
-/// in seconds.
-fn newest(initial: &[Pair], changes: Vec<(u64, Did)>) -> Option<Deletions> {
-    let history = History::new(shop(), Position::NONE, |_| ());
+const WHOLE: Start = Start::Window(Position::NONE);
+
+fn everything() -> Selection {
+    Selection::new("/registry", &[], &[], &["/registry/".into()], false).unwrap()
+}
+
+/// The deletions among these changes of the `initial` keys, and the keys after them. A change's
+/// position is its time in seconds.
+fn replayed(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> (Deletions, Items) {
+    let history = History::new(everything(), start, |_| ());
     let mut items = Items::from_iter(initial.to_vec());
-    for (second, did) in changes {
+    for (second, did) in changes.iter().cloned() {
         let (key, new) = match did {
             Did::Put((key, item)) => (key, Some(item)),
             Did::Delete(path) => (raw(path, "").0, None),
@@ -507,84 +586,147 @@ fn newest(initial: &[Pair], changes: Vec<(u64, Did)>) -> Option<Deletions> {
             previous,
         });
     }
-    history.newest()
+    (history.deletions(), items)
+}
+
+/// The first position, the end and the size of each group.
+fn groups(initial: &[Pair], changes: &[(u64, Did)]) -> Vec<(u64, u64, usize)> {
+    let (deletions, _) = replayed(initial, WHOLE, changes);
+    let groups = deletions.groups.iter();
+    groups
+        .map(|it| (it.began.until.0, it.until.0, it.keys))
+        .collect()
+}
+
+/// The plan for the first group after `start`, once all these changes have happened.
+fn undone(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> Plan {
+    let (deletions, live) = replayed(initial, start, changes);
+    let mut old = live.clone();
+    let keys = deletions.rewind(&mut old);
+    let deleted = Deleted::with_consequences(&everything(), &old, keys);
+    plan::missing(&everything(), &old, &deleted, &live, true)
 }
 
 #[test]
-fn the_proposed_moment_is_before_the_newest_deletions() {
+fn a_pause_or_five_minutes_end_a_group_of_deletions() {
     use Did::{Delete, Put};
-    let a = "a/shop/a";
-    let b = "a/shop/b";
-    let c = "a/shop/c";
+    let [a, b, c] = ["a/shop/a", "a/shop/b", "a/shop/c"];
     let pod = "pods/shop/p";
-    let initial = [SHOP, a, b, c, pod].map(plain);
-    let began = |changes| newest(&initial, changes).map(|it| it.began.until.0);
-    assert_eq!(began(vec![(1, Delete(pod))]), None);
-    assert_eq!(
-        began(vec![
-            (1, Delete(a)),
-            (100, Delete(b)),
-            (120, Delete(c)),
-            (500, Delete(pod))
-        ]),
-        Some(100)
-    );
-    assert_eq!(
-        began(vec![(1, Delete(a)), (25, Delete(pod)), (50, Delete(b))]),
-        Some(50)
-    );
-    // A namespace may take long, and so may a finalizer.
-    assert_eq!(
-        began(vec![
-            (1, Put(deleting(SHOP))),
-            (100, Delete(a)),
-            (900, Delete(SHOP))
-        ]),
-        Some(1)
-    );
-    assert_eq!(
-        began(vec![(1, Put(deleting(a))), (900, Delete(a))]),
-        Some(1)
-    );
-    assert_eq!(
-        began(vec![
-            (1, Put(deleting(a))),
-            (100, Delete(b)),
-            (900, Delete(a)),
-            (901, Delete(c))
-        ]),
-        Some(901)
-    );
-    // An undelete ends the deletions, but a partial one does not change the moment.
-    assert_eq!(
-        began(vec![(1, Delete(a)), (2, Put(plain(a))), (3, Delete(b))]),
-        Some(3)
-    );
-    assert_eq!(
-        began(vec![(1, Delete(a)), (2, Delete(b)), (3, Put(plain(a)))]),
-        Some(1)
-    );
+    let of_pod = "a/shop/of-pod";
+    let mut initial = [SHOP, a, b, c, pod].map(plain).to_vec();
+    initial.push(owned(of_pod, "Pod", "p"));
+    let changes = [(1, Delete(a)), (100, Delete(b)), (120, Delete(c))];
+    assert_eq!(groups(&initial, &changes), [(1, 2, 1), (100, 121, 2)]);
+    // Neither Pods nor the end of a deletion keep a group going.
+    let changes = [
+        (1, Put(deleting(a))),
+        (20, Delete(pod)),
+        (25, Delete(of_pod)),
+        (30, Delete(a)),
+        (50, Delete(b)),
+    ];
+    assert_eq!(groups(&initial, &changes), [(1, 2, 1), (50, 51, 1)]);
 
-    // The moment lies before the whole entry in which the deletions began.
-    let changes = vec![
+    let churn: Vec<_> = (1..=20)
+        .flat_map(|turn| [(20 * turn, Delete(a)), (20 * turn + 1, Put(plain(a)))])
+        .collect();
+    assert_eq!(groups(&initial, &churn), [(20, 321, 1), (340, 401, 1)]);
+    assert!(replayed(&initial, WHOLE, &churn).0.groups[0].goes_on);
+}
+
+#[test]
+fn what_was_deleted_later_stays_deleted() {
+    use Did::Delete;
+    let pruned = "configmaps/shop/settings";
+    let job = "jobs/shop/payout";
+    let binding = "rolebindings/shop/former-admin";
+    let initial = [SHOP, pruned, job, binding].map(plain);
+    let changes = [
+        (10, Delete(pruned)),
+        (50, Delete(job)),
+        (51, Delete(binding)),
+    ];
+    let plan = undone(&initial, Start::Moment(Position(10)), &changes);
+    assert_eq!(written(&plan), ["settings"]);
+    assert!(plan.skipped.is_empty() && plan.deleted_later == 2);
+    // An earlier group stays deleted, too.
+    for start in [Start::Moment(Position(50)), Start::Window(Position(20))] {
+        assert_eq!(
+            written(&undone(&initial, start, &changes)),
+            ["former-admin"]
+        );
+    }
+}
+
+/// A binding in another namespace is revoked while Kubernetes is still at work.
+#[test]
+fn consequences_belong_to_their_cause_however_late() {
+    use Did::{Delete, Put};
+    let [parent, child, grandchild] = ["c/shop/parent", "b/shop/child", "a/shop/grandchild"];
+    let binding = "rolebindings/other/revoked";
+    let mut initial = [SHOP, "namespaces/other", parent, binding]
+        .map(plain)
+        .to_vec();
+    initial.push(owned(child, "Any", "parent"));
+    initial.push(owned(grandchild, "Any", "child"));
+    let later = [
+        (500, Delete(child)),
+        (510, Delete(binding)),
+        (5000, Delete(grandchild)),
+    ];
+
+    let collected = [&[(1, Delete(parent))][..], &later[..]].concat();
+    assert_eq!(groups(&initial, &collected), [(1, 2, 3), (510, 511, 1)]);
+    let plan = undone(&initial, Start::Moment(Position(1)), &collected);
+    assert_eq!(written(&plan), ["parent", "child", "grandchild"]);
+
+    let begins = [(1, Put(deleting(SHOP))), (100, Delete(parent))];
+    let emptied = [&begins[..], &later[..], &[(9000, Delete(SHOP))][..]].concat();
+    assert_eq!(groups(&initial, &emptied), [(1, 2, 4), (510, 511, 1)]);
+    let plan = undone(&initial, Start::Moment(Position(1)), &emptied);
+    assert_eq!(written(&plan), ["shop", "parent", "child", "grandchild"]);
+    let too_late = undone(&initial, Start::Moment(Position(100)), &emptied);
+    assert_refused(too_late, "at that moment already");
+}
+
+#[test]
+fn a_clean_up_of_recreated_objects_is_never_proposed() {
+    use Did::{Delete, Put};
+    let key = "secrets/shop/password";
+    let initial = [plain(SHOP), raw(key, "original")];
+    let changes = [
+        (10, Delete(key)),
+        (11, Put(raw(key, "regenerated"))),
+        (100, Delete(key)),
+    ];
+    let (mistake, _) = replayed(&initial, WHOLE, &changes[..2]);
+    assert!(mistake.only_group().is_some());
+    for start in [WHOLE, Start::Window(Position(50))] {
+        let (deletions, _) = replayed(&initial, start, &changes);
+        assert!(deletions.only_group().is_none());
+        assert_eq!(deletions.groups.last().unwrap().earlier, Some(Position(10)));
+    }
+    let plan = undone(&initial, Start::Moment(Position(10)), &changes);
+    let values: Vec<_> = plan.writes().map(|it| it.value.clone()).collect();
+    assert_eq!(values, [Some(Bytes::from("original"))]);
+}
+
+#[test]
+fn the_moment_lies_before_the_whole_first_entry() {
+    use Did::{Delete, Put};
+    let [a, b, c] = ["a/shop/a", "a/shop/b", "a/shop/c"];
+    let initial = [a, b].map(plain);
+    let changes = [
         (1, Put(raw(b, "new"))),
         (1, Delete(a)),
-        (2, Put(plain("a/shop/d"))),
-        (3, Delete("a/shop/d")),
+        (2, Put(plain(c))),
+        (3, Delete(c)),
     ];
-    let deletions = newest(&initial, changes).unwrap();
-    let before: Vec<_> = deletions
-        .before
-        .into_values()
-        .map(|item| item.map(|it| it.bytes))
-        .collect();
-    assert_eq!(
-        (before, deletions.younger),
-        (
-            vec![Some(plain(a).1.bytes), Some(plain(b).1.bytes), None],
-            1
-        )
-    );
+    let (deletions, mut items) = replayed(&initial, WHOLE, &changes);
+    assert_eq!(deletions.younger(), 1);
+    assert_eq!(deletions.rewind(&mut items), BTreeSet::from([plain(a).0]));
+    let values: Vec<_> = items.into_values().map(|it| it.bytes).collect();
+    assert_eq!(values, initial.map(|(_, item)| item.bytes));
 }
 
 #[tokio::test]
@@ -637,5 +779,10 @@ async fn a_moment_in_a_gap_or_after_the_end_is_refused() {
             refusal.contains("holds 1970-01-01 00:05:00 to 1970-01-01 00:10:00 UTC"),
             "{refusal}"
         );
+    }
+    // The search for a group ends after its time, or at the gap.
+    for (minutes, until) in [(2, 6), (20, 11)] {
+        let end = source.end_after(Position(3), 60_000 * minutes).await;
+        assert_eq!(end.unwrap().until, Position(until));
     }
 }

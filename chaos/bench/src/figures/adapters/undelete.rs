@@ -77,12 +77,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         .await
         .unwrap_or_else(|printed| printed);
     let proposed_s = began.elapsed().as_secs_f64();
-    let at = dry_run
-        .rsplit_once(" --yes")
-        .and_then(|(command, _)| command.rsplit(' ').next());
-    let at = at.with_context(|| format!("the dry run has proposed no moment: {dry_run}"))?;
+    let command = dry_run
+        .lines()
+        .find(|line| line.starts_with("To carry this out: "));
+    let command =
+        command.with_context(|| format!("the dry run has proposed no moment: {dry_run}"))?;
+    let flags: Vec<_> = command.split(' ').skip_while(|it| *it != "--at").collect();
     let began = Instant::now();
-    let running = undelete(&["--at", at, "--yes"])?;
+    let running = undelete(&flags)?;
     running.wait_printed("keys are written").await?;
     let written_s = began.elapsed().as_secs_f64();
     running.finish().await.map_err(|printed| anyhow!(printed))?;

@@ -1,0 +1,62 @@
+//! Which of the old keys an undelete may bring back.
+//!
+//! Kubernetes carries out one deletion in many steps, and its garbage collector can take hours. So
+//! these consequences are not taken from the history. They follow from the state at the moment.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::keys::{Item, Items, Selection};
+use super::plan::Owners;
+
+pub(super) enum Deleted {
+    Keys(BTreeSet<Bytes>),
+    /// The source has only one state, so any key that is missing now may be meant.
+    Unknown,
+}
+
+impl Deleted {
+    /// These `keys`, and the old keys that Kubernetes deletes because of them: the contents of
+    /// namespaces and definitions, and the objects that have lost all their owners.
+    pub fn with_consequences(
+        selection: &Selection,
+        old: &Items,
+        mut keys: BTreeSet<Bytes>,
+    ) -> Deleted {
+        let owners = Owners::among(selection, old);
+        let follows = |key: &Bytes, item: &Item, keys: &BTreeSet<Bytes>| {
+            let found = owners.of(key, item);
+            let lost = found.into_iter().filter(|it| keys.contains(*it)).count();
+            let is_orphan = lost > 0 && lost >= item.owners().len();
+            is_orphan || selection.containers_of(key).any(|it| keys.contains(&it))
+        };
+        loop {
+            let count = keys.len();
+            for (key, item) in old {
+                if !keys.contains(key) && follows(key, item, &keys) {
+                    keys.insert(key.clone());
+                }
+            }
+            if keys.len() == count {
+                break;
+            }
+        }
+        // A moment inside the deletion of a namespace or a definition is too late. The plan refuses
+        // it when it meets that key.
+        let begun_earlier: Vec<Bytes> = keys
+            .iter()
+            .flat_map(|key| selection.containers_of(key))
+            .filter(|key| old.get(key).is_some_and(Item::is_deleting))
+            .collect();
+        keys.extend(begun_earlier);
+        Deleted::Keys(keys)
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Deleted::Keys(keys) => keys.contains(key),
+            Deleted::Unknown => true,
+        }
+    }
+}
