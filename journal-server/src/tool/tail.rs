@@ -8,9 +8,9 @@ use anyhow::{Context, bail};
 use clap::ArgGroup;
 use futures::StreamExt;
 use journal_client::{Error, Journal, ReadJournal, Reason, Tail, TailEntry, TailError, TailFrom};
-use journal_service::moment;
 use proto::{JournalName, Position};
 
+use crate::journal::ReadFrom;
 use crate::node::retention::bisect;
 use crate::tool::connect::Connection;
 use crate::tool::exit::Damage;
@@ -36,8 +36,8 @@ pub struct Args {
     journal: JournalName,
     /// Where to begin: a position, `start`, `tail`, `2 hours ago`, or `yesterday 14:03` or
     /// `2026-12-24 14:03` (UTC)
-    #[arg(long, default_value = "start", value_parser = From::parse)]
-    from: From,
+    #[arg(long, default_value = "start", value_parser = |text: &str| ReadFrom::parse(text, SystemTime::now()))]
+    from: ReadFrom,
     /// Wait for new entries after the last one
     #[arg(short, long)]
     follow: bool,
@@ -62,27 +62,6 @@ pub struct Args {
     node: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum From {
-    Start,
-    Tail,
-    Position(u64),
-    /// In milliseconds since 1970.
-    Time(u64),
-}
-
-impl From {
-    fn parse(text: &str) -> Result<From, String> {
-        match text {
-            "start" | "0" => Ok(From::Start),
-            "tail" => Ok(From::Tail),
-            _ => (text.parse().ok().map(From::Position))
-                .or_else(|| moment::time_ms(text, SystemTime::now()).map(From::Time))
-                .ok_or_else(|| format!("write a position, `start`, `tail`, {}", moment::FORMS)),
-        }
-    }
-}
-
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let prefer = args.node.clone().map_or(TailFrom::Leader, TailFrom::Node);
     let cluster = connection.cluster_read_from(prefer)?;
@@ -93,10 +72,10 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     // appended meanwhile.
     let bounds = bounds(&journal).await?;
     let from = match args.from {
-        From::Start => bounds.start,
-        From::Tail => bounds.tail,
-        From::Position(position) => Position(position),
-        From::Time(time_ms) => {
+        ReadFrom::Start => bounds.start,
+        ReadFrom::Tail => bounds.tail,
+        ReadFrom::Position(position) => Position(position),
+        ReadFrom::Time(time_ms) => {
             let from = bisect(bounds.start.0..bounds.tail.0, |rest| {
                 first_if_before(&journal, rest, time_ms)
             })
@@ -269,13 +248,5 @@ mod tests {
         assert_eq!(readable(b"two\nlines\x1b[0m"), "two\\nlines\\u{1b}[0m");
         assert_eq!(readable(&[0xff, b'a', 0x00]), "\\xffa\\u{0}");
         assert_eq!(hex(&[0, 255, 16]), "00ff10");
-    }
-
-    #[test]
-    fn from_is_a_position_a_name_or_a_moment() {
-        assert_eq!(From::parse("1970-01-01 00:01"), Ok(From::Time(60_000)));
-        assert_eq!(From::parse("tail"), Ok(From::Tail));
-        assert_eq!(From::parse("17"), Ok(From::Position(17)));
-        assert!(From::parse("-1").is_err());
     }
 }
