@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use journal_client::{Journal, ReadJournal, TrimPolicy};
+use journal_client::{Entry, Journal, Origin, ReadJournal, TrimPolicy};
 use local_cluster::check::traffic::read_all;
 use local_cluster::{
     CertificateFiles, Cluster, Deployment, Options, Timers, certificate_files, eventually, run,
@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::checkpoints::checkpoint;
+use crate::closed::replacement;
 use crate::support::start_with_proxies;
 
 #[derive(Debug)]
@@ -272,6 +273,58 @@ async fn each_request_gets_the_answer_of_the_table() {
         }
     }
     assert_eq!(etcd.check_tail().await.unwrap().tail, tail);
+}
+
+/// A filling gives the entries their times: one, two and three o'clock on the first day of 1970.
+#[tokio::test]
+async fn a_read_begins_at_the_tail_or_a_time_and_has_a_limit() {
+    let options = Options {
+        nodes: Some(1),
+        ..Options::default()
+    };
+    let cluster = Cluster::start(options).await.unwrap();
+    // The cluster has a leader once this journal exists.
+    cluster.journal("audit").await.unwrap();
+    let client = cluster.client().unwrap();
+    let admin = client.admin();
+    let filling = admin.begin_filling(replacement("audit")).await.unwrap();
+    let journal = client.journal_with_id(filling.journal().id());
+    let mut positions = Vec::new();
+    for hour in 1..=3_u64 {
+        let origin = Origin {
+            time_ms: hour * 3_600_000,
+            writer: "earlier".into(),
+        };
+        let entry = Entry {
+            origin: Some(Box::new(origin)),
+            ..Entry::new(hour.to_string())
+        };
+        positions.push(filling.journal().append(entry).await.unwrap().0);
+    }
+    filling.publish().await.unwrap();
+    let url = format!("http://{}/journals/audit", cluster.node(0).endpoint());
+    let read = async |query: &str| curl(format!("{url}?{query}")).await;
+
+    let tail = journal.check_tail().await.unwrap().tail.0;
+    let at_tail = [json!({ "to": tail })];
+    assert_eq!(read("from=tail").await.lines, at_tail);
+    assert_eq!(read("from=1h+ago").await.lines, at_tail);
+    let midnight = "from=1970-01-01T00:00:00Z";
+    let two_o_clock = "from=1970-01-01T02:00:00.000Z";
+    assert_eq!(read(midnight).await.texts(), ["1", "2", "3"]);
+    assert_eq!(read(two_o_clock).await.texts(), ["2", "3"]);
+
+    let page = read("limit=2").await;
+    assert_eq!(page.texts(), ["1", "2"]);
+    let to = &page.lines.last().unwrap()["to"];
+    assert_eq!(read(&format!("from={to}&limit=2")).await.texts(), ["3"]);
+    assert_eq!(read("follow&limit=1").await.texts(), ["1"]);
+
+    journal.trim(Position(positions[1])).await.unwrap();
+    let trimmed = read(midnight).await;
+    trimmed.assert_rejected(410, "trimmed");
+    assert_eq!(trimmed.lines[0]["start"], positions[1]);
+    assert_eq!(read("from=1970-01-01T02:30:00Z").await.texts(), ["3"]);
 }
 
 #[tokio::test]

@@ -135,12 +135,7 @@ async fn trim(
     let old_below = node.clocks.lock().old_below(now, age_ms);
     let by_age = by_age && age_ms > 0;
     let searched = match old_below.filter(|_| by_age) {
-        Some(time_ms) => {
-            bisect(before..progress.tail, |rest| {
-                first_if_before(groups, journal, rest, time_ms)
-            })
-            .await
-        }
+        Some(time_ms) => find_time(groups, journal, before..progress.tail, time_ms).await,
         None => Ok(before),
     };
     // The limit by size still applies if the search has failed.
@@ -171,6 +166,20 @@ async fn trim(
         "the clocks of a majority are not known"
     );
     searched.map(drop)
+}
+
+/// Finds the position in `range` at which the times of the entries reach `time_ms`. The result is
+/// the start of `range`, or directly follows an older entry.
+pub async fn find_time(
+    groups: &Groups,
+    journal: &Group,
+    range: Range<u64>,
+    time_ms: u64,
+) -> anyhow::Result<u64> {
+    bisect(range, |rest| {
+        first_if_before(groups, journal, rest, time_ms)
+    })
+    .await
 }
 
 /// The position of the first client entry in `range`, if its time is before `time_ms`.

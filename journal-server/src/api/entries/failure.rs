@@ -81,6 +81,17 @@ impl Failure {
         }
     }
 
+    /// The answer to a read from a time, if a trimmed journal has no older entry.
+    pub fn perhaps_trimmed(start: u64) -> Failure {
+        let message = format!(
+            "entries since that time may have been trimmed: all that are left begin at {start}"
+        );
+        Failure {
+            message,
+            ..Failure::trimmed(start)
+        }
+    }
+
     pub fn line(&self) -> Bytes {
         (serde_json::to_string(self).expect("texts and numbers can be encoded") + "\n").into()
     }

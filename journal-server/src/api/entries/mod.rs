@@ -9,22 +9,24 @@
 //! those for a journal of etcd adapters.
 
 mod failure;
+mod query;
 mod read;
 
 use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::uri::Authority;
-use http::{Extensions, HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http::{Extensions, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Full};
 use tokio::time::timeout;
 use tonic::body::Body;
 
 use self::failure::Failure;
+use self::query::{Operation, Query};
 use super::rules::{Action, Permission};
 use super::{ServiceContext, ServiceGate, append, caller};
 use crate::journal::{Group, OfferedEntry};
@@ -40,7 +42,7 @@ pub const PATH: &str = "/journals/";
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest body that is read although its request is refused already.
 const REFUSED_BYTES_MAX: usize = 1 << 20;
-/// Time limit for finding a journal, and again for an append's outcome or a read's tail.
+/// Time limit for finding a journal, and again for an append's outcome or a read's beginning.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers a request whose path begins with [`PATH`]. Its extensions hold its caller and its
@@ -52,8 +54,11 @@ where
     let (request, body) = request.into_parts();
     let admitted = || {
         refuse_web_pages(&request, has_tls)?;
-        let query = Query::parse(&request.method, request.uri.query().unwrap_or_default())?;
-        Ok::<_, Failure>((query, gate.open()?))
+        let context = gate.open()?;
+        let now_ms = context.groups.shared().env.wall_clock.now_ms();
+        let now = UNIX_EPOCH + Duration::from_millis(now_ms);
+        let text = request.uri.query().unwrap_or_default();
+        Ok::<_, Failure>((Query::parse(&request.method, text, now)?, context))
     };
     let (query, context) = match admitted() {
         Ok(admitted) => admitted,
@@ -66,8 +71,8 @@ where
     let served = async {
         let extensions = &request.extensions;
         let name = request.uri.path().strip_prefix(PATH).unwrap_or_default();
-        match query {
-            Query::Append { at } => {
+        match query.operation {
+            Operation::Append { at } => {
                 // Read the body first here, too. The extensions keep its charge on the client's
                 // budget until this function returns.
                 let payload = receive(
@@ -83,9 +88,9 @@ where
                     format!("{{\"position\":{position}}}\n").into(),
                 ))
             }
-            Query::Read { from, follows } => {
+            Operation::Read(wanted) => {
                 let (group, permission) = find(&context, extensions, Action::Read, name).await?;
-                let lines = read::open(&gate, extensions, group, permission, from, follows).await?;
+                let lines = read::open(&context, extensions, group, permission, wanted).await?;
                 Ok(respond(StatusCode::OK, "application/x-ndjson", lines))
             }
         }
@@ -132,58 +137,6 @@ fn refuse_web_pages(request: &Parts, has_tls: bool) -> Result<(), Refusal> {
         );
     }
     Ok(())
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Query {
-    Append { at: Option<u64> },
-    Read { from: u64, follows: bool },
-}
-
-impl Query {
-    /// Refuses unknown parameters, because a mistyped condition must not become an append without a
-    /// condition.
-    fn parse(method: &Method, text: &str) -> Result<Query, Failure> {
-        let appends = method == Method::POST;
-        if !appends && method != Method::GET {
-            return Err(Failure::invalid(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "use POST to append, and GET to read",
-            ));
-        }
-        let invalid = |pair: &str| {
-            let known = if appends {
-                "a POST takes `at=POSITION`"
-            } else {
-                "a GET takes `from=POSITION` and `follow`"
-            };
-            Failure::invalid(
-                StatusCode::BAD_REQUEST,
-                format!("`{pair:.40}` is unknown, malformed or repeated: {known}"),
-            )
-        };
-        let mut position = None;
-        let mut follows = false;
-        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-            match (pair.split_once('=').unwrap_or((pair, "")), appends) {
-                (("at", value), true) | (("from", value), false) if position.is_none() => {
-                    position = Some(value.parse().map_err(|_| invalid(pair))?);
-                }
-                (("follow", "" | "true"), false) => follows = true,
-                // Kubernetes' audit webhook adds its own time limit to every URL.
-                (("timeout", _), true) => {}
-                _ => return Err(invalid(pair)),
-            }
-        }
-        Ok(if appends {
-            Query::Append { at: position }
-        } else {
-            Query::Read {
-                from: position.unwrap_or(0),
-                follows,
-            }
-        })
-    }
 }
 
 /// Reads the whole body of a request, or fails. A part of a body must never become an entry.
@@ -366,42 +319,6 @@ mod tests {
     use hyper::body::Frame;
 
     use super::*;
-
-    #[test]
-    fn a_mistyped_parameter_is_refused() {
-        assert_eq!(
-            Query::parse(&Method::POST, "at=7&timeout=30s").ok(),
-            Some(Query::Append { at: Some(7) })
-        );
-        assert_eq!(
-            Query::parse(&Method::GET, "follow&from=7").ok(),
-            Some(Query::Read {
-                from: 7,
-                follows: true
-            })
-        );
-        for text in [
-            "at",
-            "at=",
-            "at=-1",
-            "at=1&at=2",
-            "At=1",
-            "a%74=1",
-            "from=1",
-            "follow",
-            "at=1;x",
-        ] {
-            assert!(Query::parse(&Method::POST, text).is_err(), "{text}");
-        }
-        for text in [
-            "at=1",
-            "from=now",
-            "follow=false",
-            "from=18446744073709551616",
-        ] {
-            assert!(Query::parse(&Method::GET, text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn no_request_of_a_web_page_passes() {

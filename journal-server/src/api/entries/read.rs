@@ -4,6 +4,8 @@
 //! its lines stay charged to the client's budget until they are sent.
 
 use std::io::{self, Write};
+use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,14 +19,17 @@ use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
 use super::failure::Failure;
+use super::query::Wanted;
 use super::{ANSWER_TIMEOUT, too_slow};
 use crate::api::clients::{Client, with_charge};
 use crate::api::journal::charged;
 use crate::api::readers::Reader;
 use crate::api::rules::Permission;
-use crate::api::{ServiceGate, denied};
-use crate::journal::{Group, Leadership, Run, TailCursor, TailEnd};
+use crate::api::{ServiceContext, denied};
+use crate::journal::{Group, Leadership, ReadFrom, Run, TailCursor, TailEnd};
+use crate::node::retention::find_time;
 use crate::process::offload::Offload;
+use crate::raft::ConfirmedTail;
 use crate::refusal::{self, Reason, Refusal};
 use crate::view::format::write_json_line;
 
@@ -43,44 +48,35 @@ struct Reading {
     cursor: TailCursor,
     /// All entries below this position were handed to the transport.
     next: u64,
+    /// The body ends at this position.
     end: u64,
+    /// Number of further entries that the reader's limit allows. It is above 0 until `end`.
+    entries_left: usize,
     permission: Permission,
     client: Option<Arc<Client>>,
     reader: Reader,
     offload: Offload,
 }
 
-/// Begins at `from`, or with 0 at the start. Unless the reader `follows`, the body ends at the
-/// linearizable tail.
+/// Unless the reader follows, the body ends at the linearizable tail. A limit may end it earlier.
 pub(super) async fn open(
-    gate: &ServiceGate,
+    context: &ServiceContext,
     extensions: &Extensions,
     group: Arc<Group>,
     permission: Permission,
-    from: u64,
-    follows: bool,
+    wanted: Wanted,
 ) -> Result<Body, Failure> {
-    let confirmed = timeout(ANSWER_TIMEOUT, group.check_tail())
-        .await
-        .map_err(|_| too_slow())??;
-    let from = if from == 0 { confirmed.start } else { from };
-    if from < confirmed.start {
-        return Err(Failure::trimmed(confirmed.start));
-    }
-    if from > confirmed.tail {
-        // Such a reader would skip the next entries without knowing it.
-        let why = format!(
-            "position {from} is beyond the journal's tail, {}: was it restored?",
-            confirmed.tail
-        );
-        return Err(Refusal::new(Reason::Invalid, why).into());
-    }
-    let context = gate.open()?;
+    let found = timeout(ANSWER_TIMEOUT, up_to_tail(context, &group, wanted.from)).await;
+    let Range {
+        start: from,
+        end: tail,
+    } = found.map_err(|_| too_slow())??;
     let client = extensions.get::<Arc<Client>>().cloned();
     let reading = Reading {
         cursor: group.tail(from),
         next: from,
-        end: if follows { u64::MAX } else { confirmed.tail },
+        end: if wanted.follows { u64::MAX } else { tail },
+        entries_left: wanted.limit.map_or(usize::MAX, NonZeroUsize::get),
         permission,
         reader: context
             .readers
@@ -89,11 +85,44 @@ pub(super) async fn open(
         offload: context.groups.shared().offload(),
         group,
     };
-    let at_once = (from >= confirmed.tail).then(|| Ok(position_line(from).into()));
+    let at_once = (from >= tail).then(|| Ok(position_line(from).into()));
     let chunks = stream::iter(at_once).chain(chunks(reading));
     Ok(Body::new(StreamBody::new(
         chunks.map(|chunk| chunk.map(Frame::data)),
     )))
+}
+
+/// The positions from `from` up to the linearizable tail.
+async fn up_to_tail(
+    context: &ServiceContext,
+    group: &Arc<Group>,
+    from: ReadFrom,
+) -> Result<Range<u64>, Failure> {
+    let ConfirmedTail { start, tail, .. } = group.check_tail().await?;
+    let position = match from {
+        ReadFrom::Start => start,
+        ReadFrom::Tail => tail,
+        ReadFrom::Position(position) => position,
+        ReadFrom::Time(time_ms) => {
+            let found = find_time(&context.groups, group, start..tail, time_ms).await;
+            let position = found.map_err(|error| failure_of(TailEnd::Failed(error.to_string())))?;
+            // Only an older entry proves that no entry since that time was trimmed.
+            if position == start && start > 1 {
+                return Err(Failure::perhaps_trimmed(start));
+            }
+            position
+        }
+    };
+    if position < start {
+        return Err(Failure::trimmed(start));
+    }
+    if position > tail {
+        // Such a reader would skip the next entries without knowing it.
+        let why =
+            format!("position {position} is beyond the journal's tail, {tail}: was it restored?");
+        return Err(Refusal::new(Reason::Invalid, why).into());
+    }
+    Ok(position..tail)
 }
 
 /// After a failure, the last line says why. The response is then broken off, so that no client
@@ -131,8 +160,12 @@ impl Reading {
             return Ok(position_line(self.next).into());
         };
         let (mut run, charge) = read.map_err(failure_of)?;
+        if let Some(last) = run.entries.get(self.entries_left - 1) {
+            self.end = self.end.min(last.id.position + 1);
+        }
         run.to = run.to.min(self.end);
         run.entries.retain(|entry| entry.id.position < self.end);
+        self.entries_left -= run.entries.len();
         self.next = run.to;
         self.reader.sent(run.to);
         let is_small = run.entries.iter().map(line_bytes_max).sum::<usize>() <= INLINE_BYTES_MAX;
@@ -217,6 +250,7 @@ mod tests {
             group,
             next,
             end: u64::MAX,
+            entries_left: usize::MAX,
             permission: rules.permit(&Caller::Anonymous, Action::Read, "a").unwrap(),
             client: Some(client.clone()),
             reader: Readers::default().begin(1, "", next),
@@ -243,6 +277,23 @@ mod tests {
         assert!(client.try_charge(SHARE - unsent.len() + 1).is_none());
         drop(unsent);
         assert!(client.try_charge(SHARE).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_limit_counts_across_runs_and_ends_within_one() {
+        let reading = Reading {
+            entries_left: 2,
+            ..follow("one".into(), &Rules::open(None), &one_client()).await
+        };
+        let group = reading.group.clone();
+        let mut chunks = pin!(chunks(reading));
+        chunks.next().await.unwrap().unwrap();
+        test_group::append(&group, "two".into()).await;
+        let end = format!("\"two\"}}\n{}", position_line(group.progress().tail));
+        test_group::append(&group, "three".into()).await;
+        let last = chunks.next().await.unwrap().unwrap();
+        assert!(last.ends_with(end.as_bytes()), "{last:?}");
+        assert!(chunks.next().await.is_none());
     }
 
     #[tokio::test]
