@@ -21,6 +21,8 @@ use crate::support::start_with_proxies;
 struct Answer {
     status: u16,
     location: String,
+    /// The header `Journal-Identity`.
+    identity: String,
     lines: Vec<Value>,
 }
 
@@ -55,7 +57,8 @@ impl Answer {
 /// answer.
 async fn curl(arguments: String) -> Answer {
     let mut curl = tokio::process::Command::new("curl");
-    curl.args(["-s", "-m", "100", "-w", "\n%{http_code} %{redirect_url}"])
+    let last_line = "\n%{http_code} %header{journal-identity} %{redirect_url}";
+    curl.args(["-s", "-m", "100", "-w", last_line])
         .args(arguments.split_whitespace());
     let output = String::from_utf8(curl.output().await.unwrap().stdout).unwrap();
     let (body, last) = output.rsplit_once('\n').unwrap();
@@ -63,9 +66,11 @@ async fn curl(arguments: String) -> Answer {
         .lines()
         .map(|line| serde_json::from_str(line).unwrap_or(line.into()))
         .collect();
+    let (identity, location) = last[4..].split_once(' ').unwrap();
     Answer {
         status: last[..3].parse().unwrap(),
-        location: last[4..].to_owned(),
+        location: location.to_owned(),
+        identity: identity.to_owned(),
         lines,
     }
 }
@@ -325,6 +330,41 @@ async fn a_read_begins_at_the_tail_or_a_time_and_has_a_limit() {
     trimmed.assert_rejected(410, "trimmed");
     assert_eq!(trimmed.lines[0]["start"], positions[1]);
     assert_eq!(read("from=1970-01-01T02:30:00Z").await.texts(), ["3"]);
+}
+
+#[tokio::test]
+async fn a_condition_with_an_identity_does_not_survive_a_restore() {
+    let options = Options {
+        nodes: Some(1),
+        ..Options::default()
+    };
+    let cluster = Cluster::start(options).await.unwrap();
+    cluster.journal("audit").await.unwrap();
+    let url = format!("http://{}/journals/audit", cluster.node(0).endpoint());
+    let appended = curl_until(200, format!("-d old {url}")).await;
+    let at = appended.position() + 1;
+    let old = appended.identity;
+    assert_eq!(curl(format!("{url}?identity={old}")).await.identity, old);
+
+    // The replacement has other entries below `at`, and none from there on.
+    let admin = cluster.client().unwrap().admin();
+    let filling = admin.begin_filling(replacement("audit")).await.unwrap();
+    while filling.journal().check_tail().await.unwrap().tail.0 < at {
+        let unseen = Entry::new("unseen");
+        filling.journal().append(unseen).await.unwrap();
+    }
+    filling.publish().await.unwrap();
+    curl(format!("-d no {url}?at={at}&identity={old}"))
+        .await
+        .assert_rejected(409, "replaced");
+    curl(format!("{url}?from={at}&identity={old}"))
+        .await
+        .assert_rejected(409, "replaced");
+
+    let new = curl(url.clone()).await.identity;
+    curl(format!("-d yes {url}?at={at}&identity={new}"))
+        .await
+        .position();
 }
 
 #[tokio::test]

@@ -92,6 +92,16 @@ impl Failure {
         }
     }
 
+    /// The answer to a request whose `identity` is not that of the journal with its name.
+    pub fn replaced() -> Failure {
+        let message = "another journal has this name now, for example after a restore: positions \
+                       of the earlier one may hold other entries";
+        Failure {
+            reason: "replaced".into(),
+            ..Failure::invalid(StatusCode::CONFLICT, message)
+        }
+    }
+
     pub fn line(&self) -> Bytes {
         (serde_json::to_string(self).expect("texts and numbers can be encoded") + "\n").into()
     }

@@ -22,6 +22,8 @@ use http::request::Parts;
 use http::uri::Authority;
 use http::{Extensions, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Full};
+use journal_client::JournalIdentity;
+use proto::JournalId;
 use tokio::time::timeout;
 use tonic::body::Body;
 
@@ -37,6 +39,8 @@ use crate::state::TrimPolicy;
 
 /// What precedes a journal's name in a URL.
 pub const PATH: &str = "/journals/";
+/// The header of a successful answer whose value a client may pass back as `identity`.
+const IDENTITY_HEADER: &str = "journal-identity";
 /// Time in which the body of a POST must arrive, because it holds a part of its client's budget
 /// meanwhile.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,7 +75,7 @@ where
     let served = async {
         let extensions = &request.extensions;
         let name = request.uri.path().strip_prefix(PATH).unwrap_or_default();
-        match query.operation {
+        let (mut response, id) = match query.operation {
             Operation::Append { at } => {
                 // Read the body first here, too. The extensions keep its charge on the client's
                 // budget until this function returns.
@@ -81,19 +85,24 @@ where
                     context.groups.shared().limits.entry_bytes,
                 )
                 .await?;
-                let (group, _) = find(&context, extensions, Action::Append, name).await?;
+                let (group, _) =
+                    find(&context, extensions, Action::Append, name, query.identity).await?;
                 let position = append(&group, caller(extensions).writer(), at, payload).await?;
-                Ok(json(
-                    StatusCode::OK,
-                    format!("{{\"position\":{position}}}\n").into(),
-                ))
+                let line = format!("{{\"position\":{position}}}\n");
+                (json(StatusCode::OK, line.into()), group.id())
             }
             Operation::Read(wanted) => {
-                let (group, permission) = find(&context, extensions, Action::Read, name).await?;
+                let (group, permission) =
+                    find(&context, extensions, Action::Read, name, query.identity).await?;
+                let id = group.id();
                 let lines = read::open(&context, extensions, group, permission, wanted).await?;
-                Ok(respond(StatusCode::OK, "application/x-ndjson", lines))
+                (respond(StatusCode::OK, "application/x-ndjson", lines), id)
             }
-        }
+        };
+        let identity = format!("{:016x}", identity_of(&context, id));
+        let identity = HeaderValue::try_from(identity).expect("hexadecimal digits are valid");
+        response.headers_mut().insert(IDENTITY_HEADER, identity);
+        Ok::<_, Failure>(response)
     };
     served
         .await
@@ -192,13 +201,21 @@ where
         .unwrap_or_else(|_| Err(late()))
 }
 
-/// The journal of this name, if the caller may do `action` with it over HTTP.
+/// The key of a journal. A journal that is restored, or created again, has another one.
+fn identity_of(context: &ServiceContext, id: u64) -> u64 {
+    let cluster_id = format!("{:032x}", context.groups.shared().cluster());
+    JournalIdentity::key_of(&cluster_id, JournalId(id))
+}
+
+/// The journal of this name, if the caller may do `action` with it over HTTP. With `identity`, it
+/// must also be that journal, because a position says nothing about another one.
 async fn find(
     context: &ServiceContext,
     extensions: &Extensions,
     action: Action,
     name: &str,
-) -> Result<(Arc<Group>, Permission), Refusal> {
+    identity: Option<u64>,
+) -> Result<(Arc<Group>, Permission), Failure> {
     let groups = &context.groups;
     context.allow(
         extensions,
@@ -217,7 +234,8 @@ async fn find(
             Some((id, family.all(|it| it.policy == TrimPolicy::Free)))
         })
     };
-    if look_up().is_none() {
+    let is_meant = |id: u64| identity.is_none_or(|identity| identity == identity_of(context, id));
+    if !look_up().is_some_and(|(id, _)| is_meant(id)) {
         // The journal may be so new that this node's catalogue lacks it.
         let caught_up = async {
             groups
@@ -236,9 +254,12 @@ async fn find(
         metrics::journal_denied_total.series([]).increment(1);
         let why =
             format!("HTTP serves no journal with the policy `checkpointed`, such as `{name}`");
-        return Err(Refusal::new(Reason::Forbidden, why));
+        return Err(Refusal::new(Reason::Forbidden, why).into());
     }
-    context.group_for_stream(extensions, action, id)
+    if !is_meant(id) {
+        return Err(Failure::replaced());
+    }
+    Ok(context.group_for_stream(extensions, action, id)?)
 }
 
 fn too_slow() -> Refusal {

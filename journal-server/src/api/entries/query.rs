@@ -9,13 +9,15 @@ use http::{Method, StatusCode};
 use super::failure::Failure;
 use crate::journal::ReadFrom;
 
-const OF_POST: &str = "a POST takes `at=POSITION`";
-const OF_GET: &str = "a GET takes `follow`, `limit=COUNT`, and `from=` with a position, `start`, `tail`, \
-                      a time in UTC such as `2026-12-24T14:03:00Z`, or an age such as `2h+ago`";
+const OF_POST: &str = "a POST takes `at=POSITION` and `identity=HEX`";
+const OF_GET: &str = "a GET takes `follow`, `limit=COUNT`, `identity=HEX`, and `from=` with a position, \
+                      `start`, `tail`, a time in UTC such as `2026-12-24T14:03:00Z`, or an age such as `2h+ago`";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Query {
     pub operation: Operation,
+    /// The key of the journal that the client means. Without it, any journal of the name serves.
+    pub identity: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -44,6 +46,7 @@ impl Query {
                 "use POST to append, and GET to read",
             ));
         }
+        let mut identity = None;
         let mut at = None;
         let mut from = None;
         let mut limit = None;
@@ -51,6 +54,7 @@ impl Query {
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let is_valid = match (name, appends) {
+                ("identity", _) => set_once(&mut identity, u64::from_str_radix(value, 16).ok()),
                 ("at", true) => set_once(&mut at, value.parse::<u64>().ok()),
                 // Kubernetes' audit webhook adds its own time limit to every URL.
                 ("timeout", true) => true,
@@ -82,7 +86,10 @@ impl Query {
                 follows,
             })
         };
-        Ok(Query { operation })
+        Ok(Query {
+            operation,
+            identity,
+        })
     }
 }
 
@@ -132,6 +139,7 @@ mod tests {
             "follow",
             "limit=1",
             "at=1;x",
+            "at=1&identity=",
         ] {
             assert_eq!(parse(Method::POST, text), None, "{text}");
         }
