@@ -112,7 +112,7 @@ async fn the_commands_of_the_tool_match_their_help() {
         format!("{}\tline 10\n{}\tline 11\n", positions[10], positions[11])
     );
 
-    tool.stdout(&["trim", "audit", &positions[500].to_string()]);
+    tool.stdout(&["trim", "audit", &positions[500].to_string(), "--yes"]);
     let rest = tool.stdout(&["tail", "audit", "--raw"]);
     assert!(
         rest.starts_with("line 500\n"),

@@ -1,14 +1,16 @@
 //! `journal trim`: deletes the entries below a position.
 
 use anyhow::Context;
-use journal_client::{Journal, ReadJournal};
+use journal_client::{Journal, ReadJournal, TrimPolicy};
 use proto::{JournalName, Position};
 
+use crate::tool::confirm::confirm;
 use crate::tool::connect::Connection;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-Disk space is freed in whole segments, so not immediately for every entry.
+The entries are deleted for all readers, whether or not they were read. That cannot be undone, so the command asks for
+confirmation. Disk space is freed in whole segments, so not immediately for every entry.
 
 Examples:
   journal trim audit 5000        # keeps entries at position 5000 and above
@@ -18,6 +20,9 @@ pub struct Args {
     /// A position, or `tail`
     #[arg(value_name = "BEFORE", value_parser = parse)]
     before: Before,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +53,20 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
                 .tail
         }
     };
+    if !args.yes {
+        // `describe` needs no permission to read. Its start may be too low, which costs only a
+        // question.
+        let present = journal.describe().await?;
+        // The nodes refuse a trim for any other policy, so a question would only mislead.
+        if before > present.start && present.policy == TrimPolicy::Free {
+            let entries = format!("the entries of {} below position {before}", args.journal);
+            confirm(
+                &format!("This deletes {entries} for good."),
+                args.journal.as_str(),
+                &format!("delete {entries}"),
+            )?;
+        }
+    }
     let start = journal
         .trim(before)
         .await

@@ -53,6 +53,25 @@ async fn tail_begins_at_a_moment() {
 }
 
 #[tokio::test]
+async fn a_trim_that_deletes_entries_needs_a_confirmation() {
+    let node = Node::ready().await;
+    node.aged([2, 1]).await;
+    let journal = node.journal("audit", TrimPolicy::Free).await;
+    let held = entries(&*journal).await;
+    let second = held[1].position.to_string();
+    for before in [second.as_str(), "tail"] {
+        let output = node.run_tool(&["trim", "audit", before]);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+    }
+    assert_eq!(entries(&*journal).await, held);
+
+    node.tool(&["trim", "audit", &second, "--yes"]);
+    assert_eq!(entries(&*journal).await, held[1..]);
+    // The same trim deletes nothing now.
+    node.tool(&["trim", "audit", &second]);
+}
+
+#[tokio::test]
 async fn a_limit_by_age_is_confirmed_applied_and_removed() {
     let node = Node::ready().await;
     node.aged([50, 30, 5, 0]).await;
