@@ -41,6 +41,10 @@ const MAGIC: &[u8; 17] = b"journal backup 1\n";
 /// Limit on the bytes of a record, so that a damaged length cannot use up the memory. An entry has
 /// at most 16 MiB.
 const RECORD_BYTES_MAX: u32 = 64 << 20;
+/// Limit on the positions of a run. A restore writes once for each position, even if it holds no
+/// entry, so a few bytes must not claim any number of them. No node sends a longer run, so every
+/// real backup passes, however long its gaps are.
+const RUN_POSITIONS_MAX: u64 = 1 << 16;
 /// Number of times that a backup begins, because a trim may delete entries before the backup has
 /// read them.
 const ATTEMPTS: u32 = 5;
@@ -252,7 +256,14 @@ pub fn open(path: &Path) -> anyhow::Result<Source> {
             );
             return Ok(None);
         }
-        Ok(Some(reader.take(TailRun::decode(records.read()?)?)?))
+        let run = reader.take(TailRun::decode(records.read()?)?)?;
+        ensure!(
+            run.to.0 - run.from.0 <= RUN_POSITIONS_MAX,
+            "the file is damaged: one record covers the positions from {} to {}",
+            run.from,
+            run.to
+        );
+        Ok(Some(run))
     };
     Ok(Source {
         name: header.name,
@@ -272,4 +283,51 @@ pub fn open(path: &Path) -> anyhow::Result<Source> {
         },
         runs: stream::iter(std::iter::from_fn(move || next_run().transpose())).boxed(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::Limits;
+
+    /// Reads the only run of a file with right checksums, which has this many empty positions.
+    async fn read_gap(positions: u64) -> anyhow::Result<Run> {
+        let header = Header {
+            name: "audit".into(),
+            key: 1,
+            lineage: 1,
+            generation: 0,
+            start: 1,
+            tail: 1 + positions,
+            quota_bytes: 0,
+            max_age_seconds: 0,
+            max_size_bytes: 0,
+        };
+        let run = TailRun {
+            from: header.start,
+            to: header.tail,
+            watermark: header.tail,
+            ..TailRun::default()
+        };
+        let mut bytes = MAGIC.to_vec();
+        let mut checksum = crc32fast::Hasher::new();
+        for body in [serde_json::to_vec(&header).unwrap(), run.encode_to_vec()] {
+            checksum.update(&body);
+            bytes.extend((body.len() as u32).to_le_bytes());
+            bytes.extend(checksum.clone().finalize().to_le_bytes());
+            bytes.extend(body);
+        }
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), bytes).unwrap();
+        let mut source = open(file.path()).unwrap();
+        source.runs.next().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_run_longer_than_any_node_sends_is_refused() {
+        let longest = Limits::default().tail_run_bytes / proto::ENTRY_OVERHEAD_BYTES;
+        read_gap(longest as u64).await.unwrap();
+        let error = read_gap(1 << 50).await.unwrap_err().to_string();
+        assert!(error.contains("the file is damaged"), "{error}");
+    }
 }
