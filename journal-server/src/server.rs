@@ -47,6 +47,7 @@ use crate::process::offload::Offload;
 use crate::raft::{Dial, MESSAGE_BYTES_MAX, Peers, SenderIdentity, Timing};
 use crate::reload::{acceptor, reload_certificates, reload_rules, rules};
 use crate::state::Member;
+use crate::view::hosts::PageHosts;
 use crate::view::live::LiveView;
 use journal_log::{Options, RingBudget};
 
@@ -237,6 +238,7 @@ impl Server {
             health: health.clone(),
             metrics: crate::process::metrics::handle(),
             live_view,
+            hosts: PageHosts::new([&config.advertise]),
             gate: Some(gate.clone()),
         };
         let routes = {

@@ -82,6 +82,31 @@ async fn a_node_answers_no_call_that_a_browser_could_send() {
     );
 }
 
+#[tokio::test]
+async fn a_foreign_host_name_gets_probes_but_no_status() {
+    let deployment = Deployment::separate(1)
+        .nodes(one_node())
+        .start()
+        .await
+        .unwrap();
+    let node = deployment.cluster().node(0);
+    for port in [
+        deployment[0].metrics_endpoint(),
+        node.metrics_endpoint(),
+        node.endpoint(),
+    ] {
+        for (host, path, expected) in [
+            ("evil.example", "/status.json", "HTTP/1.1 421"),
+            ("evil.example", "/livez", "HTTP/1.1 200"),
+            ("localhost:8080", "/", "HTTP/1.1 200"),
+        ] {
+            let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
+            let (_, status) = ask(Ipv4Addr::LOCALHOST, port, &request).await.unwrap();
+            assert_eq!(status, expected, "{path} as {host} at {port}");
+        }
+    }
+}
+
 /// Each connection is a probe itself, and then stays open. The node gets more than its main port
 /// would admit.
 #[tokio::test]

@@ -21,6 +21,7 @@ use etcd_replica::record::Record;
 use etcd_replica::{Background, Process, Replica, boot};
 use futures::future::BoxFuture;
 use journal_client::{Description, Journal};
+use journal_view::hosts::PageHosts;
 use journal_view::live::LiveView;
 use parking_lot::Mutex;
 use proto::Trouble;
@@ -197,11 +198,12 @@ impl Adapter {
         let pages = Pages::new(health.clone()).with_metrics(env.other_metrics.clone());
         let memory = Budget::new(config.memory_bytes);
         let http = Arc::new(config.http.clone());
+        let hosts = PageHosts::new(config.client_urls.iter().chain(&config.http.hosts));
         let front = |services: Option<Services>, listener: &ClientListener| Front {
             pages: if services.is_some() {
                 pages.clone()
             } else {
-                pages.clone().alone()
+                pages.clone().alone(hosts.clone())
             },
             also_plain: false,
             services,

@@ -237,7 +237,7 @@ impl Front {
             .routes
             .filter(|_| is_about_entries || is_grpc(&request))
         else {
-            return self.pages.answer(&request, &caller).await;
+            return self.pages.answer(&request, &caller, has_tls).await;
         };
         request.extensions_mut().insert(caller);
         if is_peer_call {
@@ -476,6 +476,7 @@ mod tests {
                 health: Health::default(),
                 metrics: crate::process::metrics::handle(),
                 live_view: LiveView::new(cluster.admin()),
+                hosts: Default::default(),
                 gate: None,
                 rules: Rules::open(None),
             },

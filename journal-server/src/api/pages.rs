@@ -16,6 +16,7 @@ use crate::api::caller::Caller;
 use crate::api::rules::Rules;
 use crate::api::{REASON_HIDDEN, ServiceGate};
 use crate::process::health::{Health, Line};
+use crate::view::hosts::PageHosts;
 use crate::view::live::{LiveView, PAGE, PAGE_POLICY};
 
 /// Everything that the pages show.
@@ -24,6 +25,7 @@ pub struct Pages {
     pub health: Health,
     pub metrics: PrometheusHandle,
     pub live_view: LiveView,
+    pub hosts: PageHosts,
     /// Limits `/status.json` to what the caller may see. With `None`, the page shows everything.
     pub gate: Option<ServiceGate>,
     /// Decides which callers get the metrics and the reasons of troubles. Both can name any
@@ -47,7 +49,12 @@ struct Report {
 }
 
 impl Pages {
-    pub async fn answer<B>(&self, request: &Request<B>, caller: &Caller) -> Response<Body> {
+    pub async fn answer<B>(
+        &self,
+        request: &Request<B>,
+        caller: &Caller,
+        has_tls: bool,
+    ) -> Response<Body> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             let mut response = text(
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -57,6 +64,9 @@ impl Pages {
                 .headers_mut()
                 .insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
+        }
+        if let Err(why) = self.hosts.check(request, has_tls) {
+            return text(StatusCode::MISDIRECTED_REQUEST, why.into());
         }
         let shows_all = self.rules.shows_all(caller);
         match request.uri().path() {
@@ -179,6 +189,7 @@ mod tests {
             health,
             metrics,
             live_view: LiveView::new(cluster.admin()),
+            hosts: PageHosts::default(),
             gate: None,
             rules: Rules::open(None),
         }
@@ -189,7 +200,7 @@ mod tests {
             .header(header::ACCEPT, accept)
             .body(())
             .unwrap();
-        let response = pages.answer(&request, &Caller::Anonymous).await;
+        let response = pages.answer(&request, &Caller::Anonymous, false).await;
         let status = response.status();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         (status, String::from_utf8(body.to_vec()).unwrap())
@@ -253,7 +264,10 @@ mod tests {
         assert_eq!(get(&pages, "/other", "*/*").await.0, StatusCode::NOT_FOUND);
         let post = Request::post("/livez").body(()).unwrap();
         assert_eq!(
-            pages.answer(&post, &Caller::Anonymous).await.status(),
+            pages
+                .answer(&post, &Caller::Anonymous, false)
+                .await
+                .status(),
             StatusCode::METHOD_NOT_ALLOWED
         );
     }

@@ -8,6 +8,7 @@
 //! catalogue, and a node's own state from that node.
 
 pub mod format;
+pub mod hosts;
 pub mod live;
 mod verdict;
 

@@ -343,6 +343,9 @@ impl ConnectionHandler {
             ..
         } = &self.front;
         let Some(services) = services else {
+            if let Some(refusal) = pages.refuse_host(&request, self.has_tls) {
+                return refusal;
+            }
             return pages.answer(&request).await;
         };
         request.extensions_mut().insert(self.drain.clone());

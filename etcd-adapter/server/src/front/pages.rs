@@ -25,6 +25,7 @@ use etcd_replica::metrics::declared::*;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use journal_service::metrics::{CONTENT_TYPE, Page, Process};
+use journal_view::hosts::PageHosts;
 use journal_view::live::{PAGE_POLICY, page_with};
 use tonic::body::Body;
 
@@ -144,6 +145,7 @@ pub struct Pages {
     /// Whether the listener serves only [`FOR_MONITORING`]. Such a listener is not meant for
     /// clients, so its `/metrics` shows user names even while authentication is enabled.
     alone: bool,
+    hosts: PageHosts,
     other_metrics: Arc<BTreeMap<&'static str, ReadMetrics>>,
 }
 
@@ -153,6 +155,7 @@ impl Pages {
             source,
             counts: Arc::default(),
             alone: false,
+            hosts: PageHosts::default(),
             other_metrics: Arc::default(),
         }
     }
@@ -165,12 +168,19 @@ impl Pages {
         }
     }
 
-    /// The pages of a metrics listener.
-    pub fn alone(self) -> Self {
+    /// The pages of a metrics listener, which shows the status page at these `hosts`.
+    pub fn alone(self, hosts: PageHosts) -> Self {
         Pages {
             alone: true,
+            hosts,
             ..self
         }
+    }
+
+    /// The refusal of a request for the status page that another web page may have sent.
+    pub fn refuse_host<B>(&self, request: &Request<B>, has_tls: bool) -> Option<Response<Body>> {
+        let why = self.hosts.check(request, has_tls).err()?;
+        Some(text(StatusCode::MISDIRECTED_REQUEST, why.into()))
     }
 
     /// Renders `/metrics`, including the request counts of the pages.
