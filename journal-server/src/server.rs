@@ -268,6 +268,7 @@ impl Server {
                 context: gate.clone(),
                 node: node.clone(),
                 retirement: retirement.clone(),
+                rules: rules.clone(),
             });
             let peers = PeerServer::new(peers);
             let routes = Routes::new(InterceptedService::new(journal, gate.clone()))

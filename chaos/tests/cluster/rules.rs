@@ -138,13 +138,12 @@ async fn the_rules_allow_exactly_what_they_list() {
     };
     assert_eq!(seen("operator").await, ["audit", "private", "system"]);
     assert_eq!(seen("writer").await, ["audit", "system"]);
-    assert_eq!(seen("guest").await, ["system"]);
+    assert_eq!(seen("tenant").await, ["private", "system"]);
     assert_eq!(
         journals_on_the_page(&cluster, "operator").await,
         ["audit", "private"]
     );
     assert_eq!(journals_on_the_page(&cluster, "writer").await, ["audit"]);
-    assert!(journals_on_the_page(&cluster, "guest").await.is_empty());
     for who in USERS {
         let admin = client(&cluster, who).admin();
         denied(
@@ -170,6 +169,7 @@ async fn the_rules_allow_exactly_what_they_list() {
         .unwrap();
     only_nodes_may_use_the_peer_protocol(&cluster).await;
     a_guest_learns_no_name(&cluster, writer.id()).await;
+    a_guest_sees_only_health(&cluster).await;
 
     // A child journal takes a name, so its creator must be allowed to administer that name, too.
     let tenant = client(&cluster, "tenant");
@@ -372,6 +372,20 @@ async fn a_guest_learns_no_name(cluster: &Cluster, audit: JournalId) {
             is_shown,
             "{who}"
         );
+    }
+}
+
+/// A status has the nodes' addresses, paths and versions.
+async fn a_guest_sees_only_health(cluster: &Cluster) {
+    let admin = client(cluster, "guest").admin();
+    let address = cluster.node(0).endpoint().to_string();
+    denied("a guest asks for the status", admin.status(&address).await);
+    for (path, status) in [("/status.json", 403_u16), ("/livez", 200)] {
+        let request = http::Request::get(path)
+            .body(tonic::body::Body::empty())
+            .unwrap();
+        let answer = connected(cluster, "guest").oneshot(request).await.unwrap();
+        assert_eq!(answer.status(), status, "{path}");
     }
 }
 

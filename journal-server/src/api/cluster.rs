@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    RetirementService, ServiceContext, ServiceGate, caller, checkpoints, journal_info, show_only,
-    status_of,
+    RetirementService, ServiceContext, ServiceGate, caller, checkpoints, denied, journal_info,
+    show_only, status_of,
 };
-use crate::api::rules::Action;
+use crate::api::rules::{Action, Rules};
 use crate::journal::{Admission, Group};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
@@ -30,6 +30,8 @@ pub struct ClusterService {
     pub context: ServiceGate,
     pub node: Arc<Node>,
     pub retirement: RetirementService,
+    /// A node without a cluster has no context, but shows its status.
+    pub rules: Rules,
 }
 
 #[tonic::async_trait]
@@ -38,6 +40,8 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusReply>, Status> {
+        let asking = caller(request.extensions());
+        self.rules.decide_status(asking).map_err(denied)?;
         let mut status = self.node.status();
         self.retirement.add_to(&mut status);
         // A node that has no cluster yet answers with its own status only.
@@ -76,7 +80,6 @@ impl cluster_server::Cluster for ClusterService {
                 ..wire::GroupStatus::default()
             });
         }
-        let asking = caller(request.extensions());
         let wire::StatusRequest {
             archived_journal: name,
             archived_ms,

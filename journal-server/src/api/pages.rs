@@ -87,6 +87,9 @@ impl Pages {
                 response
             }
             "/status.json" => {
+                if let Err(why) = self.rules.decide_status(caller) {
+                    return text(StatusCode::FORBIDDEN, format!("{why}\n"));
+                }
                 let limit = |status: &mut _| self.gate.iter().for_each(|gate| gate.limit(status, caller));
                 match self.live_view.json(limit).await {
                     Ok(view) => respond(StatusCode::OK, "application/json", view),

@@ -173,6 +173,23 @@ impl Rules {
         self.is_certified_node(caller) || self.decide_any(caller, "*").is_ok()
     }
 
+    /// Whether the caller may see the nodes, with their addresses, paths and versions: it counts as
+    /// a node, or some rule names it. An authority may sign for programs that have nothing to do
+    /// with the journal.
+    pub fn decide_status(&self, caller: &Caller) -> Result<(), AccessDenied> {
+        let has_rule = match &**self.table.load() {
+            Table::Open => true,
+            Table::Rules(rules) => rules.iter().any(|rule| rule.names(caller)),
+        };
+        if has_rule || self.decide_node(caller).is_ok() {
+            return Ok(());
+        }
+        Err(AccessDenied(format!(
+            "`{caller}` may not see the status: no rule in {} names it",
+            self.source()
+        )))
+    }
+
     /// Whether the caller has proved that it is a node of this cluster.
     pub fn is_certified_node(&self, caller: &Caller) -> bool {
         *caller != Caller::Anonymous && self.decide_node(caller).is_ok()
@@ -262,6 +279,14 @@ struct Rule {
     journals: Vec<String>,
 }
 
+impl Rule {
+    fn names(&self, caller: &Caller) -> bool {
+        caller
+            .names()
+            .any(|name| self.who.iter().any(|pattern| matches(pattern, name)))
+    }
+}
+
 impl Table {
     fn parse(path: &Path, text: &str) -> Result<Table, String> {
         let file: File = toml::from_str(text)
@@ -300,10 +325,7 @@ impl Table {
                         matches(pattern, journal)
                     }
                 });
-                covers_journal
-                    && caller
-                        .names()
-                        .any(|name| rule.who.iter().any(|pattern| matches(pattern, name)))
+                covers_journal && rule.names(caller)
             })
     }
 }
