@@ -54,9 +54,12 @@ impl Journey {
             .run(&make_key)
             .await
             .unwrap();
-        for (key, error) in [
-            ("", "it is encrypted: set"),
-            ("pki/other.key", "encrypted with another key"),
+        for (setting, error) in [
+            ("unset ETCD_ARCHIVE_KEY_FILE", "it is encrypted: set"),
+            (
+                "export ETCD_ARCHIVE_KEY_FILE=pki/other.key",
+                "encrypted with another key",
+            ),
         ] {
             for command in [
                 "archive list --from /mnt/backup",
@@ -65,7 +68,7 @@ impl Journey {
                 "restore --from /mnt/backup --file unused",
                 "rehearse --from /mnt/backup",
             ] {
-                let script = format!("! ETCD_ARCHIVE_KEY_FILE={key} etcd-adapter {command} 2>&1");
+                let script = format!("! ({setting}; etcd-adapter {command} 2>&1)");
                 assert_has(&self.operator.run(&script).await.unwrap(), error);
             }
         }

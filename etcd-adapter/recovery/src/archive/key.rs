@@ -15,7 +15,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::Read;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -76,6 +76,11 @@ pub enum DecryptError {
 
 impl Key {
     pub fn read(path: &str) -> anyhow::Result<Key> {
+        // A template with a missing value must not turn the encryption off.
+        ensure!(
+            !path.is_empty(),
+            "{VARIABLE} is set, but empty: name the key file, or unset it for an archive without encryption"
+        );
         let mut text = Vec::new();
         let read =
             File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));

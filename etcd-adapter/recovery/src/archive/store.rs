@@ -21,6 +21,7 @@
 //! With a key, every object is encrypted ([`key`]). Names and sizes are not.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::path::absolute;
@@ -211,13 +212,10 @@ impl Archive {
     /// and directories that the process creates. The archive holds all Secrets, and `object_store`
     /// has no setting for the mode.
     pub fn open(place: &str) -> anyhow::Result<Archive> {
-        let variables = std::env::vars_os();
-        Archive::open_with(
-            place,
-            variables.filter_map(|(name, value)| {
-                Some((name.into_string().ok()?, value.into_string().ok()?))
-            }),
-        )
+        // Keep a value that is not UTF-8, because a key file must never be ignored.
+        let text = |it: OsString| it.to_string_lossy().into_owned();
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+        Archive::open_with(place, variables)
     }
 
     /// Like `open`, but with these variables instead of the process's environment.
@@ -238,9 +236,7 @@ impl Archive {
             }
         };
         let variables = Vec::from_iter(variables);
-        let key_file = variables
-            .iter()
-            .find(|(name, file)| name == key::VARIABLE && !file.is_empty());
+        let key_file = variables.iter().find(|(name, _)| name == key::VARIABLE);
         let key = key_file
             .map(|(_, file)| Key::read(file))
             .transpose()?
@@ -1049,6 +1045,13 @@ mod tests {
                 "{error:#}"
             );
         }
+    }
+
+    #[test]
+    fn an_empty_key_variable_opens_no_archive() {
+        let variable = (key::VARIABLE.to_owned(), String::new());
+        let error = Archive::open_with("memory:///backup", [variable]).err();
+        assert!(error.unwrap().to_string().contains("is set, but empty"));
     }
 
     #[tokio::test]
