@@ -464,6 +464,7 @@ impl Copier {
         received.directory = self.archive.entries(timeline);
         // List the archive first, so that another copier cannot have taken it beyond this tail.
         let parts = self.archive.parts(&received.directory).await?;
+        let parts = self.archive.without_unreadable_end(parts).await?;
         let bounds = bounds(journal).await?;
         self.compare(&parts, journal, bounds).await?;
         self.metrics.refuses.store(0, Ordering::Relaxed);
@@ -542,7 +543,8 @@ impl Copier {
         journal: &dyn ReadJournal,
         repeat: bool,
     ) -> Result<(), CopyError> {
-        let contents = self.archive.contents(timeline).await?;
+        let mut contents = self.archive.contents(timeline).await?;
+        contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
         let start = bounds(journal).await?.start;
         // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that
         // checkpoint, because a replay cannot cross a gap to reach newer entries. With `None`, a
@@ -754,6 +756,23 @@ mod tests {
                 Some(Position(3))
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forged_part_beyond_the_tail_stops_no_copier() {
+        let (journal, copier, timeline) = slow_copier().await;
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        copier.archive.forge_part(timeline, 3, 1_000_000_000).await;
+        journal.append(Entry::new("three")).await.unwrap();
+        let copier = Copier {
+            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+            ..copier
+        };
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        assert_eq!(copier.metrics.forked.load(Ordering::Relaxed), 0);
+        let parts = copier.archive.contents(timeline).await.unwrap().parts;
+        let ends: Vec<u64> = parts.iter().map(|part| part.to.0).collect();
+        assert_eq!(ends, [3, 4, 1_000_000_000]);
     }
 
     /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the

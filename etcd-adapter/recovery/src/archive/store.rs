@@ -487,6 +487,38 @@ impl Archive {
         Ok(parts)
     }
 
+    /// Leaves out the parts that end after the last readable one. Only reading a part authenticates
+    /// its name, so without this, one stray object would say how far the archive reaches.
+    ///
+    /// A restore does not call this. It must fail at a damaged end, instead of restoring less.
+    pub async fn without_unreadable_end(&self, mut parts: Vec<Part>) -> anyhow::Result<Vec<Part>> {
+        parts.sort_by_key(|part| part.to);
+        while let Some(last) = parts.last() {
+            match self.read(last).await {
+                Ok(_) => break,
+                Err(ReadError::Missing(error) | ReadError::Unavailable(error)) => {
+                    return Err(error);
+                }
+                Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
+                    tracing::warn!(
+                        "an unreadable part at the end of the archive is ignored: {error:#}"
+                    );
+                    parts.pop();
+                }
+            }
+        }
+        parts.sort_by_key(|part| (part.from, part.to));
+        Ok(parts)
+    }
+
+    /// Writes an empty object with the name of a part, as the owner of the storage could.
+    #[cfg(test)]
+    pub async fn forge_part(&self, timeline: Timeline, from: u64, to: u64) {
+        let name = [from, to, 1].map(number).join("-");
+        let path = self.entries(timeline).join(name);
+        self.store.put(&path, PutPayload::default()).await.unwrap();
+    }
+
     /// Writes a part. The runs must be consecutive.
     pub async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
         let from = runs.first().map(|run| run.from);
@@ -522,7 +554,7 @@ impl Archive {
     }
 
     /// Streams the runs in a directory, starting at `from`. Ends after the last part. A damaged
-    /// part is reported as a gap.
+    /// part is reported as a gap, unless other parts have its entries.
     pub fn runs(&self, directory: Path, from: Position) -> TailStream {
         let archive = self.clone();
         let opened = async move {
@@ -542,6 +574,7 @@ impl Archive {
                 parts,
                 runs: VecDeque::new(),
                 next: from,
+                damaged_to: Position::NONE,
                 mark: None,
             };
             Ok::<_, TailError>(stream::try_unfold(reading, PartReader::next))
@@ -665,6 +698,8 @@ struct PartReader {
     parts: BoxStream<'static, Result<Vec<Run>, TailError>>,
     runs: VecDeque<Run>,
     next: Position,
+    /// The highest end of the damaged parts that were skipped.
+    damaged_to: Position,
     /// The mark of the last run that was returned.
     mark: Option<proto::Mark>,
 }
@@ -673,8 +708,18 @@ impl PartReader {
     async fn next(mut self) -> Result<Option<(Run, PartReader)>, TailError> {
         loop {
             let Some(mut run) = self.runs.pop_front() else {
-                match self.parts.next().await.transpose()? {
-                    Some(runs) => self.runs = runs.into(),
+                match self.parts.next().await {
+                    Some(Ok(runs)) => self.runs = runs.into(),
+                    // Later parts may have the same entries. If not, their runs show the gap.
+                    Some(Err(TailError::Gap { start })) => {
+                        self.damaged_to = self.damaged_to.max(start)
+                    }
+                    Some(Err(error)) => return Err(error),
+                    None if self.next < self.damaged_to => {
+                        return Err(TailError::Gap {
+                            start: self.damaged_to,
+                        });
+                    }
                     None => return Ok(None),
                 }
                 continue;
@@ -901,6 +946,21 @@ mod tests {
             positions.is_sorted() && positions.first() == Some(&12),
             "{positions:?}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_damaged_part_is_a_gap_only_where_no_other_part_serves() {
+        let archive = archive(&[(10, 20), (20, 30)], &[]).await;
+        archive.forge_part(TIMELINE, 15, 40).await;
+        let runs = archive.runs(archive.entries(TIMELINE), Position(10));
+        let mut read = runs.collect::<Vec<_>>().await;
+        assert!(matches!(
+            read.pop(),
+            Some(Err(TailError::Gap {
+                start: Position(40)
+            }))
+        ));
+        assert_eq!(read.pop().unwrap().unwrap().to, Position(30));
     }
 
     #[tokio::test]

@@ -362,7 +362,8 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Option<Archived>>
     if archive.timelines().await?.is_empty() {
         return Ok(None);
     }
-    let (timeline, contents) = choose(archive, Some(name), Moment::Newest).await?;
+    let (timeline, mut contents) = choose(archive, Some(name), Moment::Newest).await?;
+    contents.parts = archive.without_unreadable_end(contents.parts).await?;
     let record = archive.record(timeline).await?;
     let replaces = record.replaces.into_iter().map(Lineage).collect();
     let end = contents.end().unwrap_or_default();
@@ -385,4 +386,22 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Option<Archived>>
         mark: runs.last().and_then(|run| run.mark),
     };
     Ok((record.name == name).then_some(archived))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::moment::tests::written;
+    use crate::archive::store::Timeline;
+
+    #[tokio::test]
+    async fn an_archive_ends_with_its_last_readable_part() {
+        let (journal, archive, contents) = written(1..=20).await;
+        let timeline = Timeline::of(&journal.describe().await.unwrap());
+        archive.forge_part(timeline, 21, 1_000_000_000).await;
+        let archived = list(&archive, "clocks").await.unwrap().unwrap();
+        assert_eq!(Some(archived.end), contents.end());
+        assert_eq!(archived.last.as_ref(), contents.parts.last());
+        assert!(archived.is_restorable);
+    }
 }
