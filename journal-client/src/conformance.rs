@@ -17,7 +17,7 @@ use proto::{JournalId, Position};
 
 use crate::checkpoint::{ContentHash, Registered};
 use crate::error::{AppendError, Error, Reason, TailError};
-use crate::journal::{Entry, Journal, Run, TailEntry, TailStream};
+use crate::journal::{Entry, Journal, Run, TailEntry, TailStream, TrimPolicy};
 pub use conditional::*;
 
 /// Upper bound for any operation on a working journal, chosen for a busy machine.
@@ -44,11 +44,20 @@ where
     F: Fn() -> J,
     J: Future<Output = Arc<dyn Journal>>,
 {
-    let of_checkpoints = run! { fresh:
+    run_of_checkpoints(&fresh).await + run_without_checkpoints(&fresh).await
+}
+
+/// Like `run_all`, but only the clauses about checkpoints. In a cluster, these need the policy
+/// `Checkpointed`, and the other clauses need `Free`.
+pub async fn run_of_checkpoints<F, J>(fresh: F) -> usize
+where
+    F: Fn() -> J,
+    J: Future<Output = Arc<dyn Journal>>,
+{
+    run! { fresh:
         a_journal_has_one_unfinished_checkpoint_and_a_replaced_one_takes_no_more_entries
         the_journal_is_trimmed_up_to_the_older_of_two_checkpoints
-    };
-    run_without_checkpoints(fresh).await + of_checkpoints
+    }
 }
 
 /// Like `run_all`, but without the clauses about checkpoints.
@@ -898,30 +907,12 @@ pub async fn a_closed_journal_has_ended(
     let is_closed = |error: Option<Error>| matches!(error, Some(Error::Refused(why)) if why.reason == Reason::Closed);
     let start = start_of(&journal).await;
     let mut acknowledged = vec![append(&journal, "first").await];
-    let checkpoint = journal
-        .begin_checkpoint(None, 1 << 20)
-        .await
-        .expect("begin");
-    let piece = journal
-        .checkpoint(checkpoint)
-        .append(Entry::new("piece"))
-        .await
-        .expect("append");
     let position = acknowledged[0];
-    let end = piece.next();
-    let hash = ContentHash(1);
-    let registered = Registered {
-        position,
-        end,
-        bytes: 5,
-        hash,
-        registered_ms: 0,
-        tail_bytes: 0,
+    let policy = journal.describe().await.expect("describe").policy;
+    let checkpoint = match policy {
+        TrimPolicy::Checkpointed => Some(write_checkpoint(&journal, position).await),
+        TrimPolicy::Free => None,
     };
-    journal
-        .finish_checkpoint(checkpoint, registered)
-        .await
-        .expect("finish");
 
     let live = journal.tail(start).await.expect("tail");
     let writing = async {
@@ -941,7 +932,9 @@ pub async fn a_closed_journal_has_ended(
         .expect("the appends never end");
 
     assert!(is_closed(journal.check_tail().await.err()), "check_tail");
-    assert!(is_closed(journal.trim(position).await.err()), "trim");
+    if policy == TrimPolicy::Free {
+        assert!(is_closed(journal.trim(position).await.err()), "trim");
+    }
     assert!(
         is_closed(journal.begin_checkpoint(None, 1 << 20).await.err()),
         "begin_checkpoint"
@@ -969,11 +962,39 @@ pub async fn a_closed_journal_has_ended(
         description.closed && ends == [description.tail; 2]
     })
     .await;
-    let read = Reading::open(&journal.checkpoint(checkpoint), piece)
+    if let Some((checkpoint, piece)) = checkpoint {
+        let read = Reading::open(&journal.checkpoint(checkpoint), piece)
+            .await
+            .take(1)
+            .await;
+        assert_eq!(read, [(piece, Bytes::from("piece"))]);
+    }
+}
+
+/// Registers a checkpoint at `position`. Returns its id, and the position of its only piece.
+async fn write_checkpoint(journal: &Arc<dyn Journal>, position: Position) -> (JournalId, Position) {
+    let checkpoint = journal
+        .begin_checkpoint(None, 1 << 20)
         .await
-        .take(1)
-        .await;
-    assert_eq!(read, [(piece, Bytes::from("piece"))]);
+        .expect("begin");
+    let piece = journal
+        .checkpoint(checkpoint)
+        .append(Entry::new("piece"))
+        .await
+        .expect("append");
+    let registered = Registered {
+        position,
+        end: piece.next(),
+        bytes: 5,
+        hash: ContentHash(1),
+        registered_ms: 0,
+        tail_bytes: 0,
+    };
+    journal
+        .finish_checkpoint(checkpoint, registered)
+        .await
+        .expect("finish");
+    (checkpoint, piece)
 }
 
 /// Waits until a condition holds, because some changes do not reach all nodes at the same time.

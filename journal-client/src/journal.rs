@@ -24,7 +24,8 @@ pub struct Entry {
     /// CRC-32 (IEEE) of the payload.
     pub crc: u32,
     /// Whether the entry is admitted even when ordinary entries are refused for lack of disk space.
-    /// The server limits the rate of urgent entries.
+    /// The server limits the rate of urgent entries. The flag has no effect unless the journal has
+    /// the policy [`TrimPolicy::Checkpointed`].
     pub urgent: bool,
     /// Set for an entry that is copied from another journal. Only a [`Filling`](crate::Filling)
     /// accepts it.
@@ -149,7 +150,8 @@ pub trait Journal: ReadJournal {
     /// at most one unfinished checkpoint, so if several callers try to begin one, only one
     /// succeeds. If an unfinished checkpoint exists, the call is refused unless `replaces` names
     /// it. The replaced checkpoint is deleted, and its writer gets
-    /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
+    /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal). A cluster refuses the call unless
+    /// the journal has the policy [`TrimPolicy::Checkpointed`].
     async fn begin_checkpoint(
         &self,
         replaces: Option<JournalId>,

@@ -84,9 +84,6 @@ impl Source {
                 "{name} was closed in the old cluster: later entries are only in its replacement"
             ));
         }
-        if !description.checkpoints.is_empty() {
-            report(format!("the checkpoints of {name} are not restored"));
-        }
         if !journal.others().is_empty() {
             report(format!(
                 "the directory also has these journals: {}",

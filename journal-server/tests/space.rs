@@ -66,10 +66,10 @@ impl Nodes {
         }
     }
 
-    async fn journal(&self) -> Arc<dyn Journal> {
+    async fn journal(&self, policy: TrimPolicy) -> Arc<dyn Journal> {
         let created = async || {
             self.client
-                .journal_or_create(&"a".parse().unwrap(), TrimPolicy::Free, 0)
+                .journal_or_create(&"a".parse().unwrap(), policy, 0)
                 .await
         };
         Arc::new(
@@ -128,7 +128,7 @@ async fn a_node_short_of_space_reports_it_and_is_not_ready() {
 #[tokio::test]
 async fn a_leader_short_of_space_hands_over_first() {
     let nodes = Nodes::start(&["28MiB", "0", "0"]);
-    let journal = nodes.journal().await;
+    let journal = nodes.journal(TrimPolicy::Free).await;
     let admin = nodes.client.admin();
     let id = journal.describe().await.unwrap().id;
     let small = admin.status(&nodes.addresses[0]).await.unwrap().node_id;
@@ -158,7 +158,7 @@ async fn a_leader_short_of_space_hands_over_first() {
 #[tokio::test]
 async fn a_fast_writer_is_stopped_at_the_low_threshold() {
     let nodes = Nodes::start(&["30MiB"; 3]);
-    let journal = nodes.journal().await;
+    let journal = nodes.journal(TrimPolicy::Free).await;
     let mut written = 0;
     loop {
         match journal.append(Entry::new(vec![7; 250 << 10])).await {
@@ -178,7 +178,7 @@ async fn a_fast_writer_is_stopped_at_the_low_threshold() {
 #[tokio::test]
 async fn a_checkpoint_that_does_not_fit_gives_its_space_back() {
     let nodes = Nodes::start(&["30MiB"]);
-    let journal = nodes.journal().await;
+    let journal = nodes.journal(TrimPolicy::Checkpointed).await;
     let large = || Entry::new(vec![7; 250 << 10]);
     while journal.append(large()).await.is_ok() {}
     let id = journal.begin_checkpoint(None, 100 << 20).await.unwrap();

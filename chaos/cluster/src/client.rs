@@ -61,9 +61,18 @@ impl Cluster {
 
     /// Opens a journal. If the journal does not exist, creates it with the trim policy `Free`.
     pub async fn journal(&self, name: &str) -> anyhow::Result<RemoteJournal> {
+        self.journal_with(name, TrimPolicy::Free).await
+    }
+
+    /// Opens a journal. If the journal does not exist, creates it with this policy.
+    pub async fn journal_with(
+        &self,
+        name: &str,
+        policy: TrimPolicy,
+    ) -> anyhow::Result<RemoteJournal> {
         let name: JournalName = name.parse()?;
         let client = self.client()?;
-        let open = async || match client.journal_or_create(&name, TrimPolicy::Free, 0).await {
+        let open = async || match client.journal_or_create(&name, policy, 0).await {
             // Retry after a temporary refusal, for example because the catalogue does not know all
             // members yet.
             Err(Error::Refused(refusal)) if refusal.reason.is_transient() => Err(refusal),

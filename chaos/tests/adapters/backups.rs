@@ -24,7 +24,7 @@ const RULES: &str = r#"
     [[rule]]
     who = ["creator"]
     may = ["administer"]
-    journals = ["*"]
+    journals = ["*", "system"]
 "#;
 
 #[tokio::test]

@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use journal_client::{
-    Change, ContentHash, Entry, Journal, ReadJournal, Registered, RemoteJournal, Settings, TailFrom,
+    Change, ContentHash, Entry, Journal, ReadJournal, Registered, RemoteJournal, Settings,
+    TailFrom, TrimPolicy,
 };
 use local_cluster::check::traffic::read_to;
 use local_cluster::{Cluster, Node, Options, PATIENCE, eventually};
@@ -120,7 +121,10 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     })
     .await
     .unwrap();
-    let journal = cluster.journal("test").await.unwrap();
+    let journal = cluster
+        .journal_with("test", TrimPolicy::Checkpointed)
+        .await
+        .unwrap();
     let first = checkpoint(&journal, "first").await;
     assert_eq!(
         journal.describe().await.unwrap().start,
@@ -231,7 +235,10 @@ async fn a_new_checkpoint_makes_no_node_unready() {
     })
     .await
     .unwrap();
-    let journal = cluster.journal("kubernetes").await.unwrap();
+    let journal = cluster
+        .journal_with("kubernetes", TrimPolicy::Checkpointed)
+        .await
+        .unwrap();
     let until = std::time::Instant::now() + Duration::from_secs(4);
     let mut unfinished = None;
     while std::time::Instant::now() < until {

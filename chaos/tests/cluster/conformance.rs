@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use journal_client::{Journal, conformance};
+use journal_client::{Journal, TrimPolicy, conformance};
 use local_cluster::{Cluster, Options};
 
 /// Small segments, because each clause (test case) of the suite gets its own journal, for which
@@ -20,11 +20,12 @@ async fn a_cluster_passes_the_conformance_suite() {
     .await
     .unwrap();
     let created = AtomicUsize::new(0);
-    let fresh = || {
+    let fresh = |policy: TrimPolicy| {
         let name = format!("clause-{}", created.fetch_add(1, Ordering::Relaxed));
         let cluster = &cluster;
-        async move { Arc::new(cluster.journal(&name).await.unwrap()) as Arc<dyn Journal> }
+        async move { Arc::new(cluster.journal_with(&name, policy).await.unwrap()) as Arc<dyn Journal> }
     };
-    let clauses = conformance::run_all(fresh).await;
+    let clauses = conformance::run_of_checkpoints(|| fresh(TrimPolicy::Checkpointed)).await
+        + conformance::run_without_checkpoints(|| fresh(TrimPolicy::Free)).await;
     println!("    {clauses} clauses");
 }

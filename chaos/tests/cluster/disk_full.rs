@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use journal_client::{AppendError, ContentHash, Entry, Journal, ReadJournal, Reason, Registered};
+use journal_client::{
+    AppendError, ContentHash, Entry, Journal, ReadJournal, Reason, Registered, TrimPolicy,
+};
 use local_cluster::{Deployment, Options, eventually, let_pass};
 use proto::Position;
 use tokio::time::timeout;
@@ -136,7 +138,10 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
         return;
     };
     let cluster = deployment.cluster();
-    let journal = cluster.journal("small").await.unwrap();
+    let journal = cluster
+        .journal_with("small", TrimPolicy::Checkpointed)
+        .await
+        .unwrap();
     let fill = async || loop {
         match journal.append(Entry::new(vec![7; 60 << 10])).await {
             Ok(_) => {}

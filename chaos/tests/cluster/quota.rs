@@ -61,9 +61,19 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
         verdict().await,
         "Writes to small have stopped: the journal's quota is used up."
     );
-    // Other journals are not affected, and urgent entries are still accepted.
+    // Other journals are not affected.
     other.append(entry()).await.unwrap();
-    journal.append(Entry::urgent("urgent")).await.unwrap();
+    // Neither an urgent entry nor a checkpoint passes the quota.
+    let urgent = journal.append(Entry::urgent("urgent")).await;
+    assert!(
+        matches!(&urgent, Err(AppendError::Rejected(why)) if why.reason == Reason::Quota),
+        "{urgent:?}"
+    );
+    let checkpoint = journal.begin_checkpoint(None, 1 << 50).await;
+    assert!(
+        matches!(&checkpoint, Err(Error::Refused(why)) if why.reason == Reason::Invalid),
+        "{checkpoint:?}"
+    );
 
     journal.trim(last.next()).await.unwrap();
     eventually("appends are accepted again", async || {

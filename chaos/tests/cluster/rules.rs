@@ -30,22 +30,22 @@ const RULES: &str = r#"
     [[rule]]
     who = ["writer"]
     may = ["append"]
-    journals = ["audit"]
+    journals = ["audit", "state"]
 
     [[rule]]
     who = ["reader"]
     may = ["read"]
-    journals = ["audit"]
+    journals = ["audit", "state"]
 
     [[rule]]
     who = ["janitor"]
     may = ["trim"]
-    journals = ["audit"]
+    journals = ["audit", "state"]
 
     [[rule]]
     who = ["adapter"]
     may = ["append", "read", "trim"]
-    journals = ["audit"]
+    journals = ["audit", "state"]
 
     [[rule]]
     who = ["tenant"]
@@ -184,35 +184,20 @@ async fn the_rules_allow_exactly_what_they_list() {
     );
     tenant.admin().create_as(&child("private-2")).await.unwrap();
 
-    // The rules for a journal also apply to its checkpoints. Beginning a checkpoint needs the
-    // rights to append and to trim, because a checkpoint replaces entries.
-    let written = checkpoint(&open("adapter").await.unwrap(), "state").await;
-    let pieces = |who: &str| client(&cluster, who).journal_with_id(written.id);
-    assert_eq!(
-        read_one(&pieces("reader"), Position(1)).await.unwrap(),
-        "state"
-    );
+    // Only an administrator of the cluster gets a journal with the exceptions of adapters.
+    let reserved = NewJournal::new("private-3".parse().unwrap(), TrimPolicy::Checkpointed);
     denied(
-        "the writer reads a checkpoint",
-        read_one(&pieces("writer"), Position(1)).await,
+        "the tenant creates a checkpointed journal",
+        tenant.admin().create_as(&reserved).await,
     );
+    let mut reserved = replacement("private");
+    reserved.policy = TrimPolicy::Checkpointed;
     denied(
-        "the reader appends to a checkpoint",
-        append(&pieces("reader"), "no").await,
-    );
-    denied(
-        "the writer begins a checkpoint",
-        writer.begin_checkpoint(None, 1 << 20).await,
-    );
-    denied(
-        "the janitor begins a checkpoint",
-        janitor.begin_checkpoint(None, 1 << 20).await,
-    );
-    denied(
-        "the reader begins a checkpoint",
-        reader.begin_checkpoint(None, 1 << 20).await,
+        "the tenant replaces its journal by a checkpointed one",
+        tenant.admin().begin_filling(reserved).await,
     );
 
+    the_rules_of_a_journal_apply_to_its_checkpoints(&cluster).await;
     the_rules_of_a_name_apply_to_fillings_and_closed_journals(&cluster).await;
     let writer = open("writer").await.unwrap();
 
@@ -250,6 +235,39 @@ async fn the_rules_allow_exactly_what_they_list() {
         denials.contains("journal_denied_total "),
         "denials are not counted"
     );
+}
+
+/// Beginning a checkpoint needs the rights to append and to trim, because a checkpoint replaces
+/// entries.
+async fn the_rules_of_a_journal_apply_to_its_checkpoints(cluster: &Cluster) {
+    let state = cluster
+        .journal_with("state", TrimPolicy::Checkpointed)
+        .await
+        .unwrap();
+    let by = |who: &str, id| client(cluster, who).journal_with_id(id);
+    let written = checkpoint(&by("adapter", state.id()), "state").await;
+    assert_eq!(
+        read_one(&by("reader", written.id), Position(1))
+            .await
+            .unwrap(),
+        "state"
+    );
+    denied(
+        "the writer reads a checkpoint",
+        read_one(&by("writer", written.id), Position(1)).await,
+    );
+    denied(
+        "the reader appends to a checkpoint",
+        append(&by("reader", written.id), "no").await,
+    );
+    for who in ["writer", "janitor", "reader"] {
+        denied(
+            &format!("the {who} begins a checkpoint"),
+            by(who, state.id()).begin_checkpoint(None, 1 << 20).await,
+        );
+    }
+    let admin = client(cluster, "operator").admin();
+    admin.delete(&"state".parse().unwrap()).await.unwrap();
 }
 
 /// Replaces the journal `audit`.

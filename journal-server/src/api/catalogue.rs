@@ -318,6 +318,10 @@ impl CatalogueService {
         // A child journal has the rules of its parent, but it also takes a name that another
         // journal then cannot have.
         context.allow(extensions, Action::Administer, name.as_str())?;
+        // Such a journal may use the disk space that the whole cluster keeps for its adapters.
+        if policy == TrimPolicy::Checkpointed {
+            context.allow(extensions, Action::Administer, JournalName::SYSTEM)?;
+        }
         if request.parent != 0 {
             context.allow(
                 extensions,

@@ -308,7 +308,8 @@ impl AppendStream {
             }
             self.group.shared.admission.on_admitted(entry.weight());
             let slot = self.outcomes.issue(entry.weight(), message.clone());
-            let kind = if entry.urgent {
+            // A follower that is short of space decides by the kind, too.
+            let kind = if group.intake().is_urgent(&entry) {
                 Kind::Urgent
             } else {
                 Kind::Entry

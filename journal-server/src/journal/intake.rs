@@ -6,6 +6,10 @@
 //! ordinary entries are refused for lack of space. Urgent entries are admitted then, too, but under
 //! a rate limit. That limit does not apply to pieces, because they would exhaust it and delay the
 //! adapters' urgent entries for minutes.
+//!
+//! Both exceptions belong to the policy `Checkpointed`, because only such a journal must write in
+//! order to free space. A `Free` journal frees its space by a trim, so it never passes its quota or
+//! uses the space that the adapters need on a full disk.
 
 use super::Admission;
 use super::append::OfferedEntry;
@@ -75,6 +79,19 @@ impl Intake {
         }
     }
 
+    /// Whether the journal has the policy `Checkpointed`. The journal of a checkpoint has it, too.
+    pub fn is_checkpointed(self) -> bool {
+        match self {
+            Intake::Entries { policy, .. } => policy == TrimPolicy::Checkpointed,
+            Intake::Pieces { .. } | Intake::Closed => true,
+        }
+    }
+
+    /// Whether the entry counts as urgent. In a `Free` journal, every entry is ordinary.
+    pub fn is_urgent(self, entry: &OfferedEntry) -> bool {
+        entry.urgent && self.is_checkpointed()
+    }
+
     /// Whether the journal's quota is used up. `written_bytes` is as for [`Intake::admit`].
     pub fn is_over_quota(self, written_bytes: impl Fn() -> u64) -> bool {
         matches!(self, Intake::Entries { quota_bytes, .. } if quota_bytes > 0 && written_bytes() >= quota_bytes)
@@ -89,11 +106,12 @@ impl Intake {
         admission: &dyn Admission,
     ) -> Result<(), Refusal> {
         let bytes = entry.payload.len();
+        let urgent = self.is_urgent(entry);
         match self {
             Intake::Entries { .. } if !self.is_over_quota(&written_bytes) => {
-                admission.admit(entry.urgent, bytes)
+                admission.admit(urgent, bytes)
             }
-            Intake::Entries { .. } if entry.urgent => admission.admit_urgent(bytes),
+            Intake::Entries { .. } if urgent => admission.admit_urgent(bytes),
             Intake::Entries { .. } => {
                 admission.admit(false, bytes)?;
                 Err(Refusal::new(
@@ -175,6 +193,7 @@ mod tests {
         };
         let journal = Intake::from(&JournalRecord {
             quota_bytes: 100,
+            policy: TrimPolicy::Checkpointed,
             ..JournalRecord::default()
         });
         let table = [
@@ -202,6 +221,34 @@ mod tests {
                 admitted, expected,
                 "{intake:?}, urgent: {urgent}, {written_bytes} bytes"
             );
+        }
+    }
+
+    /// The rate limit answers only for an entry that counts as urgent.
+    #[test]
+    fn only_a_checkpointed_journal_has_urgent_entries() {
+        let entry = OfferedEntry {
+            payload: "urgent".into(),
+            crc: 0,
+            urgent: true,
+            stamp: None,
+        };
+        for (policy, expected) in [
+            (TrimPolicy::Checkpointed, Reason::Rate),
+            (TrimPolicy::Free, Reason::OutOfSpace),
+        ] {
+            let intake = Intake::Entries {
+                quota_bytes: 100,
+                policy,
+            };
+            for written_bytes in [0, 100] {
+                let refused = intake.admit(&entry, || written_bytes, &LowOnSpace);
+                assert_eq!(
+                    refused.unwrap_err().reason,
+                    expected,
+                    "{policy:?}, {written_bytes} bytes"
+                );
+            }
         }
     }
 }

@@ -135,10 +135,7 @@ impl OfGroup {
                 .checkpoints(id)
                 .filter_map(|(_, it)| it.registered)
                 .last();
-            (
-                policy == Some(TrimPolicy::Checkpointed) || newest.is_some(),
-                newest,
-            )
+            (policy == Some(TrimPolicy::Checkpointed), newest)
         });
         if !is_checkpointed {
             return;

@@ -111,6 +111,11 @@ impl Catalogue {
         if parent.stage == Stage::Replaced {
             return Outcome::Refused(Refused::Closed);
         }
+        // The pieces pass the journal's quota and the space level `low`.
+        if parent.policy != TrimPolicy::Checkpointed {
+            let why = "only a journal with the policy `checkpointed` has checkpoints";
+            return Outcome::Refused(Refused::Invalid(why.to_owned()));
+        }
         if parent.parent > 0 {
             let why = "a journal that belongs to another one has no checkpoints";
             return Outcome::Refused(Refused::Invalid(why.to_owned()));
@@ -224,6 +229,7 @@ mod tests {
             let voters = world.0.founders();
             let record = JournalRecord {
                 name: "k8s".into(),
+                policy: TrimPolicy::Checkpointed,
                 voters,
                 ..JournalRecord::default()
             };
@@ -403,6 +409,16 @@ mod tests {
         );
         world.0.apply(13, &Command::DeleteJournal { id: JOURNAL });
         assert!(world.0.journals.is_empty());
+    }
+
+    #[test]
+    fn a_free_journal_has_no_checkpoints() {
+        let mut world = World::new();
+        world.0.journals.get_mut(&JOURNAL).unwrap().policy = TrimPolicy::Free;
+        assert!(matches!(
+            world.begin(10, 0),
+            Outcome::Refused(Refused::Invalid(_))
+        ));
     }
 
     #[test]

@@ -44,9 +44,6 @@ pub struct Args {
     /// Append the whole file as one entry (- for standard input)
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Append even when ordinary entries are refused for lack of disk space (rate limited)
-    #[arg(long)]
-    urgent: bool,
     /// Print only errors
     #[arg(short, long)]
     quiet: bool,
@@ -98,11 +95,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
                     .concat()
                     .into();
             }
-            if args.urgent {
-                Entry::urgent(payload)
-            } else {
-                Entry::new(payload)
-            }
+            Entry::new(payload)
         });
         let mut print = |position: Position| {
             if !args.quiet && print_error.is_none() {

@@ -97,7 +97,7 @@ pub async fn backup(
     let mut range = bounds(&journal).await?;
     let description = journal.describe().await?;
     ensure!(
-        info.policy == TrimPolicy::Free && description.checkpoints.is_empty(),
+        info.policy == TrimPolicy::Free,
         "{name} relies on checkpoints, which this command does not copy. For a journal of etcd adapters, use \
          `etcd-adapter archive run` (docs/operations/backup.md)"
     );

@@ -19,7 +19,7 @@ use crate::{Node, fill_and_checkpoint, registered};
 #[tokio::test]
 async fn a_node_keeps_the_contract_of_checkpoints() {
     let node = Node::start().await;
-    let journal = node.journal("one", TrimPolicy::Free).await;
+    let journal = node.journal("one", TrimPolicy::Checkpointed).await;
     conformance::a_journal_has_one_unfinished_checkpoint_and_a_replaced_one_takes_no_more_entries(
         journal,
     )

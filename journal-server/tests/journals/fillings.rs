@@ -102,8 +102,7 @@ impl Node {
     }
 }
 
-/// A stopped node, and what its journal `audit` holds: entries with a time and a writer, and a
-/// checkpoint.
+/// A stopped node, and what its journal `audit` holds: entries with a time and a writer.
 async fn lost_node() -> (Node, Vec<TailEntry>) {
     let mut lost = Node::ready().await;
     let filling = lost.begin().await;
@@ -123,18 +122,7 @@ async fn lost_node() -> (Node, Vec<TailEntry>) {
         matches!(&forged, Err(AppendError::Rejected(why)) if why.reason == Reason::Forbidden),
         "{forged:?}"
     );
-    let position = journal.append(Entry::new("later")).await.unwrap();
-    let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
-    let end = journal
-        .checkpoint(id)
-        .append(Entry::new("state"))
-        .await
-        .unwrap()
-        .next();
-    journal
-        .finish_checkpoint(id, crate::registered(position, end))
-        .await
-        .unwrap();
+    journal.append(Entry::new("later")).await.unwrap();
     let held = entries(&*journal).await;
     assert_eq!((held[0].time_ms, &*held[0].writer), (77, "alice"));
     lost.stop();
@@ -175,10 +163,6 @@ async fn an_interrupted_restore_is_invisible_and_can_be_repeated() {
     let output = new.tool(&["restore", "audit", "--from", lost.data_dir()]);
     assert!(
         output.contains("audit is restored with 2 entries"),
-        "{output}"
-    );
-    assert!(
-        output.contains("the checkpoints of audit are not restored"),
         "{output}"
     );
     assert!(
@@ -320,7 +304,7 @@ async fn two_restores_of_one_directory_have_different_identities() {
 #[tokio::test]
 async fn publishing_a_replacement_closes_the_journal() {
     let node = Node::ready().await;
-    let old = node.journal("audit", TrimPolicy::Free).await;
+    let old = node.journal("audit", TrimPolicy::Checkpointed).await;
     let copy = NewFilling {
         kind: FillingKind::Copy,
         ..replacement()
@@ -387,7 +371,7 @@ async fn a_publication_is_refused_if_the_name_has_changed_hands() {
 #[tokio::test]
 async fn a_closed_journal_without_its_replacement_is_a_problem() {
     let node = Node::ready().await;
-    let old = node.journal("audit", TrimPolicy::Free).await;
+    let old = node.journal("audit", TrimPolicy::Checkpointed).await;
     fill_and_checkpoint(&*old, "a").await;
     let mut raw = JournalClient::new(
         channel(&node.address, connector(), &ChannelOptions::default()).unwrap(),
