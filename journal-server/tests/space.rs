@@ -9,7 +9,9 @@ mod address;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use journal_client::{AppendError, Cluster, Entry, Journal, Reason, TcpConnector, TrimPolicy};
+use journal_client::{
+    AppendError, Cluster, Entry, Error, Journal, Reason, TcpConnector, TrimPolicy,
+};
 use local_cluster::{Timers, eventually};
 
 /// Space thresholds that suit the small quotas of these tests.
@@ -171,6 +173,29 @@ async fn a_fast_writer_is_stopped_at_the_low_threshold() {
         assert!(written <= 11 << 20, "{written} bytes were admitted");
     }
     assert!(written > 1 << 20, "only {written} bytes were admitted");
+}
+
+#[tokio::test]
+async fn no_journal_is_created_where_it_could_take_no_entry() {
+    let nodes = Nodes::start(&["30MiB"]);
+    let journal = nodes.journal(TrimPolicy::Free).await;
+    let large = || Entry::new(vec![7; 250 << 10]);
+    while journal.append(large()).await.is_ok() {}
+    let admin = nodes.client.admin();
+    let create = async |name: &str, policy: TrimPolicy| {
+        admin.create(&name.parse().unwrap(), policy, 0).await
+    };
+    let refused = create("new", TrimPolicy::Free).await.err();
+    assert!(
+        matches!(&refused, Some(Error::Refused(why)) if why.reason == Reason::OutOfSpace),
+        "{refused:?}"
+    );
+    create("a", TrimPolicy::Free)
+        .await
+        .expect("a script may repeat a creation");
+    create("kubernetes", TrimPolicy::Checkpointed)
+        .await
+        .expect("urgent entries and checkpoints still fit");
 }
 
 /// Deletes are urgent entries. If the pieces kept their space, no data could be deleted, and no

@@ -23,7 +23,7 @@ use crate::process::health::Check;
 use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{
-    Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage,
+    Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage, TrimPolicy,
 };
 use journal_log::Options;
 
@@ -292,6 +292,7 @@ impl Groups {
         command: impl FnOnce(JournalRecord) -> Command,
     ) -> Result<(u64, JournalRecord, bool), CommandError> {
         self.caught_up().await?;
+        self.check_space_for(&new)?;
         let lineage = match new.lineage {
             0 => self.shared.env.rng.next_u64().max(1),
             lineage => lineage,
@@ -315,6 +316,20 @@ impl Groups {
         let record = record.ok_or_else(|| refusal::no_such_journal(name))?;
         self.await_leader(id).await?;
         Ok((id, record, created))
+    }
+
+    /// Refuses a new journal at the space level at which it could take no entry. A name that is in
+    /// use passes, because a repeated creation adds nothing, and a repeated restore frees the space
+    /// of its earlier filling.
+    fn check_space_for(&self, new: &JournalRecord) -> Result<(), Refusal> {
+        let has_name = |record: &JournalRecord| record.name == new.name;
+        if self.with_catalogue(|catalogue| catalogue.journals.values().any(has_name)) {
+            return Ok(());
+        }
+        match new.policy {
+            TrimPolicy::Free => self.shared.admission.admit(false, 0),
+            TrimPolicy::Checkpointed => self.shared.admission.admit_piece(),
+        }
     }
 
     /// Deletes the journal that was found in this stage. A filling is not deleted if it is
