@@ -16,7 +16,7 @@ use crate::support::{metric_value, noise};
 
 /// A disk on which about 13 MiB of entries fit, and 4 MiB of a checkpoint beside them.
 const NODE_FLAGS: [&str; 4] = [
-    "--disk-quota=32MiB",
+    "--disk-quota=31MiB",
     "--segment-size=1MiB",
     "--entry-max=256KiB",
     "--space-low=16MiB",

@@ -219,11 +219,7 @@ pub async fn on_small_disks(mut options: Options, entry_max: &str) -> Option<OnS
         .start()
         .await
         .unwrap();
-    let_pass(
-        Duration::from_millis(500),
-        "the nodes measure their disks, and preallocate their segments",
-    )
-    .await;
+    let_pass(Duration::from_millis(500), "the nodes measure their disks").await;
     Some(OnSmallDisks {
         deployment,
         disks,

@@ -1,5 +1,8 @@
 //! A cluster with the maximum number of journals that docs/OPERATIONS.md states.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 use futures::future::join_all;
 use journal_client::RemoteJournal;
 use local_cluster::{Cluster, Options, eventually};
@@ -9,6 +12,32 @@ use crate::support::append;
 const JOURNALS: usize = 100;
 /// Number of journals that are created concurrently.
 const AT_ONCE: usize = 10;
+/// The disk space that an idle journal may take on each node, in bytes: 500 MiB for all of them.
+const IDLE_BYTES_MAX: u64 = 5 << 20;
+
+/// The bytes of all blocks below a directory. Ignores errors, because files come and go meanwhile.
+fn allocated_bytes(dir: &Path) -> u64 {
+    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => {
+            metadata.blocks() * 512 + allocated_bytes(&entry.path())
+        }
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    };
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(bytes).sum()
+}
+
+fn assert_little_space(cluster: &Cluster, journals: usize) {
+    for node in cluster.nodes() {
+        let bytes = allocated_bytes(&node.dir());
+        println!(
+            "    {journals} journals take {bytes} bytes on {}",
+            node.name()
+        );
+        assert!((1..journals as u64 * IDLE_BYTES_MAX).contains(&bytes));
+    }
+}
 
 async fn takes_entries(journal: &RemoteJournal) {
     let what = format!("journal {} takes entries", journal.id());
@@ -18,17 +47,8 @@ async fn takes_entries(journal: &RemoteJournal) {
 }
 
 #[tokio::test]
-async fn a_hundred_journals_survive_the_loss_of_a_node() {
-    // Small segments, because every node preallocates segment files for each journal.
-    let flags = ["--entry-max=64KiB", "--segment-size=1MiB"]
-        .map(str::to_owned)
-        .into();
-    let cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+async fn a_hundred_journals_take_little_space_and_survive_a_failure() {
+    let cluster = Cluster::start(Options::default()).await.unwrap();
     let client = cluster.client().unwrap();
     let mut journals = Vec::new();
     for first in (0..JOURNALS).step_by(AT_ONCE) {
@@ -41,6 +61,8 @@ async fn a_hundred_journals_survive_the_loss_of_a_node() {
                 .into_iter()
                 .map(|journal| client.journal_with_id(journal.unwrap().id())),
         );
+        // Fail early, because a segment for each journal could fill this machine.
+        assert_little_space(&cluster, journals.len());
     }
     let all_take_entries = async || join_all(journals.iter().map(takes_entries)).await;
     all_take_entries().await;
@@ -51,4 +73,5 @@ async fn a_hundred_journals_survive_the_loss_of_a_node() {
     node.start().unwrap();
     cluster.wait_ready().await.unwrap();
     all_take_entries().await;
+    assert_little_space(&cluster, JOURNALS);
 }

@@ -40,9 +40,9 @@ use super::{archiver, metrics, switch};
 
 /// Admitted connections that may wait for the node.
 const WAITING_MAX: usize = 64;
-/// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and
-/// checkpoint first fills a preallocated segment with zeros, which takes time in the pause of a
-/// switch, and space on a small volume.
+/// Size of the node's segments in bytes, a quarter of `journal-server`'s. A busy journal
+/// keeps a preallocated segment beside the one that it writes, and a trim frees only whole
+/// segments, so large ones take too much of a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// The variables of `journal-server` that a member's node reads, too. They say how soon a slow
 /// machine counts as failed.

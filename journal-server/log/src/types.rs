@@ -241,8 +241,8 @@ pub struct Options {
     /// Size in bytes to which a segment is preallocated. A segment grows beyond it if a frame does
     /// not fit.
     pub segment_bytes: u64,
-    /// Preallocate the next segment. If false, writes take longer, but the log uses only the disk
-    /// space of its frames.
+    /// Preallocate the next segment, once the log holds a quarter of a segment. If false, writes
+    /// take longer, but the log uses only the disk space of its frames.
     pub preallocate: bool,
     /// Nothing is preallocated while recent write batches have more than this many bytes on
     /// average. Preallocation saves each sync a small write of metadata, but makes the disk write
@@ -279,6 +279,17 @@ pub struct Options {
     pub metrics_label: Option<&'static str>,
     /// The journal's name in log lines.
     pub name: Arc<str>,
+}
+
+impl Options {
+    /// Whether a log with this many written bytes should have a preallocated segment. A smaller log
+    /// gets none, so that a quiet journal takes only the space of its frames. That slows no write,
+    /// because the keeper still has three quarters of a segment's time to prepare the next one.
+    /// Neither durability nor votes depend on it: the writer begins an empty file whenever no
+    /// preallocated segment is ready, and the first segment of every log is such a file.
+    pub(crate) fn preallocates_at(&self, written_bytes: u64) -> bool {
+        self.preallocate && written_bytes > self.segment_bytes / 4
+    }
 }
 
 /// A memory budget that several logs share for their recent entries. Each log evicts entries until

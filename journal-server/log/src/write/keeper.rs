@@ -99,12 +99,14 @@ impl Keeper {
     fn preallocate(&mut self) -> io::Result<WorkLeft> {
         let preallocator = &self.shared.preallocator;
         let is_flooded = self.shared.keeper.is_flooded.load(Ordering::Relaxed);
-        if preallocator.is_ready() || !self.shared.options.preallocate || is_flooded {
+        if preallocator.is_ready() || is_flooded {
             return Ok(WorkLeft::Nothing);
         }
+        let written_bytes = self.shared.index.read().written_bytes();
         let mut next = match self.partial.take() {
             Some(next) => next,
-            None => preallocator.begin()?,
+            None if self.shared.options.preallocates_at(written_bytes) => preallocator.begin()?,
+            None => return Ok(WorkLeft::Nothing),
         };
         if preallocator.advance(&mut next)? {
             return Ok(WorkLeft::Nothing);
@@ -223,13 +225,8 @@ mod tests {
             panic!("an empty disk is not damaged")
         };
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
-        assert!(
-            keeper.step().is_err_and(|error| is_full(&error)),
-            "the preallocated segment must not fit"
-        );
-        // Fill half of the segment. From a quarter on, the writer normally wakes the keeper to get
-        // a preallocated segment.
-        for position in 1..=5 {
+        // Appends an entry, and returns whether the writer has woken the keeper.
+        let mut wakes_keeper = |position: u64| {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
             log.append(vec![entry], Box::new(|_| ()));
             let Step::Write(batch) = writer.take() else {
@@ -237,11 +234,20 @@ mod tests {
             };
             let result = writer.perform(&batch);
             writer.done(batch, result);
-        }
-        assert_eq!(log.failed(), None);
+            std::mem::take(&mut log.shared.keeper.state.lock().requested)
+        };
+        // From a quarter of the segment on, the writer wakes the keeper to get a preallocated
+        // segment.
+        assert_eq!([1, 2, 3].map(&mut wakes_keeper), [false, false, true]);
         assert!(
-            !log.shared.keeper.state.lock().requested,
+            keeper.step().is_err_and(|error| is_full(&error)),
+            "the preallocated segment must not fit"
+        );
+        assert_eq!(
+            [4, 5].map(&mut wakes_keeper),
+            [false, false],
             "the writer woke the keeper during its pause"
         );
+        assert_eq!(log.failed(), None);
     }
 }

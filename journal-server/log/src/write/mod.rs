@@ -416,8 +416,7 @@ impl Writer {
             keeper,
             ..
         } = &*self.shared;
-        options.preallocate
-            && self.layout.active.offset * 4 > options.segment_bytes
+        options.preallocates_at(self.layout.active.offset)
             && !keeper.retries.load(Ordering::Relaxed)
             && !keeper.is_flooded.load(Ordering::Relaxed)
             && !preallocator.is_ready()

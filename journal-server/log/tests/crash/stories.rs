@@ -567,7 +567,8 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
 fn a_vote_is_written_on_a_nearly_full_disk() {
     for tries in 0..12 {
         let (mut machine, _) = machine_of(64 << 10);
-        append(&mut machine, 1, 1, 100);
+        // The keeper tries only once the log holds a quarter of a segment.
+        append(&mut machine, 1, 1, 10_000);
         machine.write_queued().unwrap();
         machine
             .disk
@@ -648,6 +649,70 @@ fn an_unfinished_preallocated_segment_is_reused() {
             .iter()
             .any(|(path, _)| path.ends_with("0000000000000002.seg"))
     );
+}
+
+/// The log gets its preallocated segment at a quarter of a segment, whether the keeper finds that
+/// while the log runs or after a restart.
+#[test]
+fn a_quiet_log_has_no_preallocated_segment() {
+    const SEGMENT: u64 = 256 << 10;
+    let files_after_keeper = |machine: &mut Machine| {
+        (0..100).for_each(|_| machine.step_keeper());
+        machine.disk.files(Path::new(DIR)).len()
+    };
+    let (mut machine, mut rng) = machine_of(SEGMENT);
+    append(&mut machine, 1, 3, 6000);
+    machine.write_queued().unwrap();
+    assert_eq!(files_after_keeper(&mut machine), 1);
+    machine.crash(&mut rng);
+    machine.open().unwrap();
+    assert_eq!(files_after_keeper(&mut machine), 1);
+    assert!(machine.disk.used_bytes() < SEGMENT / 4);
+
+    append(&mut machine, 1, 8, 6000);
+    machine.write_queued().unwrap();
+    let mut restarted = machine.fork();
+    restarted.disk.kill();
+    restarted.open().unwrap();
+    assert_eq!(files_after_keeper(&mut machine), 2);
+    assert_eq!(files_after_keeper(&mut restarted), 2);
+}
+
+/// A quiet log grows, gets its first preallocated segment, and moves on to it. The machine stops at
+/// each disk step on that way. The segments of the random cases are too small to be quiet.
+#[test]
+fn a_log_that_stops_being_quiet_survives_every_crash() {
+    const SEGMENT: u64 = 96 << 10;
+    let next = Path::new(DIR).join("0000000000000002.seg");
+    for stop in 0.. {
+        let (mut machine, mut rng) = machine_of(SEGMENT);
+        machine.disk.stop_after(stop);
+        for _ in 0..16 {
+            if machine.disk.is_stopped() {
+                break;
+            }
+            append(&mut machine, 1, 1, 6000);
+            machine.write_queued().unwrap();
+            (0..3).for_each(|_| machine.step_keeper());
+        }
+        if !machine.disk.is_stopped() {
+            let bytes = machine.disk.durable_bytes(&next).unwrap();
+            assert!(
+                bytes.len() as u64 == SEGMENT && bytes.starts_with(b"JRNLSEG\n"),
+                "the log must have moved on to its preallocated segment"
+            );
+            break;
+        }
+        for ending in 0..3 {
+            let mut machine = machine.fork();
+            match ending {
+                0 => machine.disk.kill(),
+                1 => machine.disk.crash_with(Loss::ALL, &mut rng),
+                _ => machine.disk.crash(&mut rng),
+            }
+            must_recover(&mut machine, &mut rng);
+        }
+    }
 }
 
 /// Zeros would double the bytes that the disk writes during a flood.
