@@ -1,4 +1,4 @@
-//! A client that sends entries and never reads the answers.
+//! Clients that never read their answers: writers, and readers that have stalled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,11 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{Stream, stream};
-use journal_client::RemoteJournal;
 use journal_client::transport::{Channel, ChannelOptions, channel};
-use local_cluster::{Cluster, Options, PATIENCE, Timers, let_pass};
+use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TrimPolicy};
+use local_cluster::{Cluster, Deployment, Options, PATIENCE, Setup, Timers, eventually, let_pass};
+use proto::Position;
 use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::support::{FromAnotherAddress, append, stall};
@@ -108,4 +111,79 @@ async fn unread_answers_do_not_hold_the_shared_budget() {
         .expect("no budget is left for other clients")
         .unwrap();
     drop(unread);
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Protocol {
+    Http,
+    Grpc,
+}
+
+/// With a run of one large entry each, these readers ask for more than any share of a client.
+const STALLED_READERS: usize = 80;
+
+/// The readers, the program's writer and the adapter all count as one client, because they have the
+/// same address. The writes go on until the node evicts a reader, which proves that the readers
+/// have used up their budget.
+async fn write_beside_stalled_readers(setup: Setup, protocol: Protocol) {
+    let deployment = setup.start().await.unwrap();
+    let endpoints = deployment.journal_endpoints();
+    let client = crate::support::client_of(endpoints.clone(), Timers::Calm.client_settings());
+    let name = "feed".parse().unwrap();
+    let create = async || client.journal_or_create(&name, TrimPolicy::Free, 0).await;
+    let journal = eventually("the journal exists", create).await.unwrap();
+    let large = Entry::new(vec![b'a'; 4_000_000]);
+    for _ in 0..4 {
+        journal.append(large.clone()).await.unwrap();
+    }
+
+    let mut sockets = Vec::new();
+    let mut tails = Vec::new();
+    for _ in 0..STALLED_READERS {
+        match protocol {
+            Protocol::Http => {
+                let request = b"GET /journals/feed?follow HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n";
+                let mut socket = TcpStream::connect(&endpoints[0]).await.unwrap();
+                socket.write_all(request).await.unwrap();
+                sockets.push(socket);
+            }
+            Protocol::Grpc => tails.push(journal.tail(Position(1)).await.unwrap()),
+        }
+    }
+
+    let log = if deployment.has_nodes() {
+        deployment.cluster().node(0).log()
+    } else {
+        deployment[0].log()
+    };
+    eventually("a stalled reader is evicted", async || {
+        let put = deployment.client(0).put("key", "value").await;
+        assert!(put.is_ok(), "beside {protocol:?}: {put:?}");
+        let appended = append(&journal, "small").await;
+        assert!(appended.is_ok(), "beside {protocol:?}: {appended:?}");
+        let_pass(Duration::from_millis(200), "the pace of the writes").await;
+        let log = std::fs::read_to_string(&log).unwrap();
+        log.contains("closing the connection of a stalled reader")
+    })
+    .await
+    .unwrap();
+    drop((sockets, tails));
+}
+
+#[tokio::test]
+async fn stalled_readers_stop_neither_writers_nor_adapters() {
+    let one_node = Options {
+        nodes: Some(1),
+        ..Options::default()
+    };
+    let mut cases = Vec::new();
+    for setup in [
+        Deployment::separate(1).nodes(one_node),
+        Deployment::members(1),
+    ] {
+        for protocol in [Protocol::Http, Protocol::Grpc] {
+            cases.push(write_beside_stalled_readers(setup.clone(), protocol));
+        }
+    }
+    join_all(cases).await;
 }

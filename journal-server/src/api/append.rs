@@ -242,7 +242,7 @@ mod tests {
 
     use super::*;
     use crate::api::caller::Caller;
-    use crate::api::clients::one_client;
+    use crate::api::clients::{Budget, one_client};
     use crate::api::rules::{Action, Rules};
     use crate::journal::{NODE_INFLIGHT_BYTES, test_group};
 
@@ -267,7 +267,7 @@ mod tests {
         let (shared, group) = test_group::open().await;
         let client = one_client();
         let charges = Charges::default();
-        charges.add(client.try_charge(1000).unwrap());
+        charges.add(client.try_charge(Budget::Requests, 1000).unwrap());
         let payload = Bytes::from_static(b"x");
         let entry = wire::Entry {
             crc: crc32fast::hash(&payload),
@@ -309,7 +309,7 @@ mod tests {
             "{opened:?}"
         );
         assert!(
-            client.try_charge(usize::MAX).is_none(),
+            client.try_charge(Budget::Requests, usize::MAX).is_none(),
             "a waiting message must stay charged"
         );
         drop(others);
@@ -319,7 +319,7 @@ mod tests {
             "{committed:?}"
         );
         assert!(
-            client.try_charge(usize::MAX).is_some(),
+            client.try_charge(Budget::Requests, usize::MAX).is_some(),
             "the charge must end once Raft has the message"
         );
     }

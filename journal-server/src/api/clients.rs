@@ -2,9 +2,9 @@
 //! that are under way, and their turns on the runtime's thread (fair scheduling).
 //!
 //! A client is identified by the first name of its certificate or, without TLS, its address. Each
-//! client has a share of the node's memory budget, so that a client's load slows down only that
-//! client (backpressure), and the node's memory has a bound. Calls from other nodes of the cluster
-//! are not charged to this budget, because replication must not wait for clients.
+//! client has a share of each of the node's memory budgets ([`Budget`]), so that a client's load
+//! slows down only that client (backpressure), and the node's memory has a bound. Calls from other
+//! nodes of the cluster are not charged, because replication must not wait for clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -19,12 +19,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::api::caller::Caller;
+use crate::journal::Intake;
 
-/// The node's memory budget for all clients together, in bytes. It covers requests that are being
-/// received and answers that are being sent.
-const NODE_BYTES: usize = 1 << 30;
-/// Largest share of one client, in bytes.
-const CLIENT_BYTES: usize = NODE_BYTES / 4;
 /// Connection limit for all clients together. Each connection uses a file descriptor, and some
 /// descriptors must be left for the segments.
 const NODE_CONNECTIONS: usize = 4096;
@@ -51,10 +47,58 @@ const TIME_SLICE: Duration = Duration::from_millis(10);
 /// have run since the last yield.
 type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 
+/// The memory budgets of a node. They are separate, because a reader decides how long its answers
+/// stay in memory. So no reader delays a request, and no reader of another program's journal delays
+/// an adapter. The journal's policy chooses the budget, and not the caller's name, because an
+/// adapter may share its address or its certificate with other programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Budget {
+    /// Requests that are being received, or wait to be handled.
+    Requests,
+    /// Unsent answers, except those of the next budget.
+    Reads,
+    /// Unsent runs of the journals with the policy `Checkpointed`, and of their checkpoints.
+    CheckpointedReads,
+}
+
+/// The free bytes of each budget, in the order of `Budget::ALL`.
+type FreeBytes = [Arc<Semaphore>; Budget::ALL.len()];
+
+impl Budget {
+    pub const ALL: [Budget; 3] = [Budget::Requests, Budget::Reads, Budget::CheckpointedReads];
+
+    /// The budget for the runs of a journal.
+    pub fn of_runs(intake: Intake) -> Budget {
+        if intake.is_checkpointed() {
+            Budget::CheckpointedReads
+        } else {
+            Budget::Reads
+        }
+    }
+
+    /// The size of the budget for all clients together, in bytes.
+    fn node_bytes(self) -> usize {
+        match self {
+            Budget::Requests => 1 << 30,
+            Budget::Reads | Budget::CheckpointedReads => 512 << 20,
+        }
+    }
+
+    /// The largest share of one client, in bytes. It holds the largest entry as a line of JSON.
+    pub fn client_bytes(self) -> usize {
+        self.node_bytes() / 4
+    }
+
+    /// Caps a charge at a client's whole share, because a larger charge could never be granted.
+    fn permits(self, bytes: usize) -> u32 {
+        bytes.min(self.client_bytes()) as u32
+    }
+}
+
 /// All clients of a node.
 #[derive(Debug)]
 pub struct Clients {
-    bytes: Arc<Semaphore>,
+    bytes: FreeBytes,
     connections: Arc<AtomicUsize>,
     turn: NodeTurn,
     known: Mutex<HashMap<String, Weak<Client>>>,
@@ -64,8 +108,8 @@ pub struct Clients {
 #[derive(Debug)]
 pub struct Client {
     name: String,
-    bytes: Arc<Semaphore>,
-    node_bytes: Arc<Semaphore>,
+    bytes: FreeBytes,
+    node_bytes: FreeBytes,
     connections: AtomicUsize,
     /// A task of this client takes this lock before it waits for `node_turn`. So each client has at
     /// most one task waiting there, and clients take turns.
@@ -93,7 +137,7 @@ pub struct ConnectionSlot {
 
 impl Default for Clients {
     fn default() -> Self {
-        let bytes = Arc::new(Semaphore::new(NODE_BYTES));
+        let bytes = Budget::ALL.map(|budget| Arc::new(Semaphore::new(budget.node_bytes())));
         Clients {
             bytes,
             connections: Arc::default(),
@@ -115,7 +159,7 @@ impl Clients {
         let client = known.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             Arc::new(Client {
                 name: name.clone(),
-                bytes: Arc::new(Semaphore::new(CLIENT_BYTES)),
+                bytes: Budget::ALL.map(|budget| Arc::new(Semaphore::new(budget.client_bytes()))),
                 node_bytes: self.bytes.clone(),
                 connections: AtomicUsize::new(0),
                 turn: tokio::sync::Mutex::new(()),
@@ -167,37 +211,38 @@ impl Client {
         &self.name
     }
 
+    /// The free bytes of this client's share of a budget, and those of the whole node.
+    fn free(&self, budget: Budget) -> (Arc<Semaphore>, Arc<Semaphore>) {
+        let index = budget as usize;
+        (self.bytes[index].clone(), self.node_bytes[index].clone())
+    }
+
     /// Takes this many bytes, if they are free.
-    pub fn try_charge(&self, bytes: usize) -> Option<Charge> {
-        let permits = permits(bytes);
-        let client = self.bytes.clone().try_acquire_many_owned(permits).ok()?;
-        let node = self
-            .node_bytes
-            .clone()
-            .try_acquire_many_owned(permits)
-            .ok()?;
+    pub fn try_charge(&self, budget: Budget, bytes: usize) -> Option<Charge> {
+        let permits = budget.permits(bytes);
+        let (client, node) = self.free(budget);
+        let client = client.try_acquire_many_owned(permits).ok()?;
+        let node = node.try_acquire_many_owned(permits).ok()?;
         Some(Charge { client, node })
     }
 
     /// Takes this many bytes as soon as they are free. The client's own share is acquired before
     /// the node's budget, so that a client which used up its share takes nothing from the others
     /// while it waits.
-    pub async fn charge(self: Arc<Self>, bytes: usize) -> Charge {
-        let permits = permits(bytes);
+    pub async fn charge(self: Arc<Self>, budget: Budget, bytes: usize) -> Charge {
+        let permits = budget.permits(bytes);
         let open = "the budget is never closed";
-        let client = self
-            .bytes
-            .clone()
-            .acquire_many_owned(permits)
-            .await
-            .expect(open);
-        let node = self
-            .node_bytes
-            .clone()
-            .acquire_many_owned(permits)
-            .await
-            .expect(open);
+        let (client, node) = self.free(budget);
+        let client = client.acquire_many_owned(permits).await.expect(open);
+        let node = node.acquire_many_owned(permits).await.expect(open);
         Charge { client, node }
+    }
+
+    /// Whether no byte is free in this client's share of a budget, or in the node's. That holds
+    /// whenever a call waits there, because a semaphore gives all free bytes to its first waiter.
+    pub fn is_used_up(&self, budget: Budget) -> bool {
+        let (client, node) = self.free(budget);
+        client.available_permits() == 0 || node.available_permits() == 0
     }
 
     /// Runs a task of this client with fair scheduling: however many tasks the client has, they
@@ -237,13 +282,8 @@ impl Client {
     }
 }
 
-/// Caps a charge at a client's whole share, because a larger charge could never be granted.
-fn permits(bytes: usize) -> u32 {
-    bytes.min(CLIENT_BYTES) as u32
-}
-
 impl Charge {
-    /// Adds another charge of the same client.
+    /// Adds another charge of the same client and budget.
     pub fn merge(&mut self, other: Charge) {
         self.client.merge(other.client);
         self.node.merge(other.node);
@@ -261,7 +301,8 @@ impl Charge {
 ///
 /// A handler that charges its answers puts a second `Charges` into the extensions of its response.
 /// That one holds the charge of each answer until the answer is encoded. `ChargedAnswer` then moves
-/// the charge to the encoded bytes.
+/// the charge to the encoded bytes. If the budget is not [`Budget::Reads`], the handler puts its
+/// `Budget` there, too.
 #[derive(Debug, Clone, Default)]
 pub struct Charges(Arc<Mutex<Option<Charge>>>);
 
@@ -334,17 +375,39 @@ mod tests {
         let clients = Clients::default();
         let [greedy, other] =
             ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
-        let held = greedy.client.try_charge(CLIENT_BYTES).unwrap();
-        assert!(greedy.client.try_charge(1).is_none());
-        let waits = greedy.client.clone().charge(CLIENT_BYTES);
+        let held = greedy
+            .client
+            .try_charge(Budget::Requests, usize::MAX)
+            .unwrap();
+        assert!(greedy.client.try_charge(Budget::Requests, 1).is_none());
+        let waits = greedy.client.clone().charge(Budget::Requests, usize::MAX);
         tokio::pin!(waits);
         assert!(futures::poll!(&mut waits).is_pending());
         let _other = other
             .client
-            .try_charge(CLIENT_BYTES)
+            .try_charge(Budget::Requests, usize::MAX)
             .expect("a waiting client must not hold the node's budget");
         drop(held);
         assert!(futures::poll!(&mut waits).is_ready());
+    }
+
+    #[test]
+    fn the_readers_of_many_programs_leave_writers_and_adapters_alone() {
+        let clients = Clients::default();
+        let programs = ["a", "b", "c", "d"].map(|name| clients.client(&named(name), ADDRESS));
+        let _unsent = programs
+            .each_ref()
+            .map(|program| program.try_charge(Budget::Reads, usize::MAX).unwrap());
+        let adapter = clients.client(&named("adapter"), ADDRESS);
+        for client in [&adapter, &programs[0]] {
+            assert!(client.is_used_up(Budget::Reads));
+            for budget in [Budget::Requests, Budget::CheckpointedReads] {
+                assert!(
+                    client.try_charge(budget, usize::MAX).is_some(),
+                    "{budget:?}"
+                );
+            }
+        }
     }
 
     #[tokio::test]

@@ -28,9 +28,10 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use crate::api::caller::Caller;
-use crate::api::clients::{BUDGET_TIMEOUT, Charge, Charges, Client, Clients, with_charge};
+use crate::api::clients::{BUDGET_TIMEOUT, Budget, Charge, Charges, Client, Clients, with_charge};
 use crate::api::pages::{Pages, is_grpc};
 use crate::api::rules::Rules;
+use crate::api::stalls::Unsent;
 use crate::api::{ServiceGate, entries};
 use crate::process::env::{Accepted, BoxedIo, Listener};
 use crate::process::fatal::{self, FatalError};
@@ -182,16 +183,19 @@ impl Front {
             is_peer_connection: Arc::default(),
         };
         let is_peer_connection = executor.is_peer_connection.clone();
+        let unsent = Unsent::default();
+        let watched = unsent.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
             let is_peer_call = is_peer && request.uri().path().starts_with(PEER_PATH);
             is_peer_connection.fetch_or(is_peer_call, Ordering::Relaxed);
             let front = self.clone();
             let caller = caller.clone();
             let client = client.clone();
+            let unsent = unsent.clone();
             async move {
                 Ok::<_, Infallible>(
                     front
-                        .answer(request, caller, client, is_peer_call, has_tls)
+                        .answer(request, caller, client, unsent, is_peer_call, has_tls)
                         .await,
                 )
             }
@@ -219,9 +223,22 @@ impl Front {
         let connection = builder
             .serve_connection(TokioIo::new(io), service)
             .into_owned();
-        if let Err(error) = executor.run(watcher.watch(connection).boxed()).await {
-            tracing::debug!("a connection ended: {error}");
-        }
+        let connection = watcher.watch(connection).boxed();
+        let client = admitted.client.clone();
+        let served = async move {
+            tokio::select! {
+                biased;
+                ended = connection => {
+                    if let Err(error) = ended {
+                        tracing::debug!("a connection ended: {error}");
+                    }
+                }
+                () = watched.stalled(&client) => {
+                    tracing::warn!(client = client.name(), "closing the connection of a stalled reader");
+                }
+            }
+        };
+        executor.run(served.boxed()).await;
     }
 
     async fn answer(
@@ -229,6 +246,7 @@ impl Front {
         mut request: http::Request<Incoming>,
         caller: Caller,
         client: Arc<Client>,
+        unsent: Unsent,
         is_peer_call: bool,
         has_tls: bool,
     ) -> http::Response<tonic::body::Body> {
@@ -258,12 +276,16 @@ impl Front {
             waits: None,
         });
         if is_about_entries {
-            return Box::pin(entries::answer(gate, has_tls, request)).await;
+            let response = Box::pin(entries::answer(gate, has_tls, request)).await;
+            return response.map(|body| tonic::body::Body::new(unsent.watch(Budget::Reads, body)));
         }
         let answered = tower::Service::call(&mut routes, request).await;
         let (mut parts, body) = answered.unwrap_or_else(|never| match never {}).into_parts();
+        let budget = parts.extensions.remove::<Budget>().unwrap_or(Budget::Reads);
         let body = match parts.extensions.remove::<Charges>() {
-            Some(charges) => tonic::body::Body::new(ChargedAnswer { body, charges }),
+            Some(charges) => {
+                tonic::body::Body::new(unsent.watch(budget, ChargedAnswer { body, charges }))
+            }
             None => body,
         };
         http::Response::from_parts(parts, body)
@@ -378,14 +400,14 @@ where
                 end => return Poll::Ready(end.map(|frame| frame.map_err(Into::into))),
             };
             let bytes = frame.data_ref().map_or(0, Bytes::len);
-            match self.client.try_charge(bytes) {
+            match self.client.try_charge(Budget::Requests, bytes) {
                 Some(charge) => {
                     self.charges.add(charge);
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 None => {
-                    let charged =
-                        tokio::time::timeout(BUDGET_TIMEOUT, self.client.clone().charge(bytes));
+                    let charged = self.client.clone().charge(Budget::Requests, bytes);
+                    let charged = tokio::time::timeout(BUDGET_TIMEOUT, charged);
                     (self.held, self.waits) = (Some(frame), Some(charged.map(Result::ok).boxed()));
                 }
             }
@@ -402,7 +424,8 @@ where
                 Poll::Ready(frame.map(Ok))
             }
             None => {
-                let why = "this client's requests and answers under way hold all the memory that it may use here";
+                let why =
+                    "this client's requests under way hold all the memory that it may use here";
                 Poll::Ready(Some(Err(tonic::Status::resource_exhausted(why).into())))
             }
         }
@@ -583,19 +606,19 @@ mod tests {
             held: None,
             waits: None,
         };
-        let all = client.try_charge(usize::MAX).unwrap();
+        let all = client.try_charge(Budget::Requests, usize::MAX).unwrap();
         let mut waiting = request();
         let mut read = std::pin::pin!(waiting.frame());
         assert!(futures::poll!(&mut read).is_pending());
         drop(all);
         assert_eq!(read.await.unwrap().unwrap().into_data().unwrap(), "message");
         assert!(
-            client.try_charge(usize::MAX).is_none(),
+            client.try_charge(Budget::Requests, usize::MAX).is_none(),
             "the message must be charged"
         );
         drop(charges.take());
 
-        let _all = client.try_charge(usize::MAX).unwrap();
+        let _all = client.try_charge(Budget::Requests, usize::MAX).unwrap();
         let refused = request().frame().await.unwrap().unwrap_err();
         assert!(
             refused.to_string().contains("hold all the memory"),
@@ -607,7 +630,7 @@ mod tests {
     async fn an_answer_is_charged_until_its_bytes_are_sent() {
         let client = one_client();
         let charges = Charges::default();
-        charges.add(client.try_charge(usize::MAX).unwrap());
+        charges.add(client.try_charge(Budget::Reads, usize::MAX).unwrap());
         let mut answer = ChargedAnswer {
             body: Full::new(Bytes::from_static(b"message")),
             charges,
@@ -616,10 +639,10 @@ mod tests {
         assert_eq!(unsent, "message");
         drop(answer);
         assert!(
-            client.try_charge(1).is_none(),
+            client.try_charge(Budget::Reads, 1).is_none(),
             "unsent bytes must stay charged"
         );
         drop(unsent);
-        assert!(client.try_charge(usize::MAX).is_some());
+        assert!(client.try_charge(Budget::Reads, usize::MAX).is_some());
     }
 }

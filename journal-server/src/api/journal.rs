@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     ServiceContext, ServiceGate, append, caller, checkpoints, denied, journal_info, status_of,
 };
-use crate::api::clients::{Charge, Charges, Client};
+use crate::api::clients::{Budget, Charge, Charges, Client};
 use crate::api::readers::Reader;
 use crate::api::rules::{Action, Permission};
 use crate::journal::{Group, Run, TailCursor, TailEnd};
@@ -82,6 +82,9 @@ impl journal_server::Journal for JournalService {
         };
         let mut response = Response::new(tail(reading).boxed());
         response.extensions_mut().insert(charges);
+        response
+            .extensions_mut()
+            .insert(Budget::of_runs(group.intake()));
         Ok(response)
     }
 
@@ -299,12 +302,13 @@ pub(super) async fn charged(
         return Ok((run, None));
     };
     let bytes: usize = run.entries.iter().map(cost).sum();
-    if let Some(charge) = client.try_charge(bytes) {
+    let budget = Budget::of_runs(cursor.intake());
+    if let Some(charge) = client.try_charge(budget, bytes) {
         return Ok((run, Some(charge)));
     }
     cursor.go_back(run.from);
     drop(run);
-    let charge = client.clone().charge(bytes).await;
+    let charge = client.clone().charge(budget, bytes).await;
     let mut run = cursor.next().await?;
     // The second read may include entries that arrived during the wait. The charge covers only the
     // size of the first read, so leave those entries to the next run.
@@ -354,7 +358,7 @@ mod tests {
     use crate::api::clients::one_client;
     use crate::api::readers::Readers;
     use crate::api::rules::Rules;
-    use crate::journal::test_group;
+    use crate::journal::{Intake, test_group};
 
     #[tokio::test]
     async fn runs_of_a_tail_are_charged_to_its_client() {
@@ -366,10 +370,10 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(run.entries.len(), 1);
-        assert!(client.try_charge(usize::MAX).is_none());
+        assert!(client.try_charge(Budget::Reads, usize::MAX).is_none());
         drop(charge);
 
-        let all = client.try_charge(usize::MAX).unwrap();
+        let all = client.try_charge(Budget::Reads, usize::MAX).unwrap();
         cursor.go_back(run.from);
         let mut waits = std::pin::pin!(charged(&mut cursor, Some(&client), LogEntry::weight));
         assert!(
@@ -381,6 +385,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_adapters_tail_does_not_wait_for_other_readers() {
+        let (_shared, group) = test_group::open().await;
+        test_group::append(&group, vec![7; 1000].into()).await;
+        group.set_intake(Intake::Entries {
+            quota_bytes: 0,
+            policy: TrimPolicy::Checkpointed,
+        });
+        let client = one_client();
+        let _unsent = client.try_charge(Budget::Reads, usize::MAX).unwrap();
+        let mut cursor = group.tail(1);
+        let read = charged(&mut cursor, Some(&client), LogEntry::weight);
+        let read = tokio::time::timeout(local_cluster::PATIENCE, read).await;
+        let (run, _charge) = read.expect("the run must not wait").unwrap();
+        assert_eq!(run.entries.len(), 1);
+    }
+
+    #[tokio::test]
     async fn a_run_that_grows_while_it_waits_sends_only_what_is_charged() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, vec![7; 1000].into()).await;
@@ -388,7 +409,7 @@ mod tests {
         let mut cursor = group.tail(1);
         let small = cursor.next().await.unwrap();
         cursor.go_back(small.from);
-        let all = client.try_charge(usize::MAX).unwrap();
+        let all = client.try_charge(Budget::Reads, usize::MAX).unwrap();
         let mut waits = Box::pin(charged(&mut cursor, Some(&client), LogEntry::weight));
         assert!(futures::poll!(&mut waits).is_pending());
         test_group::append(&group, vec![8; 100_000].into()).await;
@@ -427,10 +448,10 @@ mod tests {
         runs.next().await.unwrap().unwrap();
         assert!(futures::poll!(runs.next()).is_pending());
         assert!(
-            client.try_charge(usize::MAX).is_none(),
+            client.try_charge(Budget::Reads, usize::MAX).is_none(),
             "an unsent run must stay charged"
         );
         drop(charges.take());
-        assert!(client.try_charge(usize::MAX).is_some());
+        assert!(client.try_charge(Budget::Reads, usize::MAX).is_some());
     }
 }

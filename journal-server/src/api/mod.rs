@@ -15,6 +15,7 @@ mod peer;
 pub mod readers;
 mod retirement;
 pub mod rules;
+mod stalls;
 mod standard;
 
 pub use catalogue::CatalogueService;

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::directory::Directory;
 use super::{caller, denied};
-use crate::api::clients::{Charges, Client};
+use crate::api::clients::{Budget, Charges, Client};
 use crate::api::rules::{Action, Rules};
 use crate::identity::retired;
 use crate::node::retirement::Retirement;
@@ -129,7 +129,7 @@ impl retirement_server::Retirement for RetirementService {
         // Backpressure: the answer counts against the client's memory budget until it is sent.
         let charges = Charges::default();
         if let Some(client) = extensions.get::<Arc<Client>>().cloned() {
-            charges.add(client.charge(WINDOW_BYTES).await);
+            charges.add(client.charge(Budget::Reads, WINDOW_BYTES).await);
         }
         let read = move |open: &mut Directory| {
             let name = open

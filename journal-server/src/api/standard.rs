@@ -24,7 +24,7 @@ use proto::{NODE_FILES, ProtocolFile};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::api::clients::{Charges, Client};
+use crate::api::clients::{Budget, Charges, Client};
 use crate::process::health::Health;
 
 /// Size limit of a request, in bytes. A request holds only a name.
@@ -155,7 +155,7 @@ fn reflect(request: Questions) -> Response<Answers> {
         if let Some(client) = &client {
             charges.add(
                 client
-                    .try_charge(answer.encoded_len())
+                    .try_charge(Budget::Reads, answer.encoded_len())
                     .ok_or_else(|| Status::resource_exhausted(over_budget))?,
             );
         }

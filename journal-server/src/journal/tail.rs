@@ -6,8 +6,8 @@ use std::sync::Arc;
 use proto::Mark;
 use tokio::sync::watch;
 
-use super::Group;
 use super::closing::is_closing;
+use super::{Group, Intake};
 use crate::raft::progress::Progress;
 use crate::raft::terms::checksum;
 use crate::refusal::Refusal;
@@ -72,6 +72,11 @@ impl TailCursor {
     /// Makes the cursor deliver nothing unless this node holds the history of `mark`.
     pub fn after(self, mark: Option<Mark>) -> TailCursor {
         TailCursor { mark, ..self }
+    }
+
+    /// The kind of the journal that the cursor reads.
+    pub fn intake(&self) -> Intake {
+        self.group.intake()
     }
 
     /// Returns the next run as soon as there is one.

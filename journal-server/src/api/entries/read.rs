@@ -235,7 +235,7 @@ mod tests {
 
     use super::*;
     use crate::api::caller::Caller;
-    use crate::api::clients::one_client;
+    use crate::api::clients::{Budget, one_client};
     use crate::api::readers::Readers;
     use crate::api::rules::{Action, Rules};
     use crate::journal::test_group;
@@ -260,12 +260,12 @@ mod tests {
 
     #[tokio::test]
     async fn unsent_lines_are_charged_with_their_encoded_size() {
-        const SHARE: usize = 256 << 20;
+        let share = Budget::Reads.client_bytes();
         let client = one_client();
         let mut chunks = pin!(chunks(
             follow(vec![0; 50_000], &Rules::open(None), &client).await
         ));
-        let others = client.try_charge(SHARE - 100_000).unwrap();
+        let others = client.try_charge(Budget::Reads, share - 100_000).unwrap();
         assert!(
             futures::poll!(chunks.next()).is_pending(),
             "the budget covers the payload, but not its line"
@@ -273,10 +273,18 @@ mod tests {
         drop(others);
         let unsent = chunks.next().await.unwrap().unwrap();
         assert!(unsent.len() > 300_000);
-        assert!(client.try_charge(SHARE - unsent.len()).is_some());
-        assert!(client.try_charge(SHARE - unsent.len() + 1).is_none());
+        assert!(
+            client
+                .try_charge(Budget::Reads, share - unsent.len())
+                .is_some()
+        );
+        assert!(
+            client
+                .try_charge(Budget::Reads, share - unsent.len() + 1)
+                .is_none()
+        );
         drop(unsent);
-        assert!(client.try_charge(SHARE).is_some());
+        assert!(client.try_charge(Budget::Reads, share).is_some());
     }
 
     #[tokio::test]
