@@ -669,6 +669,7 @@ impl Listener for Accepting {
                 io,
                 address,
                 has_tls: false,
+                certificate: None,
             }),
             // The channel closes when the process ends. A dead process accepts nothing, so wait for
             // ever.

@@ -494,7 +494,8 @@ async fn certificates_and_rules_apply_to_http() {
     );
 }
 
-/// A member's peer port does the handshake, so its node must be told that a connection has TLS.
+/// A member's peer port does the handshake, so its node must be told that a connection has TLS, and
+/// whose certificate it has.
 #[tokio::test]
 async fn members_serve_http_at_their_peer_ports() {
     for (setup, host) in [
@@ -505,7 +506,9 @@ async fn members_serve_http_at_their_peer_ports() {
         let mut create = members.tool("journal", &["--timeout=60s", "create", "audit"]);
         run(&mut create).unwrap();
         let files = certificate_files(&members.dir().join("tls"), members[0].name());
-        let flags = if files.cert.exists() {
+        let has_tls = files.cert.exists();
+        let writer = if has_tls { members[0].name() } else { "" };
+        let flags = if has_tls {
             format!("-L {}", tls(files))
         } else {
             String::new()
@@ -513,10 +516,10 @@ async fn members_serve_http_at_their_peer_ports() {
         for (member, version) in members.iter().zip(["--http1.1", "--http2", "--http1.1"]) {
             let url = format!("{flags} {version} {}/journals", member.peer_url());
             curl_until(200, format!("-d {} {url}/audit", member.name())).await;
-            assert_eq!(
-                curl_until(200, format!("{url}/audit")).await.texts().last(),
-                Some(&member.name())
-            );
+            let read = curl_until(200, format!("{url}/audit")).await;
+            assert_eq!(read.texts().last(), Some(&member.name()));
+            let last = read.lines.iter().rfind(|line| line["text"].is_string());
+            assert_eq!(last.unwrap()["writer"], writer);
             curl_until(host, format!("-H Host:journal.example.org {url}/audit")).await;
             curl(format!("{url}/kubernetes"))
                 .await

@@ -350,12 +350,13 @@ async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sende
         tokio::spawn(async move {
             let address =
                 SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
-            if let Ok(io) = peers.admit(stream, tag == TLS).await {
+            if let Ok((io, security)) = peers.admit(stream, tag == TLS).await {
                 // The connection is closed if the node has stopped, or accepts no more.
                 let _ = admitted.try_send(Accepted {
                     io: Box::new(io),
                     address,
-                    has_tls: tag == TLS,
+                    has_tls: security.has_tls,
+                    certificate: security.certificate,
                 });
             }
         });

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use etcd_replica::config::{self, Place, Url};
 use etcd_replica::env::OwnCluster;
-use etcd_server::front::connection::{Certificates, Stream, admitted, certificates};
+use etcd_server::front::connection::{Certificates, Security, Stream, admitted, certificates};
 use etcd_server::front::passed;
 use journal_client::tls::{FrontTls, Identity, Reloading, is_valid_for, log_refused};
 use journal_client::transport::Io;
@@ -112,14 +112,18 @@ impl Peers {
 
     /// Completes the TLS handshake of an accepted connection, if it `has_tls`. Logs why a peer is
     /// refused.
-    pub async fn admit(self: &Arc<Self>, stream: Stream, has_tls: bool) -> io::Result<Box<dyn Io>> {
+    pub async fn admit(
+        self: &Arc<Self>,
+        stream: Stream,
+        has_tls: bool,
+    ) -> io::Result<(Box<dyn Io>, Security)> {
         if !has_tls {
-            return Ok(stream.bare());
+            return Ok((stream.bare(), Security::default()));
         }
         let address = stream.address();
         let server = self.server.clone().ok_or(io::ErrorKind::Unsupported)?;
         let (io, security) = admitted(stream, Some(server), false).await?;
-        if let Some(certificate) = security.certificate {
+        if let Some(certificate) = security.certificate.clone() {
             let peers = self.clone();
             let checked = tokio::task::spawn_blocking(move || peers.check(&certificate, address));
             let checked = timeout(LONG_DEADLINE, checked)
@@ -129,7 +133,7 @@ impl Peers {
                 .map_err(io::Error::other)
                 .inspect_err(|error| log_refused(address, error))?;
         }
-        Ok(io)
+        Ok((io, security))
     }
 
     /// The checks of a peer's certificate that follow the handshake. Blocks for files and DNS

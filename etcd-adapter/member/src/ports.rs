@@ -149,7 +149,7 @@ impl Ports {
             (Protocol::Etcd, Some(etcd)) => {
                 // The handshake counts as unrouted, or it could take the file descriptors that
                 // health checks need.
-                let admitted = self
+                let (admitted, _) = self
                     .unrouted
                     .run(stream.address(), self.peers.admit(stream, has_tls))
                     .await??;

@@ -137,13 +137,18 @@ impl Front {
             io,
             address,
             has_tls,
+            certificate,
         }: Accepted,
         watcher: Watcher,
     ) {
         let address = address.ip();
         let has_tls = has_tls || self.tls.is_some();
         let (io, caller) = match &self.tls {
-            None => (io, Caller::Anonymous),
+            None => {
+                // The listener has admitted the caller, so a certificate without a name passes.
+                let named = certificate.and_then(|der| Caller::of_certificate(&der).ok());
+                (io, named.unwrap_or(Caller::Anonymous))
+            }
             Some(tls) => {
                 let client = self.unverified.client(&Caller::Anonymous, address);
                 let secured = self.handshakes.run(
@@ -517,6 +522,7 @@ mod tests {
             io: Box::new(server),
             address: ([10, 0, 0, 1], 1).into(),
             has_tls: false,
+            certificate: None,
         };
         tokio::spawn(front.clone().serve(accepted, graceful.watcher()));
         client

@@ -16,6 +16,7 @@ pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
+use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -126,6 +127,8 @@ pub struct Accepted {
     /// Whether the listener itself has done a TLS handshake, as the peer port of a member of the
     /// program `etcd` does.
     pub has_tls: bool,
+    /// The certificate of the other end, if the listener has verified one in that handshake.
+    pub certificate: Option<CertificateDer<'static>>,
 }
 
 #[async_trait]
@@ -161,6 +164,7 @@ impl Listener for TcpListener {
             io: Box::new(stream),
             address,
             has_tls: false,
+            certificate: None,
         })
     }
 
