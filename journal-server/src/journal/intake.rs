@@ -8,8 +8,8 @@
 //! adapters' urgent entries for minutes.
 //!
 //! Both exceptions belong to the policy `Checkpointed`, because only such a journal must write in
-//! order to free space. A `Free` journal frees its space by a trim, so it never passes its quota or
-//! uses the space that the adapters need on a full disk.
+//! order to free space. A `Free` journal frees its space by a trim, so its entries never pass its
+//! quota, or use the space that the adapters need on a full disk.
 
 use super::Admission;
 use super::append::OfferedEntry;
