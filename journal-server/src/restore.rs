@@ -328,8 +328,11 @@ async fn append_in_place(appender: &dyn Appender, entries: &[TailEntry]) -> anyh
 /// Uses up the positions below `position`, which held Raft's own records in the source. A trim that
 /// deletes nothing takes one position, and unlike an empty entry it is invisible to readers.
 async fn skip_to(journal: &RemoteJournal, position: Position) -> anyhow::Result<()> {
-    while journal.check_tail().await?.tail < position {
+    let mut tail = journal.check_tail().await?.tail;
+    while tail < position {
         journal.trim(Position::NONE).await?;
+        let before = std::mem::replace(&mut tail, journal.check_tail().await?.tail);
+        ensure!(tail > before, "the nodes' disks are full");
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! A journal with a disk quota.
 
-use journal_client::{AppendError, Entry, Error, Journal, Reason, TrimPolicy};
+use journal_client::{AppendError, Entry, Error, Journal, ReadJournal, Reason, TrimPolicy};
 use journal_server::view::View;
 use local_cluster::{Cluster, Options, eventually};
 use proto::Position;
@@ -74,6 +74,11 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
         matches!(&checkpoint, Err(Error::Refused(why)) if why.reason == Reason::Invalid),
         "{checkpoint:?}"
     );
+    // Nor does a trim that deletes nothing.
+    let before = journal.check_tail().await.unwrap();
+    journal.trim(before.start).await.unwrap();
+    let after = journal.check_tail().await.unwrap();
+    assert!(after.tail == before.tail || after.term > before.term);
 
     journal.trim(last.next()).await.unwrap();
     eventually("appends are accepted again", async || {

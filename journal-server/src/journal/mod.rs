@@ -464,12 +464,23 @@ impl Group {
         }
     }
 
+    /// Whether the quota or the disks refuse ordinary entries.
+    fn is_full(&self) -> bool {
+        let written_bytes = || self.replica.log().written_bytes();
+        self.intake().is_over_quota(written_bytes) || self.shared.admission.admit(false, 0).is_err()
+    }
+
     /// Trims the entries below `before`. Returns the new start.
     pub async fn trim(&self, before: u64) -> Result<u64, CommandError> {
-        let tail = self.check_tail().await?.tail;
+        let ConfirmedTail { start, tail, .. } = self.check_tail().await?;
         if before > tail {
             let message = format!("cannot trim before {before}: the tail is {tail}");
             return Err(Refusal::new(Reason::Invalid, message).into());
+        }
+        // A trim must work on a full journal, so it needs no admission. But each one is an entry,
+        // so trims that delete nothing would pass the quota and fill the disk.
+        if before <= start && self.is_full() {
+            return Ok(start);
         }
         match self.command(&Command::Trim { before }).await? {
             Outcome::Trimmed { start } => Ok(start),
