@@ -426,6 +426,7 @@ impl Decoder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::noise;
     use proptest::prelude::*;
 
     fn row() -> impl Strategy<Value = (u32, Row)> {
@@ -522,18 +523,6 @@ mod tests {
             let pieces: Vec<Bytes> = pieces.into_iter().map(Bytes::from).collect();
             let _ = read(&pieces);
         }
-    }
-
-    /// Bytes that zstd cannot make smaller, so that there are several pieces.
-    fn noise(bytes: usize) -> Bytes {
-        let mut n = 1u64;
-        let next = |_| {
-            n = n
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            (n >> 56) as u8
-        };
-        (0..bytes).map(next).collect::<Vec<_>>().into()
     }
 
     #[test]

@@ -20,3 +20,17 @@ pub mod checkpoint;
 pub mod command;
 pub mod mvcc;
 pub mod object;
+
+/// A value for tests that cannot be compressed, so it takes its full length in an entry, a store or
+/// a checkpoint. Each call returns the same bytes.
+#[cfg(feature = "testing")]
+pub fn noise(bytes: usize) -> bytes::Bytes {
+    let mut n = 1u64;
+    let next = |_| {
+        n = n
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (n >> 56) as u8
+    };
+    (0..bytes).map(next).collect()
+}

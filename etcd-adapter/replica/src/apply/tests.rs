@@ -15,6 +15,7 @@ use crate::snapshot::Closed;
 use crate::store::{Memory, RocksOptions};
 use etcd_state::command::{AlarmAction, AlarmKind, DeleteRange, Hello, Put, StatusReport};
 use etcd_state::mvcc::ContentHash;
+use etcd_state::noise;
 
 const TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -23,12 +24,6 @@ fn put(key: &'static str) -> Command {
         key: key.into(),
         ..Default::default()
     })
-}
-
-/// A value that takes its full length in the journal, because it cannot be compressed.
-fn noise(bytes: u64) -> Bytes {
-    let words = (0..bytes / 8).map(|word| xxhash_rust::xxh3::xxh3_64(&word.to_le_bytes()));
-    words.flat_map(u64::to_le_bytes).collect()
 }
 
 fn applier(memory: Arc<Memory>) -> Applier {

@@ -23,6 +23,8 @@ use tonic::{Status, Streaming};
 use crate::simulated::Simulated;
 use crate::transport::ask_http1;
 
+pub use etcd_state::noise;
+
 /// Raises the request timeout from 7 s to 45 s, so that a slow machine fails no call. The least TTL
 /// of a lease rises to 30 s. A test of either value gives the flag again, or uses a [`Simulated`]
 /// adapter.
@@ -188,18 +190,6 @@ pub async fn until_reported(adapter: &Adapter) {
 
 pub fn bytes(text: &str) -> Bytes {
     Bytes::from(text.to_owned())
-}
-
-/// Returns `bytes` bytes of incompressible data.
-pub fn noise(bytes: usize) -> Bytes {
-    let mut n = 1u64;
-    let next = |_| {
-        n = n
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (n >> 56) as u8
-    };
-    (0..bytes).map(next).collect()
 }
 
 /// One watch stream.

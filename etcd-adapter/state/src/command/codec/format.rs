@@ -100,14 +100,8 @@ impl Compressed<'_> {
 
 #[cfg(test)]
 mod tests {
-    use xxhash_rust::xxh3::xxh3_64;
-
     use super::*;
-
-    fn noise(bytes: usize) -> Vec<u8> {
-        let words = (0..bytes as u64 / 8).map(|word| xxh3_64(&word.to_be_bytes()));
-        words.flat_map(u64::to_be_bytes).collect()
-    }
+    use crate::noise;
 
     fn payload(length: usize, block: &[u8]) -> Bytes {
         let mut payload = [&SIGNATURE[..], &[LZ4]].concat();
@@ -130,8 +124,8 @@ mod tests {
     fn an_entry_stays_plain_unless_compression_is_worth_it() {
         let too_short = vec![1; COMPRESSED_FROM_BYTES - 1];
         let too_long = vec![1; EXPANDED_BYTES_MAX + 1];
-        let saves_a_tenth = [vec![1; 3000], noise(27_000)].concat();
-        for entry in [too_short, too_long, saves_a_tenth, noise(30_000)] {
+        let saves_a_tenth = [vec![1; 3000], noise(27_000).to_vec()].concat();
+        for entry in [too_short, too_long, saves_a_tenth, noise(30_000).to_vec()] {
             assert!(pack(entry.clone()) == entry, "{} bytes", entry.len());
         }
     }
