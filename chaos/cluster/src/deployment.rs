@@ -38,6 +38,7 @@ use crate::cluster::{Cluster, Options};
 use crate::eventually::eventually;
 use crate::members::{Engine, Program, Stock};
 use crate::ports::{NODES_MAX, Ports, local};
+use crate::power::Disk;
 use crate::process::{remove_variables, sibling_program};
 use crate::procfs;
 use crate::recorder::{Recorder, Workload};
@@ -234,6 +235,7 @@ impl Setup {
         let mut deployment = Deployment {
             servers: Vec::new(),
             cluster,
+            disks: Vec::new(),
             borders: Vec::new(),
             setup: self,
             tls,
@@ -269,6 +271,8 @@ impl Setup {
 pub struct Deployment {
     servers: Vec<Server>,
     cluster: Option<Cluster>,
+    /// See [`Setup::prepare_on_disks`]. They are unmounted after the processes have been killed.
+    pub(crate) disks: Vec<Disk>,
     /// The zones of members. The zones of nodes belong to `cluster`.
     borders: Vec<Border>,
     setup: Setup,

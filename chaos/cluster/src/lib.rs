@@ -16,7 +16,7 @@
 //! [`SlowSyncs`] and [`CpuQuota`] slow down whole servers, also those of stock etcd. [`kubernetes`]
 //! starts a control plane beside a deployment, and [`procfs`] measures processes. [`installed`] has
 //! machines, on which a test installs the product from the package's files, with the commands of
-//! the documentation.
+//! the documentation. [`Deployment::cut_power`] takes the power from a real file system.
 //!
 //! This crate owns the processes and their faults, and may not know the servers' code: it runs
 //! their programs.
@@ -39,6 +39,7 @@ pub mod members;
 mod node;
 mod peers;
 mod ports;
+mod power;
 mod process;
 pub mod procfs;
 pub mod proxy;
@@ -61,6 +62,7 @@ pub use journal_client::transport::Channel;
 pub use node::Node;
 pub use peers::{build_peer, peer, repository};
 pub use ports::{Ports, is_free};
+pub use power::Unsynced;
 pub use process::{Process, Signal, sibling_program};
 pub use recorder::{Recorder, Workload, Written};
 pub use server::{Adapter, Client, Server};

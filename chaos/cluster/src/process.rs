@@ -4,7 +4,8 @@
 //!
 //! `PR_SET_PDEATHSIG` makes the kernel kill a child when its parent dies. But the parent in this
 //! sense is the *thread* that created the child, and threads of an async runtime may exit at any
-//! time. So all children are created by one thread that lives as long as this process.
+//! time. So all children are created by one thread that lives as long as this process. The
+//! exception is a test's thread with mounts of its own, which only its own children inherit.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +18,7 @@ use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::freezer;
+use crate::{freezer, power};
 
 /// The signals that tests send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,9 +53,12 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        Ok(Process {
-            child: spawner::spawn(command)?,
-        })
+        let child = if power::has_own_mounts() {
+            sys::spawn_tied(&mut command)?
+        } else {
+            spawner::spawn(command)?
+        };
+        Ok(Process { child })
     }
 
     pub fn pid(&self) -> u32 {
