@@ -18,6 +18,7 @@ mod load;
 mod memory;
 mod nearest;
 mod patroni;
+mod power;
 mod recover;
 mod roll_out;
 mod same_output;

@@ -1,11 +1,11 @@
-//! Switches whose processes are killed or paused.
+//! Switches whose processes are killed or paused, or whose machines lose power.
 
 use local_cluster::members::{Engine, Member, Program};
-use local_cluster::{Deployment, Signal, let_pass};
+use local_cluster::{Deployment, Signal, Unsynced, let_pass};
 use tokio::time::timeout;
 
 use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, three, tried};
-use super::{switch, wait_engine, wait_reason};
+use super::{switch, three_on_disks, wait_engine, wait_reason};
 
 /// The lines that a member logs before and after each step. Only the switch to the journal imports,
 /// and only the way back releases.
@@ -23,21 +23,26 @@ const STEPS: [&str; 11] = [
     "releasing",
 ];
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kill {
     Children,
     Supervisor,
     /// All processes of one member.
     Member,
     AllMembers,
+    /// All members, with what they have not synced.
+    Power,
 }
 
 /// Kills at each step of both directions. A switch that commits leaves the cluster ready for the
 /// other direction.
 async fn kill_at_each_step(kill: Kill) {
-    let Some(members) = three(1).await else {
-        return;
+    let members = if kill == Kill::Power {
+        three_on_disks().await
+    } else {
+        three(1).await
     };
+    let Some(members) = members else { return };
     let mut to_journal: Vec<_> = STEPS
         .into_iter()
         .filter(|step| *step != "releasing")
@@ -57,10 +62,19 @@ async fn kill_at_each_step(kill: Kill) {
         };
         let step = (!steps.is_empty()).then(|| steps.remove(0));
         let writer = members.record();
+        if let Some(step) = step.filter(|_| kill == Kill::Power) {
+            members.halt_at(Some(&format!(r#""msg":"switch: {step}""#)));
+        }
         let mut logs = begin_switch(&members, to).await;
+        members.halt_at(None);
         if let Some(step) = step {
             let victim = first_at(&mut logs, step).await;
             strike(&members, victim, kill).await;
+            if kill == Kill::Power {
+                let last = logs[victim].steps().last().unwrap();
+                assert_eq!(last, step, "the cut has missed its step");
+            }
+            restart_the_dead(&members);
         }
         engine = outcome(&members, to).await;
         written.push(writer.check(&members).await.unwrap());
@@ -94,11 +108,16 @@ async fn strike(members: &Deployment, victim: usize, kill: Kill) {
             "a child has outlived its supervisor"
         ),
         Kill::Member => member.kill9(),
-        Kill::AllMembers => {
-            members.iter().for_each(|member| member.send(Signal::Stop));
-            members.iter().for_each(|member| member.kill9());
+        Kill::AllMembers => members.kill_all(),
+        Kill::Power => {
+            let unsynced = Unsynced::random();
+            members.cut_power(unsynced).await.unwrap();
+            println!("the power was cut; unsynced data: {unsynced:?}");
         }
     }
+}
+
+fn restart_the_dead(members: &Deployment) {
     for member in members.iter().filter(|member| !member.runs()) {
         member.kill9();
         member.start_as(Program::Ours).unwrap();
@@ -127,6 +146,12 @@ async fn a_member_is_killed_at_each_step() {
 #[ignore = "run by `make soak`"]
 async fn all_members_are_killed_at_each_step() {
     kill_at_each_step(Kill::AllMembers).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn power_cuts_at_each_step_lose_no_write() {
+    kill_at_each_step(Kill::Power).await;
 }
 
 #[tokio::test]

@@ -48,6 +48,19 @@ async fn three(mebibytes: usize) -> Option<Deployment> {
     Some(members)
 }
 
+/// Like `three`, on disks whose power can be cut. A member halts at a step, so no step needs to be
+/// long.
+async fn three_on_disks() -> Option<Deployment> {
+    let setup = setup("3.6", 3)?.timers(Timers::Production);
+    let members = setup.prepare_on_disks().await.unwrap()?;
+    for member in members.iter() {
+        member.start_as(Program::Stock).unwrap();
+    }
+    members.wait_ready().await.unwrap();
+    fill(&members[0], 1).await;
+    Some(members)
+}
+
 async fn fill(member: &Member, mebibytes: usize) {
     let mut kv = KvClient::new(member.channel());
     for number in 0..4 * mebibytes {
@@ -193,6 +206,12 @@ impl Log {
 
     /// How often the member has reached this step.
     fn count(&mut self, step: &str) -> usize {
+        let steps = self.steps().iter();
+        steps.filter(|reached| *reached == step).count()
+    }
+
+    /// The steps that the member has reached, in their order.
+    fn steps(&mut self) -> &[String] {
         self.file.read_to_end(&mut self.unread).unwrap();
         let end = self
             .unread
@@ -206,7 +225,7 @@ impl Log {
             .skip(1)
             .filter_map(|rest| rest.split_once('"'));
         self.steps.extend(steps.map(|(step, _)| step.to_owned()));
-        self.steps.iter().filter(|reached| *reached == step).count()
+        &self.steps
     }
 }
 
