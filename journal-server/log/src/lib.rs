@@ -37,6 +37,6 @@ pub use format::{FrameHeader, FrameKind, NUMBERS_END, is_segment};
 pub use log::Log;
 pub use open::{Opened, open};
 pub use types::{
-    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version,
-    Vote, WriterTable, chain_next,
+    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, PurgedSegments, RingBudget,
+    SegmentFile, Stamp, SyncWatch, Version, Vote, WriterTable, chain_next,
 };

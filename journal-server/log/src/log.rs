@@ -14,13 +14,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::types::{Done, Error, Hole, LogEntry, LogId, Version, Vote, id_or_none, next_position};
+use super::types::{
+    Done, Error, Hole, LogEntry, LogId, SegmentFile, Version, Vote, id_or_none, next_position,
+};
 use crate::format::Hints;
 use crate::format::outline::{Outline, Versions};
 use crate::read;
@@ -344,6 +347,40 @@ impl Log {
         max_bytes: usize,
     ) -> Result<Vec<LogEntry>, Error> {
         read::read_blocking(&self.shared, from, to, max_bytes)
+    }
+
+    /// Like [`Log::read_blocking`], but from [`Log::first_on_disk`] on. Damage in a purged entry is
+    /// not repaired.
+    pub fn read_with_purged(
+        &self,
+        positions: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, Error> {
+        read::purged::read_with_purged(&self.shared, positions, max_bytes)
+    }
+
+    /// Like [`Log::first_position`], but includes the purged entries in the segments that the log
+    /// still has.
+    pub fn first_on_disk(&self) -> u64 {
+        let first = self.first_position();
+        let place = self.shared.index.read().places().next();
+        place.map_or(first, |place| place.position.min(first))
+    }
+
+    /// The segments that hold synced entries, oldest first. Their files may be moved away only once
+    /// the log is closed, and only if it is never opened again.
+    pub fn segment_files(&self) -> Vec<SegmentFile> {
+        let index = self.shared.index.read();
+        let files = index.segments().filter_map(|it| index.file_of(it));
+        files.collect()
+    }
+
+    /// Makes the writer seal the segment that it writes, and begin another one.
+    pub fn end_segment(&self) {
+        let last = self.shared.index.read().segments().next_back().cloned();
+        if let Some(last) = last {
+            self.shared.end_segment(last.number);
+        }
     }
 
     /// Offers entries from a peer to repair holes. They are accepted only if they are provably the

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -274,6 +275,8 @@ pub struct Options {
     pub scrub_step_bytes: u64,
     /// Observes every write batch, and every sync that the writer waits for.
     pub sync_watch: Option<Arc<dyn SyncWatch>>,
+    /// Is offered each segment that the log is about to delete.
+    pub purged_segments: Option<Arc<dyn PurgedSegments>>,
     /// The value of the label `journal` in the log's metrics; `None` uses the group id. Short-lived
     /// logs share one value, because the metrics recorder keeps every label value for ever.
     pub metrics_label: Option<&'static str>,
@@ -354,6 +357,24 @@ pub trait SyncWatch: fmt::Debug + Send + Sync {
     }
 }
 
+/// A segment's file, with all that is needed to read it apart from its log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SegmentFile {
+    pub path: PathBuf,
+    /// The positions that the log took from this segment. The file may hold later ones, but a
+    /// truncation in a later segment has removed those.
+    pub positions: Range<u64>,
+    /// The offset at which the synced frames end.
+    pub frames_end: u64,
+}
+
+/// May keep the segments that a log no longer needs.
+pub trait PurgedSegments: fmt::Debug + Send + Sync {
+    /// Called on the keeper's thread, for a segment whose entries are all durably purged, and
+    /// therefore committed. The log deletes the file unless this call moves it away.
+    fn offer(&self, segment: &SegmentFile);
+}
+
 impl Default for Options {
     fn default() -> Self {
         Options {
@@ -371,6 +392,7 @@ impl Default for Options {
             read_all: false,
             scrub_step_bytes: 1 << 20,
             sync_watch: None,
+            purged_segments: None,
             metrics_label: None,
             name: "".into(),
         }

@@ -29,8 +29,8 @@ pub trait Fs: Debug + Send + Sync + 'static {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Creates a new, empty file. An existing file is an error.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Renames a file within its directory, or moves a directory. Durable only after
-    /// [`Fs::sync_dir`] of both parents.
+    /// Renames or moves a file or a directory. Durable only after [`Fs::sync_dir`] of both parents.
+    /// Until then, a crash may leave a file that moved to another directory in both, or in neither.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. Durable only after [`Fs::sync_dir`].
     fn unlink(&self, path: &Path) -> io::Result<()>;

@@ -2,13 +2,15 @@
 //! the sparse index, and scans the frames from there. The reader fetches large pieces of the file,
 //! and entry bodies are slices of those pieces.
 
+pub(crate) mod purged;
 pub(crate) mod scrub;
 
 use std::io;
+use std::ops::Range;
 
 use super::format::{FrameKind, chain_after, file_name};
 use super::repair::inspect;
-use super::types::{Error, LogEntry, LogId, next_position};
+use super::types::{Error, Ids, LogEntry, LogId, next_position};
 use crate::format::scan::{EntriesFrame, FrameRead, Window, read_frame, second_copy};
 use crate::shared::Shared;
 use crate::shared::index::{Segment, Stretch};
@@ -33,17 +35,17 @@ impl From<Error> for Stop {
 
 /// A scan over the Entries frames of a segment, starting at an offset from the sparse index.
 struct SegmentScan<'a> {
-    shared: &'a Shared,
+    ids: &'a Ids,
     segment: Segment,
     window: Window,
     offset: u64,
 }
 
 impl<'a> SegmentScan<'a> {
-    fn new(shared: &'a Shared, segment: Segment, offset: u64, piece_bytes: u64) -> Self {
+    fn new(ids: &'a Ids, segment: Segment, offset: u64, piece_bytes: u64) -> Self {
         let window = Window::new(segment.file.clone(), segment.end, piece_bytes);
         SegmentScan {
-            shared,
+            ids,
             segment,
             window,
             offset,
@@ -55,7 +57,7 @@ impl<'a> SegmentScan<'a> {
     /// after `position`.
     fn next(&mut self, position: u64) -> Result<Option<EntriesFrame>, Stop> {
         while self.offset < self.segment.end {
-            let ids = &self.shared.ids;
+            let ids = self.ids;
             let number = self.segment.number;
             let reading = |error| reading(&self.segment, error);
             match read_frame(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
@@ -191,9 +193,7 @@ fn purged_meanwhile(shared: &Shared, position: u64) -> Option<u64> {
     (position < first).then_some(first)
 }
 
-/// Reads entries from `from` on, but only within one `Stretch`: the part of a segment between two
-/// offsets of the index. If there is damage after the first entry, stops before the damage. Returns
-/// true if `max_bytes` is reached.
+/// Finds the stretch that holds `from`, and reads it with `read_stretch`.
 fn read_disk(
     shared: &Shared,
     from: u64,
@@ -202,19 +202,43 @@ fn read_disk(
     bytes: &mut usize,
     out: &mut Vec<LogEntry>,
 ) -> Result<bool, Stop> {
-    let Some(Stretch {
+    let Some(stretch) = shared.index.read().find(from) else {
+        return Ok(false);
+    };
+    let step_bytes = shared.options.index_step_bytes;
+    read_stretch(
+        &shared.ids,
+        step_bytes,
+        stretch,
+        from..to,
+        max_bytes,
+        bytes,
+        out,
+    )
+}
+
+/// Reads the entries at `positions`, but only within one `Stretch`: the part of a segment between
+/// two offsets of the index, which are about `step_bytes` apart. If there is damage after the first
+/// entry, stops before the damage. Returns true if `max_bytes` is reached.
+fn read_stretch(
+    ids: &Ids,
+    step_bytes: u64,
+    stretch: Stretch,
+    positions: Range<u64>,
+    max_bytes: usize,
+    bytes: &mut usize,
+    out: &mut Vec<LogEntry>,
+) -> Result<bool, Stop> {
+    let Stretch {
         segment,
         offset,
         limit,
-    }) = shared.index.read().find(from)
-    else {
-        return Ok(false);
-    };
-    let stop = to.min(limit);
+    } = stretch;
+    let from = positions.start;
+    let stop = positions.end.min(limit);
     let mut at = from;
-    let budget =
-        (max_bytes.saturating_sub(*bytes) as u64).saturating_add(shared.options.index_step_bytes);
-    let mut walk = SegmentScan::new(shared, segment, offset, budget.clamp(16 << 10, PIECE_BYTES));
+    let budget = (max_bytes.saturating_sub(*bytes) as u64).saturating_add(step_bytes);
+    let mut walk = SegmentScan::new(ids, segment, offset, budget.clamp(16 << 10, PIECE_BYTES));
     while at < stop {
         let frame = match walk.next(at) {
             Err(Stop::Damage { .. }) if at > from => return Ok(false),
@@ -279,7 +303,7 @@ fn chain_on_disk(shared: &Shared, position: u64) -> Result<u64, Stop> {
     else {
         return Err(not_there());
     };
-    let mut walk = SegmentScan::new(shared, segment, offset, 64 << 10);
+    let mut walk = SegmentScan::new(&shared.ids, segment, offset, 64 << 10);
     while let Some(frame) = walk.next(position)? {
         let first = frame.header.first();
         if position >= first.position && position <= frame.header.last_position() {

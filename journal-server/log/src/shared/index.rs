@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::disk::File;
 use crate::format::Place;
-use crate::types::LogId;
+use crate::types::{LogId, SegmentFile};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Segment {
@@ -187,6 +187,30 @@ impl Index {
             None => self.last.is_some_and(|last| last > purged),
         };
         (!needed).then_some(segment)
+    }
+
+    /// The position after the durable purge mark.
+    pub(crate) fn purged_end(&self) -> u64 {
+        self.purged.map_or(0, |purged| purged + 1)
+    }
+
+    /// Describes a segment for readers without this index. `None` if the segment holds no entry, or
+    /// only entries that were truncated or replaced by a snapshot, because those have no places.
+    pub(crate) fn file_of(&self, segment: &Segment) -> Option<SegmentFile> {
+        let first_from = |number: u64| {
+            let at = self.spots.partition_point(|spot| spot.segment < number);
+            self.spots.get(at)
+        };
+        let first = first_from(segment.number).filter(|spot| spot.segment == segment.number)?;
+        let end = match first_from(segment.number + 1) {
+            Some(next) => next.place.position,
+            None => self.last? + 1,
+        };
+        Some(SegmentFile {
+            path: segment.path.clone(),
+            positions: first.place.position..end,
+            frames_end: segment.end,
+        })
     }
 
     /// Removes the oldest segment from the index, after its file was durably deleted.

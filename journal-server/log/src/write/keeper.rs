@@ -80,9 +80,13 @@ impl Keeper {
             let _patching = self.shared.patching.lock();
             let oldest = self.shared.index.read().purged_segment().cloned();
             let Some(segment) = oldest else { return Ok(()) };
+            let file = self.shared.index.read().file_of(&segment);
+            if let (Some(file), Some(taker)) = (file, &self.shared.options.purged_segments) {
+                taker.offer(&file);
+            }
             let preallocator = &self.shared.preallocator;
             match preallocator.fs.unlink(&segment.path) {
-                // An earlier attempt deleted the file, and failed afterwards.
+                // The file was moved away, or an earlier attempt deleted it and failed afterwards.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 unlinked => unlinked?,
             }

@@ -485,17 +485,20 @@ impl Fs for Mount {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        if from.parent() != to.parent() || state.dirs.contains_key(from) {
+        if state.dirs.contains_key(from) {
             return state.move_dir(self.process, from, to);
         }
         let outcome = state.begin(self.process, Op::Rename)?;
-        let (_, to) = state.place(to)?;
+        let (_, to_name) = state.place(to)?;
         let (names, from_name) = state.place(from)?;
-        if names.get(&from_name).is_none() {
-            return Err(ErrorKind::NotFound.into());
-        }
+        let file = names.get(&from_name).ok_or(ErrorKind::NotFound)?;
         if outcome == Outcome::Done || state.rng.random_bool(0.5) {
-            state.place(from)?.0.rename(from_name, to);
+            if from.parent() == to.parent() {
+                state.place(from)?.0.rename(from_name, to_name);
+            } else {
+                state.place(from)?.0.unlink(from_name);
+                state.place(to)?.0.link(to_name, file);
+            }
         }
         outcome.into_result()
     }

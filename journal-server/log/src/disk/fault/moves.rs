@@ -18,10 +18,6 @@ pub(super) struct Move {
 
 impl State {
     pub(super) fn move_dir(&mut self, process: u64, from: &Path, to: &Path) -> io::Result<()> {
-        // Files are renamed only within their directory.
-        if self.number(from).is_some() {
-            return Err(ErrorKind::CrossesDevices.into());
-        }
         let outcome = self.begin(process, Op::Rename)?;
         self.dir_mut(from)?;
         self.place(to)?;
