@@ -13,7 +13,7 @@ use etcd_server::front::usage::{Usage, WALK_MAX};
 use futures::future::join_all;
 use http::Method;
 use journal_client::transport::check_address;
-use journal_server::tool::status::{head, journals, nodes};
+use journal_server::tool::status::{head, journals, nodes, reaches};
 use journal_server::view::View;
 use journal_server::view::format::{Table, bytes, count};
 use tokio::time::timeout;
@@ -249,6 +249,7 @@ fn lines(system: &System) -> Vec<String> {
         }
     }
     lines.push(String::new());
+    lines.extend(reaches(&system.view.journals));
     lines.extend(
         [&system.partitions_note, &system.archive]
             .into_iter()

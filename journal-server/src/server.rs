@@ -39,6 +39,7 @@ use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;
 use crate::node::retirement::Retirement;
 use crate::node::{self, Node};
+use crate::process::disk::history::HistoryFiles;
 use crate::process::disk::{self, Disk};
 use crate::process::env::{Drive, Env};
 use crate::process::fatal::{ExitReason, Failure, FatalError};
@@ -161,7 +162,8 @@ impl Server {
             let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
             return Err(failure(ExitReason::Config, why));
         }
-        let disk = Disk::open(env.fs.clone(), &config).map_err(unusable)?;
+        let history = HistoryFiles::new(&env, &data_dir, identity.node_id().0, config.history);
+        let disk = Disk::open(env.fs.clone(), &config, history).map_err(unusable)?;
         let rules = rules(&config).map_err(|why| failure(ExitReason::Config, why))?;
         let tls = acceptor(&config).map_err(|why| failure(ExitReason::Config, why))?;
 
@@ -496,6 +498,7 @@ impl Opening {
             failed,
             health: self.health.clone(),
             repairs: self.repairs.clone(),
+            history: self.disk.history().clone(),
             scrub: Pace::new(config.scrub.bytes_per_second, config.scrub.every),
             recheck_groups: Notify::new(),
             level: AtomicU32::new(1),
@@ -544,6 +547,9 @@ impl Opening {
                 let retention = node::retention::run(self.node.clone(), groups.clone());
                 self.tasks
                     .spawn(self.stop.clone().run_until_cancelled_owned(retention));
+                let reach = node::reach::run(groups.clone());
+                self.tasks
+                    .spawn(self.stop.clone().run_until_cancelled_owned(reach));
                 let forks = node::forks::watch(
                     self.retirement.clone(),
                     groups.clone(),

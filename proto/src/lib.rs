@@ -7,6 +7,7 @@
 //! and positions.
 
 pub mod codec;
+mod history;
 mod mark;
 pub mod metric;
 pub mod schema;
@@ -14,6 +15,7 @@ mod status;
 mod trouble;
 mod types;
 
+pub use history::Reach;
 pub use journal::NodeKind;
 pub use mark::Mark;
 pub use trouble::Trouble;

@@ -45,11 +45,12 @@ const WAITING_MAX: usize = 64;
 /// segments, so large ones take too much of a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// The variables of `journal-server` that a member's node reads, too. They say how soon a slow
-/// machine counts as failed.
-const NODE_VARIABLES: [&str; 3] = [
+/// machine counts as failed, and how long history is kept.
+const NODE_VARIABLES: [&str; 4] = [
     "JOURNAL_ELECTION_MIN",
     "JOURNAL_ELECTION_MAX",
     "JOURNAL_DISK_SLOW",
+    "JOURNAL_HISTORY",
 ];
 
 pub fn main(assignment: &str) -> ExitCode {

@@ -91,7 +91,8 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
   ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: keep everything]
   ETCD_ARCHIVE_KEY_FILE   File with the key that encrypts the archive [default: no encryption]
-The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX and JOURNAL_DISK_SLOW, as journal-server does.
+The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW and JOURNAL_HISTORY, as \
+journal-server does.
 
 The commands are those of etcd-adapter: status, import, restore, recover, history, undelete, archive, rehearse, \
 compare, raise-level, partitions, tier, usage and hash. `etcd COMMAND --help` describes each. `etcd journal` is the \

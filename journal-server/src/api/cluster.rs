@@ -280,6 +280,7 @@ impl ClusterService {
             checkpoints,
             trim_waits_for,
             growth_bytes_per_hour,
+            history: groups.reach.described(group.id()),
             ..group_status(group)
         }
     }

@@ -195,6 +195,20 @@ impl journal_server::Journal for JournalService {
         let group = self.0.open()?.any_group(&extensions, id)?;
         Ok(Response::new(describe(&self.0.open()?, &group)))
     }
+
+    async fn describe_history(
+        &self,
+        request: Request<wire::DescribeHistoryRequest>,
+    ) -> Result<Response<wire::HeldHistory>, Status> {
+        super::history::describe(self.0.open()?, request).await
+    }
+
+    async fn read_history(
+        &self,
+        request: Request<wire::ReadHistoryRequest>,
+    ) -> Result<Response<wire::TailReply>, Status> {
+        super::history::read(self.0.open()?, request).await
+    }
 }
 
 /// Why clients cannot trim this journal. None if they can.

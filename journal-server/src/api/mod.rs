@@ -9,6 +9,7 @@ mod cluster;
 mod directory;
 mod entries;
 pub mod front;
+mod history;
 mod journal;
 pub mod pages;
 mod peer;

@@ -63,6 +63,8 @@ pub struct Config {
     pub space_low: SpaceThreshold,
     /// Bytes that the data directory may hold. `None` means the whole file system.
     pub disk_quota: Option<u64>,
+    /// How long the node keeps history. Zero turns it off.
+    pub history: Duration,
     pub slow_disk: SlowDisk,
     pub scrub: Scrub,
     pub raft: Raft,
@@ -266,6 +268,7 @@ fn build(
         disk_quota: given
             .get("disk-quota", values::size::<u64>)
             .filter(|quota| *quota > 0),
+        history: given.get("history", values::duration).unwrap_or_default(),
         zone: given.get("zone", values::node_name).unwrap_or_default(),
         leads_last: given.get("lead", values::leads_last).unwrap_or_default(),
         replace_after: given
@@ -524,6 +527,7 @@ mod tests {
         assert_eq!(config.start, Start::Resume);
         assert_eq!(config.tls, None);
         assert_eq!(config.replace_after, Duration::from_secs(30));
+        assert_eq!(config.history, Duration::from_secs(24 * 3600));
         assert_eq!(config.log.level, "info,openraft=off,info");
         assert_eq!(config.limits.entry_bytes, 4 << 20);
         assert_eq!(config.limits.message_bytes(), (4 << 20) + (64 << 10));

@@ -200,6 +200,13 @@ pub const SETTINGS: &[Flag] = &[
     ),
     flag(
         DISK,
+        "history",
+        "TIME",
+        "24h",
+        "How long the adapters' trimmed entries stay readable while the disk has room; 0 turns it off",
+    ),
+    flag(
+        DISK,
         "disk-slow",
         "TIME",
         "1s",

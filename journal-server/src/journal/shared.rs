@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 use super::repair::Pace;
 use super::repair::registry::Repairs;
 use crate::identity::Identity;
+use crate::process::disk::history::HistoryFiles;
 use crate::process::env::{Env, WallClock};
 use crate::process::fatal::Failure;
 use crate::process::health::Health;
@@ -54,6 +55,7 @@ pub struct Shared {
     pub failed: mpsc::Sender<Failure>,
     pub health: Health,
     pub repairs: Arc<Repairs>,
+    pub history: Arc<HistoryFiles>,
     pub scrub: Pace,
     /// Notified when the groups that run here should be compared with the catalogue again.
     pub recheck_groups: Notify,

@@ -19,6 +19,7 @@ use super::{
     repair,
 };
 use crate::identity::Identity;
+use crate::process::disk::history::HistoryFiles;
 use crate::process::env::{Drive, Env};
 use crate::process::fatal::Failure;
 use crate::process::health::Health;
@@ -57,6 +58,7 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
     let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();
     let member = Member::separate("n1", "n1:1");
     let voters = BTreeMap::from([(identity.node_id().0, member)]);
+    let history = HistoryFiles::new(&env, Path::new("/node"), 1, Duration::ZERO);
     let shared = Arc::new(Shared {
         env,
         identity,
@@ -79,6 +81,7 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
         failed,
         health: Health::default(),
         repairs: Arc::default(),
+        history,
         scrub: Pace::new(0, Duration::ZERO),
         recheck_groups: Notify::new(),
         level: AtomicU32::new(1),

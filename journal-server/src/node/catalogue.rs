@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::journal::{Group, Intake, Leadership, Opening, Shared};
+use crate::node::reach::{self, Memory};
 use crate::process::fatal::{ExitReason, Failure};
 use crate::process::health::Check;
 use crate::raft::CommandError;
@@ -70,6 +71,7 @@ pub struct Groups {
     /// Set once the node stops: its groups are being closed, or are closed.
     closing: AtomicBool,
     lost: mpsc::Sender<u64>,
+    pub reach: Memory,
 }
 
 struct Attempt {
@@ -172,6 +174,7 @@ impl Groups {
             stops: Mutex::default(),
             closing: AtomicBool::new(false),
             lost,
+            reach: Memory::default(),
         });
         *groups.with_files.lock() = groups.on_disk().await?;
         groups.follow_once().await;
@@ -450,6 +453,7 @@ impl Groups {
         {
             attempt.give_up.cancel();
         }
+        let deleted = self.reach.deleted_checkpoints(&records);
         let unwanted = |id: &&u64| !records.contains_key(id);
         let closed: Vec<u64> = self
             .journals
@@ -462,7 +466,10 @@ impl Groups {
             let Some(group) = self.journals.write().remove(&id) else {
                 continue;
             };
-            group.close().await;
+            match deleted.get(&id) {
+                Some(checkpoint) => reach::close_checkpoint(self, &group, *checkpoint).await,
+                None => group.close().await,
+            }
             self.with_files.lock().insert(id);
         }
         // A journal's id is the position of the catalogue entry that created it. Until this node
@@ -576,7 +583,11 @@ impl Groups {
             };
             let voters = record.voters.clone();
             let lost = self.lost.clone();
-            let options = log_options(&self.shared.options, record);
+            let options = Options {
+                purged_segments: reach::has_history(record)
+                    .then(|| self.shared.history.taker_for(id)),
+                ..log_options(&self.shared.options, record)
+            };
             match Group::open(
                 self.shared.clone(),
                 id,
@@ -648,7 +659,9 @@ impl Groups {
         identity.note_closed(JournalId(id)).await?;
         let fs = self.shared.env.fs.clone();
         let dir = identity.group_dir(JournalId(id));
+        let history = self.shared.history.clone();
         let remove = move || {
+            history.forget(id);
             let paths = match fs.list(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 paths => paths?,

@@ -254,7 +254,7 @@ impl Groups {
 
 /// Whether this node holds the whole checkpoint: all its entries below `end` are committed and
 /// synced here, none is purged, and none is known to be damaged.
-fn is_complete(checkpoint: &Group, end: u64) -> bool {
+pub(super) fn is_complete(checkpoint: &Group, end: u64) -> bool {
     let log = checkpoint.replica().log();
     let durable = log.durable().map_or(0, |last| last.position + 1);
     checkpoint.progress().tail.min(durable) >= end

@@ -17,6 +17,7 @@ mod links;
 pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
+pub mod reach;
 mod readiness;
 pub mod retention;
 pub mod retirement;

@@ -109,7 +109,7 @@ proto::declare_metrics! {
     // The disk.
     Histogram journal_sync_seconds "How long the disk took for one sync, of any journal";
     Gauge journal_disk_total_bytes "Size of the file system of the data directory";
-    Gauge journal_disk_free_bytes "Free bytes of the file system of the data directory";
+    Gauge journal_disk_free_bytes "Free bytes of the data directory's file system, including the history";
     Gauge journal_disk_used_bytes "Disk space that all journals use on this node";
     Gauge journal_disk_kept_free_bytes "Free bytes that are reserved for the next checkpoints";
     Gauge journal_disk_health "0 ok, 1 degraded, 2 slow, 3 failed";

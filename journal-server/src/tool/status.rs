@@ -86,6 +86,11 @@ pub fn lines(view: &View) -> Vec<String> {
         lines.push(String::new());
         lines.extend(checkpoints);
     }
+    let reaches = reaches(&view.journals);
+    if !reaches.is_empty() {
+        lines.push(String::new());
+        lines.extend(reaches);
+    }
     for node in view.nodes.iter().filter(|node| !node.retired.is_empty()) {
         lines.push(String::new());
         lines.extend(
@@ -112,6 +117,20 @@ pub fn lines(view: &View) -> Vec<String> {
         lines.extend([String::new(), format!("in progress: {change}")]);
     }
     lines
+}
+
+/// How far back the history of each journal of adapters reaches, as sentences.
+pub fn reaches(journals: &[Journal]) -> Vec<String> {
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let sentence = |journal: &Journal| {
+        Some(format!(
+            "The history of {} reaches back {}, and takes up to {} on a node.",
+            journal.name,
+            age(now_ms.saturating_sub(journal.history_from_ms?)),
+            bytes(journal.history_bytes)
+        ))
+    };
+    journals.iter().filter_map(sentence).collect()
 }
 
 /// A summary in one line.

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use journal_client::{Admin, Error, NodeStatus};
 use proto::journal::Stage;
-use proto::{JournalId, Lineage, NodeId, NodeKind, Trouble};
+use proto::{JournalId, Lineage, NodeId, NodeKind, Position, Reach, Trouble};
 use serde::{Deserialize, Serialize};
 
 pub use verdict::{Verdict, Writes};
@@ -126,6 +126,11 @@ pub struct Journal {
     /// The time of the last archived entry, or 0 if there is none. `None` if no archiver has
     /// reported to these nodes.
     pub archived_ms: Option<u64>,
+    /// The oldest moment that the nodes that answer can replay, in milliseconds since 1970. Only
+    /// the journals of adapters have one.
+    pub history_from_ms: Option<u64>,
+    /// The most disk space that the history takes on one node.
+    pub history_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -515,6 +520,11 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 })
                 .collect();
             peers.sort_by(|a, b| a.name.cmp(&b.name));
+            let held: Vec<_> = statuses
+                .iter()
+                .filter(|it| !it.removed && it.cluster_id == status.cluster_id)
+                .filter_map(|it| it.group(JournalId(id))?.history.clone())
+                .collect();
             Journal {
                 id,
                 name: if info.name.is_empty() {
@@ -556,6 +566,8 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                     .iter()
                     .filter_map(|it| it.group(JournalId(id))?.archived_ms)
                     .max(),
+                history_from_ms: Reach::of(&held, Position::NONE).map(|reach| reach.from_ms),
+                history_bytes: held.iter().map(|it| it.disk_bytes).max().unwrap_or(0),
             }
         })
         .collect();

@@ -418,6 +418,20 @@ impl wire::journal_server::Journal for Service {
         Err(Status::unimplemented("this world has no fillings"))
     }
 
+    async fn describe_history(
+        &self,
+        _: Request<wire::DescribeHistoryRequest>,
+    ) -> Result<Response<wire::HeldHistory>, Status> {
+        Err(Status::unimplemented("this world has no history"))
+    }
+
+    async fn read_history(
+        &self,
+        _: Request<wire::ReadHistoryRequest>,
+    ) -> Result<Response<wire::TailReply>, Status> {
+        Err(Status::unimplemented("this world has no history"))
+    }
+
     async fn describe(
         &self,
         request: Request<wire::DescribeRequest>,

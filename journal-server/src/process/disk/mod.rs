@@ -6,9 +6,13 @@
 //! decision logic is in `space_level` and `slow`. This file takes the samples, publishes the
 //! results and updates the metrics. It does not move leaderships away from a slow disk. The
 //! maintenance loop, which watches [`Disk::transfers`], does that.
+//!
+//! The free space includes the space of the [`history`], and each sample first deletes the history
+//! that the disk has no room for. So the space level is what it would be without history.
 
 mod checkpoint_space;
 mod estimate;
+pub mod history;
 pub mod mounts;
 mod slow;
 mod space_level;
@@ -33,6 +37,7 @@ use crate::process::latencies::{Latencies, RecentLatencies};
 use crate::process::metrics::{self, Gauge};
 pub use checkpoint_space::CheckpointSizes;
 use estimate::{Measured, SpaceEstimate};
+use history::HistoryFiles;
 use journal_log::disk::{Fs, Space};
 pub use slow::{DiskAction, DiskHealth, LatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
 use space_level::ReserveUse;
@@ -69,6 +74,7 @@ struct Inner {
     dir: PathBuf,
     thresholds: SpaceThresholds,
     quota: Option<u64>,
+    history: Arc<HistoryFiles>,
     space_level: AtomicU8,
     space_levels: watch::Sender<SpaceLevel>,
     reserve_use: Mutex<ReserveUse>,
@@ -95,7 +101,11 @@ struct Syncs {
 
 impl Disk {
     /// Creates the handle, and takes the first sample of the free space. Blocks on the file system.
-    pub fn open(fs: Arc<dyn Fs>, config: &Config) -> Result<Disk, DiskError> {
+    pub fn open(
+        fs: Arc<dyn Fs>,
+        config: &Config,
+        history: Arc<HistoryFiles>,
+    ) -> Result<Disk, DiskError> {
         let dir = config.data_dir.clone();
         let space = fs
             .space(&dir)
@@ -107,6 +117,7 @@ impl Disk {
             dir,
             thresholds,
             quota: config.disk_quota,
+            history,
             space_level: AtomicU8::new(SpaceLevel::Ok as u8),
             space_levels: watch::Sender::new(SpaceLevel::Ok),
             reserve_use: Mutex::default(),
@@ -123,8 +134,34 @@ impl Disk {
                 recent: RecentLatencies::default(),
             }),
         }));
-        disk.sampled(space, 0);
+        // A start lists the history only if the disk has filled up meanwhile.
+        if disk.history_bytes_max(space) == 0 {
+            disk.sampled(disk.make_room(space), 0);
+        } else {
+            disk.sampled(space, 0);
+        }
         Ok(disk)
+    }
+
+    pub fn history(&self) -> &Arc<HistoryFiles> {
+        &self.0.history
+    }
+
+    /// Deletes the history that a disk with this free space has no room for. Returns the space that
+    /// would be free without any history. Blocks.
+    fn make_room(&self, space: Space) -> Space {
+        let without = |history_bytes: u64| Space {
+            free_bytes: space.free_bytes.saturating_add(history_bytes),
+            ..space
+        };
+        let bytes_max = |history_bytes: u64| self.history_bytes_max(without(history_bytes));
+        without(self.0.history.prune(bytes_max))
+    }
+
+    fn history_bytes_max(&self, space: Space) -> u64 {
+        let needed_bytes = self.0.thresholds.low().saturating_add(self.kept_free());
+        let left_of = |quota: u64| quota.saturating_sub(self.journal_bytes());
+        history::bytes_max(space, needed_bytes, self.0.quota.map(left_of))
     }
 
     /// The data directory.
@@ -251,10 +288,10 @@ impl Disk {
                 reported = space_level;
             }
             tokio::time::sleep(self.until_next_sample()).await;
-            let fs = self.0.fs.clone();
-            let dir = self.0.dir.clone();
+            let disk = self.clone();
+            let sample = move || disk.0.fs.space(disk.dir()).map(|it| disk.make_room(it));
             let taken = self.0.estimate.lock().taken;
-            match env.blocking(move || fs.space(&dir)).await {
+            match env.blocking(sample).await {
                 Ok(space) => {
                     warned = false;
                     self.sampled(space, taken);
@@ -459,5 +496,51 @@ impl Gauges {
         self.journal.set(disk.journal_bytes() as f64);
         self.kept_free.set(disk.kept_free() as f64);
         self.space_level.set(f64::from(space_level as u8));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_log::disk::fault::FaultDisk;
+    use tokio::time::sleep;
+
+    use super::history::tests::{FILE_BYTES, offer};
+    use super::*;
+    use crate::process::env::Drive;
+    use crate::process::health::Health;
+
+    /// Another program takes the free space at once: first a part of it, then nearly all that
+    /// writes can spare, then all of it.
+    #[tokio::test(start_paused = true)]
+    async fn history_goes_before_the_space_level_rises() {
+        let device = FaultDisk::new(1);
+        device.set_capacity(48 * FILE_BYTES);
+        let env = Env {
+            drive: Drive::Tasks,
+            ..Env::production(device.mount())
+        };
+        let flags = ["node", "--name=a", "--data-dir=/data", "--space-low=8MiB"];
+        let config = Config::load(flags, Default::default()).unwrap();
+        let files = HistoryFiles::new(&env, &config.data_dir, 1, config.history);
+        let disk = Disk::open(env.fs.clone(), &config, files.clone()).unwrap();
+        let levels = disk.space_levels();
+        let check = Health::default().check("space");
+        tokio::spawn(disk.clone().watch_space(env.clone(), check));
+        for number in 0..12 {
+            offer(&*env.fs, &files, 1, 10 * number);
+        }
+        let kept_with_free = async |mebibytes: u64| {
+            device.set_capacity(device.used_bytes() + mebibytes * FILE_BYTES);
+            sleep(2 * SAMPLE_MAX).await;
+            let kept = files.of_journal(1);
+            let starts = kept.iter().map(|file| file.segment.positions.start);
+            (kept.len(), starts.min())
+        };
+        assert_eq!(kept_with_free(36).await, (12, Some(0)));
+        assert_eq!(kept_with_free(12).await, (8, Some(40)));
+        assert_eq!(kept_with_free(1).await, (0, None));
+        assert!(!levels.has_changed().unwrap(), "writes were refused");
+        kept_with_free(0).await;
+        assert_eq!(disk.space_level(), SpaceLevel::Floor);
     }
 }

@@ -161,7 +161,8 @@ impl LargeStore {
         ));
         let nodes = Options {
             nodes: Some(nodes),
-            flags: vec![format!("--disk-quota={quota}")],
+            // The figures show the space that a node needs, and history takes only spare space.
+            flags: vec![format!("--disk-quota={quota}"), "--history=0".into()],
             ..Options::default()
         };
         let flags = [

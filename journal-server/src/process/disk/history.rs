@@ -1,0 +1,464 @@
+//! The files of the history: segments that the logs no longer need, which this node keeps in the
+//! directory `history` for as long as the disk has room (ADR 17). `node/reach.rs` reads them.
+//!
+//! Raft, the catalogue, a start and a recovery know nothing of these files. So the node may delete
+//! any of them at any time, without a majority, and so may an operator. For the same reason there
+//! is no state besides the files: each name says all that is known of its file.
+//!
+//! A failure here never stops the node. A segment that cannot be moved is deleted by its log.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use journal_log::disk::{Fs, Space};
+use journal_log::{PurgedSegments, SegmentFile};
+
+use crate::process::env::{Env, WallClock};
+use crate::state::Registered;
+
+/// The history takes at most this many bytes on any disk, which bounds the number of its files.
+const BYTES_MAX: u64 = 64 << 30;
+/// The history leaves one part in this many of the file system free, because a kubelet on the same
+/// file system evicts pods once less than 15 % are free.
+const FREE_PART: u64 = 6;
+const SUFFIX: &str = ".old";
+
+/// The bytes that the history may take. `space` counts the history as free. `needed_bytes` must
+/// stay free for ordinary entries to be admitted, and `quota_left` is what the journals leave of
+/// the node's quota.
+///
+/// The history gets only half of the spare space. The other half takes what is written until the
+/// next sample, and a copy of the history, which kubeadm makes before an upgrade.
+pub fn bytes_max(space: Space, needed_bytes: u64, quota_left: Option<u64>) -> u64 {
+    let left_free = needed_bytes.max(space.total_bytes / FREE_PART);
+    let on_disk = space.free_bytes.saturating_sub(left_free);
+    let in_quota = quota_left.map_or(u64::MAX, |left| left.saturating_sub(needed_bytes));
+    (on_disk.min(in_quota) / 2).min(BYTES_MAX)
+}
+
+/// One file of the history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Kept {
+    /// The id of the node that has kept it. Another node of this directory cannot read it.
+    node: u64,
+    journal: u64,
+    /// When it was kept, in milliseconds since 1970, by this node's clock.
+    kept_ms: u64,
+    /// The id and the record of the checkpoint whose pieces it holds. `None` if it holds entries of
+    /// the journal itself.
+    pub checkpoint: Option<(u64, Registered)>,
+    pub segment: SegmentFile,
+}
+
+impl Kept {
+    /// The size of the file, without the zeros of a segment that was ended early.
+    pub fn bytes(&self) -> u64 {
+        self.segment.frames_end
+    }
+
+    /// Orders the files of a journal. A checkpoint follows the entries that it covers.
+    fn rank(&self) -> (u64, bool) {
+        match self.checkpoint {
+            Some((_, registered)) => (registered.position.saturating_add(1), true),
+            None => (self.segment.positions.end, false),
+        }
+    }
+
+    fn name(&self) -> String {
+        let SegmentFile {
+            positions,
+            frames_end,
+            ..
+        } = &self.segment;
+        let mut numbers = vec![self.node, self.journal, self.kept_ms];
+        numbers.extend([positions.start, positions.end, *frames_end]);
+        if let Some((id, it)) = self.checkpoint {
+            let hash = u128::from_be_bytes(it.hash);
+            numbers.extend([id, it.position, it.end, it.bytes, it.time_ms]);
+            numbers.extend([(hash >> 64) as u64, hash as u64]);
+        }
+        let numbers: Vec<String> = numbers.iter().map(|it| format!("{it:x}")).collect();
+        numbers.join("-") + SUFFIX
+    }
+
+    /// `None` for a name that no node has made.
+    fn at(path: PathBuf) -> Option<Kept> {
+        let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?;
+        let numbers = name.split('-').map(|it| u64::from_str_radix(it, 16).ok());
+        let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
+        let (first, rest) = numbers.split_first_chunk::<6>()?;
+        let [node, journal, kept_ms, from, to, frames_end] = *first;
+        let checkpoint = match *rest {
+            [] => None,
+            [id, position, end, bytes, time_ms, high, low] => {
+                let hash = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
+                let registered = Registered {
+                    position,
+                    end,
+                    bytes,
+                    hash,
+                    time_ms,
+                };
+                Some((id, registered))
+            }
+            _ => return None,
+        };
+        Some(Kept {
+            node,
+            journal,
+            kept_ms,
+            checkpoint,
+            segment: SegmentFile {
+                path,
+                positions: from..to,
+                frames_end,
+            },
+        })
+    }
+}
+
+/// The total size of these files.
+pub fn bytes_of<'a>(files: impl IntoIterator<Item = &'a Kept>) -> u64 {
+    let sizes = files.into_iter().map(Kept::bytes);
+    sizes.fold(0, u64::saturating_add)
+}
+
+/// The directory `history` of a node. The methods that use the disk block.
+#[derive(Debug)]
+pub struct HistoryFiles {
+    fs: Arc<dyn Fs>,
+    clock: WallClock,
+    dir: PathBuf,
+    node: u64,
+    /// The setting `history`.
+    age: Duration,
+    /// Whether the last sample has left the history any space.
+    has_room: AtomicBool,
+    has_warned: AtomicBool,
+}
+
+impl HistoryFiles {
+    pub fn new(env: &Env, data_dir: &Path, node: u64, age: Duration) -> Arc<HistoryFiles> {
+        Arc::new(HistoryFiles {
+            fs: env.fs.clone(),
+            clock: env.wall_clock.clone(),
+            dir: data_dir.join("history"),
+            node,
+            age,
+            has_room: AtomicBool::new(!age.is_zero()),
+            has_warned: AtomicBool::new(false),
+        })
+    }
+
+    pub fn age(&self) -> Duration {
+        self.age
+    }
+
+    pub fn is_on(&self) -> bool {
+        !self.age.is_zero()
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.has_room.load(Ordering::Relaxed)
+    }
+
+    /// Keeps the segments that the log of this journal purges.
+    pub fn taker_for(self: &Arc<Self>, journal: u64) -> Arc<dyn PurgedSegments> {
+        let files = self.clone();
+        Arc::new(Taker { files, journal })
+    }
+
+    /// Moves a segment of a journal, or of one of its checkpoints, into the history if there is
+    /// room.
+    pub fn keep(&self, journal: u64, checkpoint: Option<(u64, Registered)>, segment: &SegmentFile) {
+        if !self.has_room() {
+            return;
+        }
+        let kept = Kept {
+            node: self.node,
+            journal,
+            kept_ms: self.clock.now_ms(),
+            checkpoint,
+            segment: segment.clone(),
+        };
+        let to = self.dir.join(kept.name());
+        let exists = || self.fs.open(&segment.path).is_ok();
+        let moved = match self.fs.rename(&segment.path, &to) {
+            // Only for a segment that exists, so that an emptied data directory stays empty.
+            Err(error) if error.kind() == ErrorKind::NotFound && exists() => {
+                let created = self.fs.create_dir(&self.dir);
+                created.and_then(|()| self.fs.rename(&segment.path, &to))
+            }
+            moved => moved,
+        };
+        self.note(moved.and_then(|()| self.fs.sync_dir(&self.dir)));
+    }
+
+    /// The files of a journal, oldest first.
+    pub fn of_journal(&self, journal: u64) -> Vec<Kept> {
+        let mut files = self.list();
+        files.retain(|file| self.is_on() && file.node == self.node && file.journal == journal);
+        files
+    }
+
+    /// Deletes the files of a journal that was deleted.
+    pub fn forget(&self, journal: u64) {
+        self.delete(&self.of_journal(journal));
+    }
+
+    /// Deletes the files that are too old, or that exceed the limit. `bytes_max` gets the present
+    /// size of the history, and returns the limit. Returns the bytes that may count as free:
+    /// those that are freed, and those that can be freed at any time.
+    pub fn prune(&self, bytes_max: impl FnOnce(u64) -> u64) -> u64 {
+        let files = self.list();
+        let held_bytes = bytes_of(&files);
+        let bytes_max = if self.is_on() {
+            bytes_max(held_bytes)
+        } else {
+            0
+        };
+        self.has_room.store(bytes_max > 0, Ordering::Relaxed);
+        let (own, mut unwanted): (Vec<Kept>, Vec<Kept>) =
+            files.into_iter().partition(|file| file.node == self.node);
+        let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
+        let old_below_ms = self.clock.now_ms().saturating_sub(age_ms);
+        unwanted.extend(surplus(&own, old_below_ms, bytes_max));
+        if self.delete(&unwanted) {
+            held_bytes
+        } else {
+            0
+        }
+    }
+
+    /// All files, by journal, and oldest first.
+    fn list(&self) -> Vec<Kept> {
+        let paths = self.note(self.fs.list(&self.dir)).unwrap_or_default();
+        let mut files: Vec<Kept> = paths.into_iter().filter_map(Kept::at).collect();
+        files.sort_by_key(|file| (file.journal, file.rank()));
+        files
+    }
+
+    /// Returns whether all these files are gone.
+    fn delete(&self, files: &[Kept]) -> bool {
+        let mut are_gone = true;
+        for file in files {
+            match self.fs.unlink(&file.segment.path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                unlinked => are_gone &= self.note(unlinked).is_some(),
+            }
+        }
+        if !files.is_empty() {
+            self.note(self.fs.sync_dir(&self.dir));
+        }
+        are_gone
+    }
+
+    /// Logs only the first failure, because each sample of the free space would repeat it. A
+    /// missing file or directory is normal.
+    fn note<T>(&self, result: io::Result<T>) -> Option<T> {
+        if let Err(error) = &result
+            && error.kind() != ErrorKind::NotFound
+            && !self.has_warned.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(dir = %self.dir.display(), %error, "the history's directory cannot be used");
+        }
+        result.ok()
+    }
+}
+
+#[derive(Debug)]
+struct Taker {
+    files: Arc<HistoryFiles>,
+    journal: u64,
+}
+
+impl PurgedSegments for Taker {
+    fn offer(&self, segment: &SegmentFile) {
+        self.files.keep(self.journal, None, segment);
+    }
+}
+
+/// The files to delete. Beyond `bytes_max`, the journal with the largest history loses its oldest
+/// file, so that a busy journal does not displace the history of a quiet one.
+fn surplus(files: &[Kept], old_below_ms: u64, bytes_max: u64) -> Vec<Kept> {
+    let mut surplus = Vec::new();
+    let mut journals: Vec<(u64, &[Kept])> = Vec::new();
+    for journal in files.chunk_by(|one, next| one.journal == next.journal) {
+        let (expired, rest) = journal.split_at(expired_count(journal, old_below_ms));
+        surplus.extend_from_slice(expired);
+        journals.push((bytes_of(rest), rest));
+    }
+    let sizes = journals.iter().map(|(bytes, _)| *bytes);
+    let mut total_bytes = sizes.fold(0, u64::saturating_add);
+    while total_bytes > bytes_max
+        && let Some(largest) = journals.iter_mut().max_by_key(|(bytes, _)| *bytes)
+        && let (bytes, [oldest, rest @ ..]) = *largest
+    {
+        *largest = (bytes.saturating_sub(oldest.bytes()), rest);
+        total_bytes = total_bytes.saturating_sub(oldest.bytes());
+        surplus.push(oldest.clone());
+    }
+    surplus
+}
+
+/// The number of a journal's oldest files that no recent moment needs. A replay of such a moment
+/// begins at a checkpoint before it, so the newest old checkpoint stays, with all that follows.
+fn expired_count(files: &[Kept], old_below_ms: u64) -> usize {
+    let is_old = |file: &Kept| file.kept_ms < old_below_ms;
+    if files.iter().all(is_old) {
+        return files.len();
+    }
+    let is_old_checkpoint = |file: &&Kept| file.checkpoint.is_some() && is_old(file);
+    let base = files.iter().rfind(is_old_checkpoint);
+    base.map_or(0, |base| {
+        files.partition_point(|file| file.rank() < base.rank())
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use journal_log::disk::fault::FaultDisk;
+
+    use super::*;
+
+    pub const FILE_BYTES: u64 = 1 << 20;
+
+    /// A file with ten entries of journal 1, which was kept at the time `from + 10`.
+    pub fn entries(from: u64) -> Kept {
+        Kept {
+            node: 1,
+            journal: 1,
+            kept_ms: from + 10,
+            checkpoint: None,
+            segment: SegmentFile {
+                path: PathBuf::new(),
+                positions: from..from + 10,
+                frames_end: FILE_BYTES,
+            },
+        }
+    }
+
+    /// A file with all pieces of a checkpoint, which was registered and kept at the time
+    /// `position`.
+    pub fn checkpoint(position: u64) -> Kept {
+        let registered = Registered {
+            position,
+            end: 10,
+            bytes: FILE_BYTES,
+            hash: (u128::MAX - u128::from(position)).to_be_bytes(),
+            time_ms: position,
+        };
+        Kept {
+            kept_ms: position,
+            checkpoint: Some((position, registered)),
+            ..entries(0)
+        }
+    }
+
+    /// Writes a segment with the entries from `from` on, and offers it to the history of a journal.
+    pub fn offer(fs: &dyn Fs, files: &HistoryFiles, journal: u64, from: u64) {
+        let segment = SegmentFile {
+            path: PathBuf::from(format!("/data/{journal}-{from}.seg")),
+            ..entries(from).segment
+        };
+        fs.create_dir(Path::new("/data")).unwrap();
+        let file = fs.create(&segment.path).unwrap();
+        file.zero(0, FILE_BYTES).unwrap();
+        files.keep(journal, None, &segment);
+        fs.sync_dir(Path::new("/data")).unwrap();
+    }
+
+    #[test]
+    fn a_name_says_all_that_is_known_of_its_file() {
+        for mut file in [entries(20), checkpoint(25)] {
+            file.segment.path = Path::new("/data/history").join(file.name());
+            assert_eq!(Kept::at(file.segment.path.clone()), Some(file));
+        }
+        for name in [
+            "notes.txt",
+            "1-2-3.old",
+            "1-2-3-4-5-6-7.old",
+            "1-2-3-4-5-x.old",
+        ] {
+            assert_eq!(Kept::at(name.into()), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn every_recent_moment_keeps_a_checkpoint_before_it() {
+        let files = [
+            entries(0),
+            checkpoint(15),
+            entries(10),
+            entries(20),
+            checkpoint(35),
+            entries(30),
+        ];
+        for (old_below_ms, count) in [(15, 0), (16, 1), (35, 1), (36, 4), (40, 4), (41, 6)] {
+            let deleted = surplus(&files, old_below_ms, u64::MAX);
+            assert_eq!(deleted, files[..count], "below {old_below_ms}");
+        }
+    }
+
+    #[test]
+    fn the_largest_history_gives_up_its_oldest_files() {
+        let quiet = Kept {
+            journal: 2,
+            ..entries(0)
+        };
+        let files = [entries(0), entries(10), entries(20), quiet];
+        for (room, count) in [(4, 0), (3, 1), (2, 2)] {
+            assert_eq!(surplus(&files, 0, room * FILE_BYTES), files[..count]);
+        }
+        assert_eq!(surplus(&files, 0, 0).len(), 4);
+    }
+
+    #[test]
+    fn history_takes_half_of_the_spare_space_at_most() {
+        const GIB: u64 = 1 << 30;
+        // In GiB: the disk, its free space, what writes need, the rest of the quota, and the limit.
+        let table = [
+            (60, 50, 1, None, 20),
+            (60, 10, 1, None, 0),
+            (60, 50, 30, None, 10),
+            (60, 50, 1, Some(9), 4),
+            (60, 50, 1, Some(0), 0),
+            (6000, 5000, 1, None, 64),
+        ];
+        for (total, free, needed, quota_left, expected) in table {
+            let space = Space {
+                total_bytes: total * GIB,
+                free_bytes: free * GIB,
+            };
+            let quota_left = quota_left.map(|left: u64| left * GIB);
+            assert_eq!(bytes_max(space, needed * GIB, quota_left), expected * GIB);
+        }
+    }
+
+    #[test]
+    fn files_go_with_their_journal_their_node_or_the_setting() {
+        let env = Env::production(FaultDisk::new(1).mount());
+        let open = |node: u64, seconds: u64| {
+            HistoryFiles::new(&env, Path::new("/data"), node, Duration::from_secs(seconds))
+        };
+        let files = open(1, 86_400);
+        let count_after = |pruning: &HistoryFiles| {
+            pruning.prune(|_| u64::MAX);
+            files.list().len()
+        };
+        offer(&*env.fs, &files, 1, 0);
+        offer(&*env.fs, &files, 2, 0);
+        assert_eq!(count_after(&open(1, 86_400)), 2, "a restart keeps them");
+        files.forget(2);
+        assert_eq!(count_after(&files), 1);
+        assert_eq!(count_after(&open(2, 86_400)), 0, "the node has retired");
+        offer(&*env.fs, &files, 1, 10);
+        let off = open(1, 0);
+        offer(&*env.fs, &off, 1, 20);
+        assert_eq!(files.list().len(), 1);
+        assert_eq!(count_after(&off), 0);
+    }
+}
