@@ -42,7 +42,7 @@ pub use proto::journal::{NamedNode, Retention, RetiredDirectory, Superseded};
 pub use remote::{
     Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus,
     OwnNode, Published, RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader,
-    Settings, Stage, Survey, TailFrom,
+    Settings, Stage, Survey, TailFrom, WithHistory,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};
