@@ -129,7 +129,7 @@ impl Scope {
         let journal = connect(&self.journal.journal()?)?.journal(&name).await.with_context(|| {
             format!("cannot read the journal `{name}`: check --journal-endpoints and the --journal-*-file flags")
         })?;
-        Source::of_journal(Arc::new(journal)).await
+        Source::of_journal(Arc::new(journal.with_history())).await
     }
 }
 

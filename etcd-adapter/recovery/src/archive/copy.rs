@@ -2,9 +2,9 @@
 //!
 //! The copier keeps no state of its own: after an interruption it lists the archive and continues
 //! where the archive ends. If the journal was trimmed beyond that point meanwhile, the archive has
-//! a gap, and restores are possible again from the next checkpoint that is copied. The journal
-//! keeps its two newest checkpoints and all entries after the older one. So a gap arises only if
-//! the adapters make two more checkpoints while the copier is down.
+//! a gap, and restores are possible again from the oldest checkpoint that the journal still has.
+//! The copier reads the journal with its history. So a gap arises only if the copier is down for
+//! longer than the history reaches back.
 //!
 //! The copier follows the rule of the adapters: it goes on only with the journal that the archive
 //! holds, or with a later replacement of it, which becomes a new timeline. A journal that was
@@ -175,10 +175,11 @@ impl Copier {
                 }
                 let earlier = archived.filter(|_| own != Some(description.identity()));
                 let earlier = earlier.map(|(_, id)| {
-                    Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn ReadJournal>
+                    let earlier = journal.cluster().journal_with_id(id);
+                    Arc::new(earlier.with_history()) as Arc<dyn ReadJournal>
                 });
                 Ok(Found {
-                    journal: Arc::new(journal),
+                    journal: Arc::new(journal.with_history()),
                     description,
                     earlier,
                 })
@@ -536,7 +537,8 @@ impl Copier {
         Ok(part.time_ms)
     }
 
-    /// Copies the newest checkpoint when one is due. Looks only once, unless `repeat` is set.
+    /// Copies the newest checkpoint when one is due. If the archived entries have no checkpoint
+    /// before them, first copies the oldest one. Looks only once, unless `repeat` is set.
     async fn copy_checkpoints(
         &self,
         timeline: Timeline,
@@ -556,11 +558,13 @@ impl Copier {
         let mut last = contents.checkpoints.last().copied().filter(reaches_end);
         let mut gaps = self.metrics.gaps.load(Ordering::Relaxed);
         loop {
-            let described = journal.describe().await?.checkpoints;
-            let newest = described
-                .into_iter()
+            let described = journal.describe().await?;
+            let mut older: Vec<(JournalId, Registered)> = described
+                .checkpoints
+                .iter()
                 .filter_map(|it| Some((it.id, it.registered?)))
-                .next_back();
+                .collect();
+            let newest = older.pop();
             let every = self.checkpoint_every.as_millis() as u64;
             let new_gaps = self.metrics.gaps.load(Ordering::Relaxed);
             let is_due = |newest: &Registered| {
@@ -576,6 +580,10 @@ impl Copier {
                 // because of it.
                 self.compare(&contents.parts, journal, bounds(journal).await?)
                     .await?;
+                if described.start > Position(1) && (last.is_none() || new_gaps > gaps) {
+                    older.retain(|(_, it)| is_due(it));
+                    self.copy_oldest(timeline, journal, &older).await?;
+                }
                 self.copy_checkpoint(timeline, &*journal.read_checkpoint(id), newest)
                     .await?;
                 (last, gaps) = (Some(newest), new_gaps);
@@ -591,6 +599,26 @@ impl Copier {
             }
             sleep(POLL_INTERVAL.min(self.checkpoint_every)).await;
         }
+    }
+
+    /// Copies the first of these checkpoints that the nodes do not delete meanwhile.
+    async fn copy_oldest(
+        &self,
+        timeline: Timeline,
+        journal: &dyn ReadJournal,
+        checkpoints: &[(JournalId, Registered)],
+    ) -> Result<(), CopyError> {
+        for &(id, checkpoint) in checkpoints {
+            let pieces = journal.read_checkpoint(id);
+            let Err(error) = self.copy_checkpoint(timeline, &*pieces, checkpoint).await else {
+                break;
+            };
+            let listed = journal.describe().await?.checkpoints;
+            if listed.iter().any(|it| it.id == id) {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     async fn copy_checkpoint(
@@ -727,6 +755,31 @@ mod tests {
             copier.archive.contents(timeline).await.unwrap().end()
         });
         assert_eq!(archived.await.unwrap(), Some(Position(3)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_archiver_keeps_every_moment_of_the_journal() {
+        let (journal, copier, timeline) = slow_copier().await;
+        let mut positions = Vec::new();
+        for state in ["oldest", "older", "newest"] {
+            let position = journal.append(Entry::new(state)).await.unwrap();
+            let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
+            let piece = journal.checkpoint(id).append(Entry::new(state)).await;
+            let checkpoint = Registered {
+                position,
+                end: piece.unwrap().next(),
+                bytes: 6,
+                hash: ContentHash(0),
+                registered_ms: 0,
+                tail_bytes: 0,
+            };
+            journal.finish_checkpoint(id, checkpoint).await.unwrap();
+            positions.push(position);
+        }
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        let contents = copier.archive.contents(timeline).await.unwrap();
+        let bases: Vec<Position> = contents.bases_before(contents.end().unwrap()).collect();
+        assert_eq!(bases, positions[1..]);
     }
 
     /// The second journal has the identity of the first, as if the disks of all nodes had been

@@ -8,13 +8,17 @@
 //! left out but stamped at or before the moment. The correct timestamps thus outvote the wrong
 //! ones. Wrong timestamps affect only a restore that ends near their entries, and N wrongly stamped
 //! entries shift that end by at most 2N entries.
+//!
+//! A journal with a day of history is too long to read for one search. There, samples of its
+//! entries first vote in the same way on the part that is read.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt, future};
 use journal_client::{ReadJournal, Run, Tail};
 use journal_service::moment;
 use proto::Position;
@@ -32,6 +36,14 @@ const PARTS_READ: usize = 10;
 /// enough, because some positions hold Raft's own records instead of an entry. This number is
 /// enough, because such positions are rare.
 const POSITIONS_READ: u64 = 100;
+/// A search for a time reads a part of a journal entry by entry once the part has at most this many
+/// positions. The samples of a longer part would read about as many bytes.
+const SCANNED_MAX: u64 = 1 << 15;
+/// Number of evenly spaced entries whose times narrow a part of a journal.
+const SAMPLES: u64 = 32;
+/// The narrowed part reaches this many samples further in each direction, because one wrong time
+/// shifts the vote by up to two.
+const SAMPLES_SPARE: u64 = 2;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
@@ -217,7 +229,11 @@ pub async fn end_in_journal(journal: &dyn ReadJournal, moment: Moment) -> anyhow
     let Tail { start, tail, .. } = bounds(journal).await?;
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
-        Moment::Time(_) => start,
+        Moment::Time(_) => {
+            let part = part_around(journal, moment, start..tail).await?;
+            search.end = part.end;
+            part.start
+        }
         // These moments name their end position, so read only enough to find the time of the last
         // entry before it.
         Moment::Newest | Moment::Position(_) => {
@@ -236,6 +252,33 @@ pub async fn end_in_journal(journal: &dyn ReadJournal, moment: Moment) -> anyhow
     search
         .found()
         .with_context(|| format!("the journal begins after {moment}; an archive may have it"))
+}
+
+/// Narrows a part of a journal to the positions around a time.
+async fn part_around(
+    journal: &dyn ReadJournal,
+    moment: Moment,
+    mut part: Range<Position>,
+) -> anyhow::Result<Range<Position>> {
+    while part.end.0.saturating_sub(part.start.0) > SCANNED_MAX {
+        let step = (part.end.0 - part.start.0) / SAMPLES;
+        let mut search = Search::new(moment, part.end)?;
+        for sample in 0..SAMPLES {
+            let position = Position(part.start.0 + sample * step);
+            let runs = journal.tail(position).await?;
+            let mut runs = runs.try_filter(|run| future::ready(run.from < run.to));
+            let run = runs.try_next().await?;
+            let run = run.context("the stream of the journal's entries ended early")?;
+            if let Some(entry) = run.entries.first() {
+                search.add(position, entry.time_ms);
+            }
+        }
+        let Position(last) = search.last.map_or(part.start, |(position, _)| position);
+        let from = Position(last.saturating_sub(SAMPLES_SPARE * step));
+        let to = Position(last.saturating_add((SAMPLES_SPARE + 1) * step));
+        part = from.max(part.start)..to.min(part.end);
+    }
+    Ok(part)
 }
 
 #[cfg(test)]
@@ -326,6 +369,31 @@ pub mod tests {
             last_part(&contents, Moment::Time(right(505))).unwrap(),
             Some(Position(491))
         );
+    }
+
+    /// The first sample after the middle is stamped by a slow clock.
+    #[tokio::test]
+    async fn a_search_reads_only_a_part_of_a_long_journal() {
+        const ENTRIES: u64 = SCANNED_MAX + SAMPLES;
+        let wrong = 1 + 17 * (ENTRIES / SAMPLES);
+        let journal = MemoryJournal::new("long");
+        for position in 1..=ENTRIES {
+            let time_ms = if position == wrong {
+                0
+            } else {
+                1000 + position
+            };
+            journal.set_clock(move || time_ms);
+            journal.append(Entry::new("x")).await.unwrap();
+        }
+        let all = Position(1)..Position(ENTRIES + 1);
+        for position in [1, wrong - 1500, ENTRIES] {
+            let moment = Moment::Time(1000 + position);
+            let part = part_around(&journal, moment, all.clone()).await.unwrap();
+            assert!(part.end.0 - part.start.0 < ENTRIES / 6, "{part:?}");
+            let end = end_in_journal(&journal, moment).await.unwrap();
+            assert_eq!(end.until, Position(position + 1));
+        }
     }
 
     #[tokio::test]

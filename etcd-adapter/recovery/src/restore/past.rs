@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use etcd_replica::env::Env;
-use journal_client::{Cluster, Description, Error, Journal, ReadJournal};
+use journal_client::{Cluster, Description, Error, ReadJournal};
 use proto::{JournalName, Position};
 
 use super::{named_or_chosen, restore};
@@ -33,8 +33,12 @@ impl Past {
         moment: Moment,
     ) -> anyhow::Result<Past> {
         let opened = async {
-            let running: Arc<dyn Journal> = Arc::new(cluster.journal(name).await?);
-            foreign::check(&*running, &running.describe().await?).await?;
+            let running = cluster.journal(name).await?;
+            foreign::check(&running, &running.describe().await?).await?;
+            let running: Arc<dyn ReadJournal> = match moment {
+                Moment::Newest => Arc::new(running),
+                Moment::Position(_) | Moment::Time(_) => Arc::new(running.with_history()),
+            };
             anyhow::Ok((end_in_journal(&*running, moment).await?, running))
         };
         let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
