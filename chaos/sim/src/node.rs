@@ -6,7 +6,7 @@
 //! remaining tasks can have no effect. Those tasks are then shut down, and `SimNode::supervise`
 //! starts the next process.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -174,6 +174,11 @@ impl SimNode {
     /// The disk in the machine.
     pub fn disk(&self) -> FaultDisk {
         self.disk.lock().clone()
+    }
+
+    /// The files of the node's history.
+    pub fn history_files(&self) -> Vec<PathBuf> {
+        self.disk().files(&Path::new(DATA_DIR).join("history"))
     }
 
     /// Restores the initial capacity of the disk.
@@ -545,6 +550,7 @@ fn config(name: &str, host: Host, members: &[(String, Host)], sizes: Sizes) -> C
     let config = Config::load(flags, Default::default());
     let mut config =
         config.unwrap_or_else(|error| panic!("the simulation's configuration is wrong: {error}"));
+    config.history = sizes.history;
     if members.iter().any(|(member, _)| member == name) {
         let members = members
             .iter()

@@ -99,10 +99,15 @@ pub struct Sizes {
     pub ring_bytes: u64,
     pub entry_bytes_max: u64,
     pub disk_bytes: u64,
+    /// The setting `history`.
+    pub history: Duration,
 }
 
 /// The default capacity of a disk, in bytes. It is so large that the disk never fills up by itself.
 pub const DISK_BYTES: u64 = 1 << 40;
+
+/// The default of the setting `history`, which no world outlasts.
+pub const DAY: Duration = Duration::from_secs(24 * 3600);
 
 impl DiskSpeed {
     pub fn draw(&self, rng: &mut StdRng) -> Duration {
@@ -180,6 +185,12 @@ impl Profile {
         self.heals || self.slowness.is_some()
     }
 
+    /// Lets the history expire in one world of four, and turns it off in another, so that archives
+    /// still get gaps.
+    pub fn vary_history(&mut self, seed: u64) {
+        self.sizes.history = [DAY, ms(5000), DAY, Duration::ZERO][(seed % 4) as usize];
+    }
+
     /// Gives two of three worlds a latency between each pair of zones.
     pub fn draw_zones(&mut self, rng: &mut StdRng) {
         if rng.random_ratio(2, 3) {
@@ -233,6 +244,7 @@ impl Profile {
                 ring_bytes: *[64 << 10, 256 << 10].choose(rng).expect("not empty"),
                 entry_bytes_max: 64 << 10,
                 disk_bytes: DISK_BYTES,
+                history: DAY,
             },
             appenders: rng.random_range(1..4),
             streamers: rng.random_range(0..3),

@@ -77,6 +77,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut profile = Profile::draw(&mut rng, options.nodes);
         profile.draw_zones(&mut StdRng::seed_from_u64(seed ^ ZONES_SEED_MASK));
+        profile.vary_history(seed);
         let adapters = options
             .adapters
             .or(options.scenario.and_then(Scenario::adapters));

@@ -116,7 +116,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 73] = [
+    pub const ALL: [(&'static str, Scenario); 74] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -209,6 +209,7 @@ impl Scenario {
             "cold-starts",
             Scenario::Adapters(etcd::Scenario::ColdStarts),
         ),
+        ("history", Scenario::Adapters(etcd::Scenario::History)),
         ("liveness", Scenario::Adapters(etcd::Scenario::Liveness)),
         (
             "stalled-disks",
@@ -294,6 +295,9 @@ impl Scenario {
         };
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
+        }
+        if self == Scenario::Adapters(etcd::Scenario::History) {
+            profile.sizes.history = crate::profile::DAY;
         }
         if let Scenario::Recovery(story) = self {
             story.set(profile, rng);

@@ -12,6 +12,7 @@ mod certificates;
 mod clients;
 mod etcdctl;
 mod failover;
+mod history;
 mod huge_delete;
 mod journal_failures;
 mod load;

@@ -104,6 +104,12 @@ fn cold_starts_succeed_while_the_journal_is_trimmed() {
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn trimmed_moments_outlast_one_nodes_power_and_space() {
+    run_scenario("history", 3);
+}
+
+#[test]
 fn a_flooded_partition_fills_alone_and_reopens() {
     run_scenario("full-partition", 2);
 }

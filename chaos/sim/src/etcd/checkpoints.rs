@@ -261,12 +261,21 @@ pub async fn full_disks(
         sleep(WRITE_EVERY).await;
     }
     write_until_trimmed(adapters, &mut writer).await?;
-    let left: u64 = nodes.iter().map(|node| node.disk().used_bytes()).sum();
+    let left: u64 = nodes.iter().map(|node| needed_bytes(node)).sum();
     ensure!(
         left < used,
         "no space was freed: {left} bytes are used now, {used} before"
     );
     cold_start(adapters).await
+}
+
+/// The disk space that a node uses, without its history.
+fn needed_bytes(node: &node::SimNode) -> u64 {
+    let disk = node.disk();
+    let files = node.history_files();
+    let history = files.iter().filter_map(|path| disk.durable_bytes(path));
+    let history_bytes: usize = history.map(|bytes| bytes.len()).sum();
+    disk.used_bytes().saturating_sub(history_bytes as u64)
 }
 
 /// A majority of the nodes is lost right after the journal was trimmed. The surviving node must
@@ -450,7 +459,10 @@ fn writer_of(adapters: &Adapters, held: &Held) -> Arc<Machine> {
 
 /// Writes until the journal is trimmed up to the tail that it has now. Then waits until the nodes
 /// have deleted the files of replaced checkpoints.
-async fn write_until_trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow::Result<()> {
+pub(super) async fn write_until_trimmed(
+    adapters: &Adapters,
+    writer: &mut Client,
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + TRIM_TIMEOUT;
     let tail = timeout(RECOVERY, adapters.journal.check_tail())
         .await??

@@ -21,6 +21,7 @@ mod probe;
 pub mod recovery;
 mod reference;
 mod scenarios;
+mod trimmed;
 mod uploads;
 mod watcher;
 

@@ -15,6 +15,7 @@ use super::history::Outcome;
 use super::keeper;
 use super::liveness;
 use super::machine::End;
+use super::trimmed;
 use crate::cluster::{RECOVERY, TestCluster};
 use crate::wire::Host;
 
@@ -47,6 +48,8 @@ pub enum Scenario {
     LostMajority,
     /// Adapters start without a store while the journal is trimmed.
     ColdStarts,
+    /// Trimmed moments are restored and archived, although a node has lost its history.
+    History,
     /// A partition is flooded, and an adapter loses its store meanwhile.
     FullPartition,
     /// An adapter with a slow link gets more writes than it can send within their request timeout.
@@ -86,6 +89,7 @@ impl Scenario {
             Scenario::FullDisks => checkpoints::full_disks(cluster, adapters, rng).await,
             Scenario::LostMajority => checkpoints::lost_majority(cluster, adapters, rng).await,
             Scenario::ColdStarts => checkpoints::cold_starts(cluster, adapters, rng).await,
+            Scenario::History => trimmed::read_again(cluster, adapters, rng).await,
             Scenario::FullPartition => full_partition(adapters, rng).await,
             Scenario::Overload => overload(cluster, adapters, rng).await,
             Scenario::Liveness => liveness::slow_majority(cluster, adapters, rng).await,
