@@ -171,6 +171,19 @@ tests:
              runbook_url: "file:///usr/share/doc/journal/docs/operations/database-space-exceeded.md#free-space"}}]}
       - {eval_time: 26m, alertname: EtcdAdapterQuota, exp_alerts: []}
 
+  - name: a partition is at 90 %, and so is the quota that etcd's metrics show
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter",instance="a1:2381"}', values: 1800x15}
+      - {series: 'etcd_server_quota_backend_bytes{job="etcd-adapter",instance="a1:2381"}', values: 2000x15}
+      - {series: 'adapter_partition_bytes{job="etcd-adapter",instance="a1:2381",partition="pods"}', values: 900x15}
+      - {series: 'adapter_partition_quota_bytes{job="etcd-adapter",instance="a1:2381",partition="pods"}', values: 1000x15}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: pods, severity: warning},
+           exp_annotations: {summary: "a1:2381: 80 % of the quota of pods is used",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/database-space-exceeded.md#free-space"}}]}
+
   - name: a store's tmpfs of 3 GiB fills up from 5m on, and is enlarged at 15m; writes would stop at 461 MiB
     interval: 30s
     input_series:

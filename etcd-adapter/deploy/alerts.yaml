@@ -99,8 +99,10 @@ groups:
           summary: "{{ $labels.instance }}: serializable reads are {{ $value | humanizeDuration }} old"
           runbook_url: file:///usr/share/doc/journal/docs/operations/adapter-down.md
       - alert: EtcdAdapterQuota
+        # With partitions, etcd's two metrics only repeat the fullest partition.
         expr: >-
           etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+            unless ignoring (partition) adapter_partition_quota_bytes
           or adapter_partition_bytes / adapter_partition_quota_bytes > 0.8
         for: 10m
         labels: {severity: warning}

@@ -310,7 +310,7 @@ fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
 }
 
 /// On one adapter or the other, the store's file system, then a partition, and then the quota is
-/// the fullest.
+/// the fullest. The quota counts only without partitions, because it repeats the fullest one.
 #[test]
 fn quota_in_use_shows_the_limit_that_is_reached_first() {
     let Some(programs) = programs() else { return };
@@ -335,22 +335,22 @@ fn quota_in_use_shows_the_limit_that_is_reached_first() {
         (
             "adapter_partition_bytes",
             "instance='a',partition='pods'",
-            "10 75 75",
+            "10 75 stale",
         ),
         (
             "adapter_partition_quota_bytes",
             "instance='a',partition='pods'",
-            "100 100 100",
+            "100 100 stale",
         ),
         (
             "etcd_mvcc_db_total_size_in_bytes",
             "instance='a'",
-            "10 75 1000",
+            "10 76 1000",
         ),
         (
             "etcd_server_quota_backend_bytes",
             "instance='a'",
-            "1000 1000 1000",
+            "100 100 1000",
         ),
     ];
     let series = series.map(|(name, labels, values)| {

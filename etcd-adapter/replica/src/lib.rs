@@ -256,14 +256,14 @@ impl Replica {
         self.store_space.as_ref().is_some_and(lacks)
     }
 
-    /// The quota as etcd reports it, beside the total size. With partitions, it is the sum of their
-    /// quotas.
+    /// The quota as etcd reports it, beside the total size. For partitions, see
+    /// [`partitions::InForce::reported_quota`].
     pub fn reported_quota(&self) -> i64 {
         let Some(in_force) = self.partitions.in_force() else {
             return self.config.limits.reported_quota();
         };
         in_force
-            .total_quota()
+            .reported_quota(self.view.logical_bytes())
             .map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
     }
 

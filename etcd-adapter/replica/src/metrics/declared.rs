@@ -94,7 +94,8 @@ proto::declare_metrics! {
     Counter etcd_server_read_indexes_failed_total "Requests for the journal's tail that failed";
     Counter etcd_server_learner_promote_successes "Learners promoted";
     Counter etcd_server_learner_promote_failures(Reason) "Promotions refused";
-    Gauge etcd_server_quota_backend_bytes "The quota, or the sum of the partitions' quotas; -1: none";
+    Gauge etcd_server_quota_backend_bytes
+        "The quota; with partitions, the size divided by the used share of the fullest one; -1: none";
     Gauge etcd_server_version(server_version) "Always 1";
     Gauge etcd_cluster_version(cluster_version) "Always 1";
     Gauge etcd_server_go_version(server_go_version) "Always 1";

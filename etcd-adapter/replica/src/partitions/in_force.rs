@@ -287,8 +287,24 @@ impl InForce {
         &self.partitions
     }
 
+    /// The one quota that etcd's tools compare with `bytes`, the size of the whole store. `None`:
+    /// no limit.
+    ///
+    /// It is the size at which the fullest partition would be full if all partitions grew alike. So
+    /// the ratio of size and quota is that of the fullest partition, and reaches 1 when writes are
+    /// refused. `events` does not count, because Kubernetes works without new events.
+    pub fn reported_quota(&self, bytes: u64) -> Option<u64> {
+        let full_at = |partition: &Partition| {
+            let product = u128::from(bytes) * u128::from(partition.quota?);
+            let full_at = product.checked_div(u128::from(partition.size().bytes))?;
+            Some(u64::try_from(full_at).unwrap_or(u64::MAX).max(1))
+        };
+        let counted = self.partitions.iter().filter(|it| &*it.name != EVENTS);
+        counted.filter_map(full_at).chain(self.total_quota()).min()
+    }
+
     /// The sum of all quotas. `None`: no limit.
-    pub fn total_quota(&self) -> Option<u64> {
+    fn total_quota(&self) -> Option<u64> {
         self.partitions.iter().try_fold(0u64, |sum, partition| {
             Some(sum.saturating_add(partition.quota?))
         })

@@ -42,6 +42,19 @@ fn fill(partition: &Partition, bytes: u64) {
 }
 
 #[test]
+fn the_reported_quota_follows_the_fullest_partition() {
+    let in_force = of("a 1000 /a/\nb 4000 /b/\nevents 100 /events/").unwrap();
+    let sum = 1000 + 4000 + 100 + 2 * (1 << 30);
+    assert_eq!(in_force.reported_quota(0), Some(sum));
+    fill(in_force.of_key(b"/a/"), 500);
+    fill(in_force.of_key(b"/b/"), 1000);
+    fill(in_force.of_key(b"/events/"), 100);
+    assert_eq!(in_force.reported_quota(1600), Some(3200));
+    fill(in_force.of_key(b"/b/"), 4000);
+    assert_eq!(in_force.reported_quota(4600), Some(4600));
+}
+
+#[test]
 fn a_printed_table_is_read_again() {
     let text = "# tenants\r\n tier small\n a 1536 essential /a/ a # two\n   /b/\n\nother 4GiB\nb default /a/b";
     let table = Table::parse(text.as_bytes()).unwrap();

@@ -137,6 +137,24 @@ async fn a_hot_key_stops_at_125_percent_and_its_partition_reopens() {
     assert_eq!(one.alarms().await, 0);
 }
 
+/// The alert `etcdDatabaseQuotaLowSpace` fires above 95 %.
+#[tokio::test]
+async fn etcds_quota_alert_sees_a_full_partition() {
+    let one = Replica::start(&MemoryJournal::new("partitions"), "one", &[]).await;
+    set_table(&one.adapter, "a 8000 /a/").await;
+    fill(&connect(&one.adapter), |n| format!("/a/{n}")).await;
+    let fires = async || {
+        let page = metrics(&one.adapter).await;
+        let value = |name: &str| -> f64 {
+            let text = page.lines().find_map(|line| line.strip_prefix(name));
+            text.unwrap().parse().unwrap()
+        };
+        value("etcd_mvcc_db_total_size_in_bytes ") / value("etcd_server_quota_backend_bytes ")
+            > 0.95
+    };
+    eventually("the alert fires", fires).await.unwrap();
+}
+
 /// A Txn of a hundred bytes stores a mebibyte, because its puts keep their values.
 #[tokio::test]
 async fn concurrent_puts_and_kept_values_stop_at_125_percent() {
