@@ -88,7 +88,7 @@ proto::declare_metrics! {
     Gauge etcd_server_proposals_pending "Journal entries in flight";
     Gauge etcd_server_proposals_committed_total "The last committed position";
     Gauge etcd_server_proposals_applied_total "The last applied position";
-    Counter etcd_server_proposals_failed_total "Appends that failed";
+    Counter etcd_server_proposals_failed_total "Writes that timed out, were cancelled, or could not be sent";
     Counter etcd_server_slow_apply_total "Batches that took over 100 ms to apply";
     Counter etcd_server_slow_read_indexes_total "Requests for the journal's tail that took over 500 ms";
     Counter etcd_server_read_indexes_failed_total "Requests for the journal's tail that failed";

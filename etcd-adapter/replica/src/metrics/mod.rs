@@ -170,6 +170,8 @@ pub struct Metrics {
     pub reads_confirmed: Count,
     pub tail_requests: Count,
     pub appends_failed: Count,
+    /// Commands of clients that got no reply, also because the client gave up.
+    pub proposals_failed: Count,
     pub puts: Count,
     pub deletes: Count,
     pub ranges: Count,
@@ -235,6 +237,7 @@ impl Default for Metrics {
             reads_confirmed: Count::default(),
             tail_requests: Count::default(),
             appends_failed: Count::default(),
+            proposals_failed: Count::default(),
             puts: Count::default(),
             deletes: Count::default(),
             ranges: Count::default(),

@@ -41,7 +41,7 @@ use etcd_replica::config::Config;
 use etcd_replica::env::{Drive, Env, Random};
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::slow_requests::{self, LogLimit};
-use etcd_replica::metrics::{Kind, Metrics};
+use etcd_replica::metrics::{Count, Kind, Metrics};
 use etcd_replica::partitions::Partition;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::proposal::{ProposeError, Share};
@@ -222,11 +222,15 @@ impl Shared {
             },
             _ => share,
         };
+        let failure = CountOnDrop(&self.metrics.proposals_failed);
         let outcome = self
             .replica
             .proposer
             .propose_for(command, caller, is_limited, share)
             .await;
+        if outcome.is_ok() {
+            std::mem::forget(failure);
+        }
         if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {
             partition.count_overload();
         }
@@ -271,6 +275,15 @@ impl Shared {
             timeout: self.config.limits.request_timeout(),
             until: None,
         }
+    }
+}
+
+/// Adds 1 to a counter when it is dropped, which also happens when a client cancels its call.
+struct CountOnDrop<'a>(&'a Count);
+
+impl Drop for CountOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.add(1);
     }
 }
 

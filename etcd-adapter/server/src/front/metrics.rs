@@ -163,7 +163,7 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
         etcd_server_proposals_applied_total,
         apply_status.applied.0.saturating_sub(1),
     );
-    page.one(etcd_server_proposals_failed_total, m.appends_failed.get());
+    page.one(etcd_server_proposals_failed_total, m.proposals_failed.get());
     page.one(etcd_server_heartbeat_send_failures_total, 0);
     page.one(etcd_server_slow_apply_total, m.slow_applies.get());
     page.one(etcd_server_slow_read_indexes_total, m.slow_reads.get());

@@ -3,19 +3,25 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use etcd_replica::metrics::{ADAPTER, ETCD, SUPERVISOR};
+use etcd_server::adapter::Adapter;
+use journal_client::MemoryJournal;
 use journal_service::metrics::PROCESS;
-use local_cluster::PATIENCE;
+use local_cluster::{PATIENCE, eventually};
+use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
     HashKvRequest, HashRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
     StatusRequest, TxnRequest, request_op,
 };
+use tokio::task::JoinSet;
 
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask_http1;
-use crate::world::{World, bytes, from};
+use crate::world::{World, bytes, config, from};
 
 /// The metrics in etcd's stock alerts and dashboards.
 const STOCK: &[(&str, &str)] = &[
@@ -283,6 +289,50 @@ async fn an_unlimited_quota_is_shown_as_by_etcd() {
         .await
         .unwrap();
     assert_eq!(status.into_inner().db_size_quota, -1);
+}
+
+/// The alert `etcdHighNumberOfFailedProposals` needs five failures a second. In an outage, few
+/// appends fail, and most clients give up before the adapter's timeout.
+#[tokio::test]
+async fn each_write_that_a_client_gives_up_is_a_failed_proposal() {
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("outage"));
+    let config = config(&[], "http://127.0.0.1:0");
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone())))
+        .await
+        .unwrap();
+    let address = &adapter.addresses[0];
+    let kv = KvClient::connect(format!("http://{address}"))
+        .await
+        .unwrap();
+    let put = || {
+        let mut kv = kv.clone();
+        let request = PutRequest {
+            key: bytes("a"),
+            ..Default::default()
+        };
+        async move { kv.put(request).await.is_ok() }
+    };
+    assert!(put().await);
+
+    faulty.hold_at_put();
+    let mut puts = JoinSet::new();
+    puts.spawn(put());
+    eventually("a put is sent", async || faulty.is_held())
+        .await
+        .unwrap();
+    for _ in 0..4 {
+        puts.spawn(put());
+    }
+    let all_wait = async || adapter.shared.replica.proposer.depth().1 >= 4;
+    eventually("the other puts wait", all_wait).await.unwrap();
+    puts.abort_all();
+    let are_counted = async || {
+        let page = ask_http1(address, "/metrics").await;
+        page.contains("\netcd_server_proposals_failed_total 5\n")
+    };
+    eventually("the puts are counted", are_counted)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
