@@ -7,8 +7,8 @@ use proto::NodeId;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
-    MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
-    RangeRequest,
+    AlarmRequest, MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest,
+    PutRequest, RangeRequest,
 };
 
 use crate::operator::*;
@@ -122,6 +122,53 @@ pub async fn replace_the_leader(mut members: Deployment) {
     assert!(!old[0].wait_end().await.unwrap().success());
     assert_eq!(old[0].log_text().matches(REMOVED).count(), 2);
     writer.check(&staying).await.unwrap();
+}
+
+/// The steps of etcd's own tests of a reconfiguration. They wait for the line in the log, and then
+/// repeat neither `etcdctl endpoint health` nor the removal.
+#[tokio::test]
+async fn an_announced_member_is_healthy_and_can_replace_the_other() {
+    let mut members = start(1).await;
+    let mut old = members[0].clone();
+    for (is_learner, checks_health) in [(false, true), (true, true), (false, false), (true, false)]
+    {
+        let old_id = listed_id(&old).await;
+        let new = members.add().unwrap();
+        let both = [&old, &new].map(|it| format!("{}={}", it.name(), it.peer_url()));
+        new.set_flag("initial-cluster", &both.join(","));
+        let id = add(&old, &new, is_learner).await;
+        new.start_as(Program::Ours).unwrap();
+        new.wait_log("ready to serve client requests")
+            .await
+            .unwrap();
+        if is_learner {
+            promote(&old, id).await;
+            // As in etcd, a learner may hear of its promotion only after the call has returned.
+            let knows = async || !status(&new).await.is_learner;
+            new.wait_until("promoted", knows).await.unwrap();
+        }
+        if checks_health {
+            new.client().get("health").await.unwrap();
+            let alarms = MaintenanceClient::new(new.channel())
+                .alarm(AlarmRequest::default())
+                .await;
+            assert_eq!(alarms.unwrap().into_inner().alarms, []);
+            let node = node_status(&new).await.unwrap();
+            let mut groups = node.groups.iter();
+            assert!(
+                groups.all(|group| group.voters.contains(&node.node_id)),
+                "healthy without a vote: {node:?}"
+            );
+        }
+        match try_remove(&new, old_id).await {
+            // On a busy machine, the removal may outlast the call.
+            Err(status) if status.message() != UNHEALTHY => remove(&new, old_id).await,
+            answer => answer.unwrap(),
+        }
+        old.wipe().unwrap();
+        wait_for_voters(&[&new]).await;
+        old = new;
+    }
 }
 
 /// Unlike in etcd, a voter that never starts does not cost a cluster of one its majority.

@@ -23,7 +23,7 @@ use super::env::{Drive, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
-use super::nodes::Nodes;
+use super::nodes::{self, Nodes};
 use super::partitions::{Defaults, Partitions, Quotas, Refresh};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied,
@@ -137,6 +137,7 @@ impl Replica {
             Some((own, nodes)) => Some(nodes.enter(*own, config, &replayed.applier.view).await?),
             None => None,
         };
+        let is_joining = hello_node.as_ref().is_some_and(nodes::is_joining);
         let (identity, current) =
             take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
 
@@ -173,14 +174,18 @@ impl Replica {
             () = hello_is_late(&replica) => {}
             error = background.tasks.first_failure() => return Err(error),
         }
-        // Operators promote a learner as soon as it serves, and the promotion is refused until its
-        // node has caught up.
+        // Installers go on as soon as a new member serves. They promote a learner, which is refused
+        // until its node has caught up. They expect a voter to be healthy, which needs its vote.
         if let Some((own, nodes)) =
-            own_node.filter(|(own, _)| !own.is_retiring && replica.is_learner())
+            own_node.filter(|(own, _)| !own.is_retiring && (is_joining || replica.is_learner()))
         {
+            let finish_joining = async {
+                nodes.wait_as_learner(own.id, &replica).await;
+                replica.wait_for_own_vote().await;
+            };
             tokio::select! {
                 biased;
-                () = progress.follow(Step::CatchingUp, nodes.wait_as_learner(own.id, &replica)) => {}
+                () = progress.follow(Step::CatchingUp, finish_joining) => {}
                 error = background.tasks.first_failure() => return Err(error),
             }
         }

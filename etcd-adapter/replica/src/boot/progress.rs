@@ -40,7 +40,7 @@ pub enum Step {
     Reading(String),
     Loading(Arc<Loading>),
     Replaying(Arc<Replay>),
-    /// A learner waits for its member's node.
+    /// A learner, or a member that joins, waits for its node.
     CatchingUp,
 }
 
@@ -140,9 +140,9 @@ impl fmt::Display for Step {
             Step::Reading(place) => write!(f, "reading the store in {place}"),
             Step::Loading(loading) => loading.fmt(f),
             Step::Replaying(replay) => replay.fmt(f),
-            Step::CatchingUp => {
-                f.write_str("waiting until this learner's node has caught up through its peer URL")
-            }
+            Step::CatchingUp => f.write_str(
+                "waiting until this new member's node has caught up through its peer URL",
+            ),
         }
     }
 }

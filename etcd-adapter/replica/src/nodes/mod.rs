@@ -263,25 +263,31 @@ impl Nodes {
     }
 
     /// Returns once the member's node, if it has one, has left every Raft group.
-    pub async fn remove(&self, member: &Member, timeout: Duration) -> Result<(), NotRemoved> {
+    pub async fn remove(
+        &self,
+        member: &Member,
+        view: &View,
+        timeout: Duration,
+    ) -> Result<(), NotRemoved> {
         // The refusal that the last attempt got.
         let mut refusal = None::<journal_client::Refusal>;
         let removing = async {
+            let mut is_lasting = false;
             loop {
-                match self.roster().await.map(|roster| roster.to_remove(member)) {
-                    Ok(Step::Done) => return true,
+                let roster = self.roster().await;
+                match roster.map(|roster| (roster.to_remove(member), roster)) {
+                    Ok((Step::Done, _)) => return true,
                     // A lasting refusal counts only now, because another caller may have removed
                     // the node first.
-                    Ok(Step::Ask(_))
-                        if refusal.as_ref().is_some_and(|it| !it.reason.is_transient()) =>
-                    {
-                        return false;
-                    }
-                    Ok(step) => {
+                    Ok((Step::Ask(_), _)) if is_lasting => return false,
+                    Ok((step, roster)) => {
                         refusal = None;
                         if let Err(Error::Refused(refused)) = self.take(step).await {
                             refusal = Some(refused);
                         }
+                        // The node may be the last voter only until a new member's node votes.
+                        is_lasting = refusal.as_ref().is_some_and(|it| !it.reason.is_transient())
+                            && !roster.awaits_promotion(&members_of(view));
                     }
                     Err(error) => tracing::debug!("cannot read the list of nodes: {error:#}"),
                 }
@@ -385,6 +391,12 @@ impl Nodes {
         }
         bail!("no node with a current list of the nodes has answered")
     }
+}
+
+/// Whether [`Nodes::enter`] has added this node to a cluster, in which it has no vote yet. The list
+/// of founders is empty for a node that had its record already.
+pub(crate) fn is_joining(node: &HelloNode) -> bool {
+    !node.founders.is_empty() && node.founders.iter().all(|(id, _)| *id != node.id)
 }
 
 fn members_of(view: &View) -> Vec<Member> {

@@ -114,6 +114,14 @@ impl Roster {
         }
     }
 
+    /// Whether a member is listed as a voter, and its node is still a learner.
+    pub fn awaits_promotion(&self, members: &[Member]) -> bool {
+        let voters = members.iter().filter(|member| !member.learner);
+        voters
+            .filter_map(|member| self.node(member.node?))
+            .any(|node| !node.votes)
+    }
+
     /// Whether a node of `journal-server` votes. The operator may then remove the members' nodes
     /// and keep the members.
     pub fn has_separate_voter(&self) -> bool {
@@ -246,6 +254,17 @@ mod tests {
         );
         assert_eq!(roster(&[(OWN, true)], true).to_match(&voter), Step::Wait);
         assert_eq!(roster(&[(OWN, true)], false).to_match(&voter), Step::Done);
+    }
+
+    #[test]
+    fn only_a_voter_whose_node_has_no_vote_awaits_a_promotion() {
+        let awaits = |learner, at_b: &[(NodeId, bool)]| {
+            roster(at_b, false).awaits_promotion(&[member(&["https://b:1"], learner)])
+        };
+        assert!(awaits(false, &[(OWN, false)]));
+        assert!(!awaits(false, &[(OWN, true)]));
+        assert!(!awaits(true, &[(OWN, false)]));
+        assert!(!awaits(false, &[]));
     }
 
     #[test]

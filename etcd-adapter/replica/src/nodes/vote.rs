@@ -1,8 +1,9 @@
 //! Health of a member's own vote. Installers take a healthy member as leave to restart the next
 //! machine, so a member that is listed as a voter is healthy only while its node votes.
 //!
-//! Only the health checks ask for this. The adapter serves its clients through the other nodes
-//! meanwhile, and stays live, because a restart gives no node its vote back.
+//! Without the vote, the adapter serves its clients through the other nodes, and stays live,
+//! because a restart gives no node its vote back. Only a member that joins waits for its vote
+//! before it serves.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use journal_client::{Error, NodeStatus};
 use proto::{JournalId, NodeId, Trouble};
 use tokio::time::{Instant, sleep};
 
-use super::{LOG_AFTER, LOOK_EVERY, Nodes};
+use super::{LOG_AFTER, LOOK_EVERY, Nodes, STEP_EVERY};
 use crate::Replica;
 use crate::failover::supervisor_stats;
 
@@ -43,6 +44,15 @@ impl MissingVote {
             trouble: Trouble::STARTING,
             why: "has not answered yet: wait".into(),
         }
+    }
+
+    /// Whether a node that has just started, or was just promoted, has this trouble for a while
+    /// without any fault.
+    fn may_pass(&self) -> bool {
+        matches!(
+            self.trouble,
+            Trouble::STARTING | Trouble::NO_LEADER | Trouble::FOLLOWER_BEHIND
+        )
     }
 
     /// Classifies the answer of the member's node. `None` if the node votes in the catalogue and in
@@ -144,6 +154,14 @@ impl Replica {
     pub fn missing_vote(&self) -> Option<MissingVote> {
         let missing = self.nodes.as_ref()?.missing_vote.lock().clone();
         missing.filter(|_| self.has_node() && !self.is_learner())
+    }
+
+    /// Returns once this member lacks no vote, or lacks it for a reason that does not pass by
+    /// itself.
+    pub async fn wait_for_own_vote(&self) {
+        while self.missing_vote().is_some_and(|it| it.may_pass()) {
+            sleep(STEP_EVERY).await;
+        }
     }
 }
 

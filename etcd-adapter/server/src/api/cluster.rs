@@ -214,7 +214,11 @@ impl ClusterService {
             return Ok(None);
         };
         let Err(error) = nodes
-            .remove(&member, self.0.config.limits.request_timeout())
+            .remove(
+                &member,
+                &replica.view,
+                self.0.config.limits.request_timeout(),
+            )
             .await
         else {
             return Ok(member.node);

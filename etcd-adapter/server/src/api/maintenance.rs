@@ -12,12 +12,12 @@ use proto::etcd::alarm_request::AlarmAction as WireAction;
 use proto::etcd::downgrade_request::DowngradeAction;
 use proto::etcd::maintenance_server::Maintenance;
 use proto::etcd::*;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert::alarm_kind;
-use super::{Shared, answer_of, drain_of, snapshot, status, status_of_read, unexpected};
+use super::{Shared, answer_of, calls, drain_of, snapshot, status, status_of_read, unexpected};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 
@@ -57,6 +57,16 @@ impl MaintenanceService {
             member_id,
             alarm: AlarmType::None.into(),
         })
+    }
+
+    /// How long a list of alarms waits for the vote of a member that has just started or was just
+    /// promoted, because installers check its health at once. The rest of the client's time is left
+    /// for the answer.
+    fn vote_wait(&self, request: &Request<AlarmRequest>) -> Duration {
+        let longest = self.0.config.limits.request_timeout();
+        let of_client = request.metadata().get("grpc-timeout");
+        let of_client = of_client.and_then(|value| calls::timeout(value.as_bytes()));
+        of_client.map_or(longest, |of_client| longest.min(of_client / 2))
     }
 
     /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded
@@ -158,6 +168,7 @@ impl Maintenance for MaintenanceService {
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
         let client = Credentials::of(&request);
+        let vote_wait = self.vote_wait(&request);
         let AlarmRequest {
             action,
             member_id,
@@ -216,6 +227,7 @@ impl Maintenance for MaintenanceService {
         };
         let mut alarms: Vec<_> = alarms.into_iter().map(alarm_member).collect();
         if action.is_none() && kind.is_none() {
+            let _ = timeout(vote_wait, self.0.replica.wait_for_own_vote()).await;
             alarms.extend(self.vote_alarm(&client));
         }
         Ok(Response::new(AlarmResponse {

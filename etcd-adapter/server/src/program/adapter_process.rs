@@ -241,11 +241,7 @@ impl AdapterProcess {
             let accepts = match order {
                 Order::Accept { served_elsewhere } => {
                     let accepts = adapter.take_back(served_elsewhere).await;
-                    let name = &config.name;
-                    let addresses = adapter.addresses.join(",");
-                    if accepts {
-                        tracing::info!(name, addresses, "ready to serve client requests")
-                    } else {
+                    if !accepts {
                         tracing::warn!(
                             trouble = %Trouble::FAILED_OVER,
                             "not accepting clients yet, because they have seen a newer state on a standby adapter"

@@ -588,13 +588,24 @@ impl Supervisor {
     /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded
     /// clients from the standby adapters.
     fn accepted(&mut self, child: &mut AdapterProcess, policy: &SupervisionPolicy) {
-        self.failover.is_forked.send_if_modified(std::mem::take);
-        if self.forwarding.take().is_some() {
+        let was_forked = self.failover.is_forked.send_if_modified(std::mem::take);
+        if self.forwarding.take().is_some() || was_forked {
             // `/readyz` passes only after this message, so it is sent before the service manager is
             // notified.
             child.send(Order::Stats(self.stats(policy)));
+            self.announce();
         }
         self.started();
+    }
+
+    /// Logs etcd's line, for which installers and tests wait. The adapter process cannot log it,
+    /// because a client that connects right afterwards might still be forwarded.
+    fn announce(&self) {
+        let for_clients = self.listeners.iter().filter(|it| it.role == Role::Clients);
+        let addresses: Vec<String> = for_clients.map(|it| it.address()).collect();
+        let addresses = addresses.join(",");
+        let name = &self.config.name;
+        tracing::info!(name, addresses, "ready to serve client requests");
     }
 
     /// Reports the end of the first start.
