@@ -124,6 +124,70 @@ pub async fn replace_the_leader(mut members: Deployment) {
     writer.check(&staying).await.unwrap();
 }
 
+/// The test first moves the journal's leadership twice, so the adapters' leader cannot be right by
+/// chance.
+#[tokio::test]
+async fn the_leader_that_clients_see_and_move_is_the_journals() {
+    let members = start(3).await;
+    let all_show = async |leader: &Member| {
+        let id = listed_id(leader).await;
+        for member in members.iter() {
+            let line = format!(
+                "\netcd_server_is_leader {}\n",
+                u8::from(member.name() == leader.name())
+            );
+            let shows = async || {
+                let page = member.page("/metrics").await;
+                page.is_ok_and(|page| page.body.contains(&line))
+                    && status(member).await.leader == id
+            };
+            member
+                .wait_until("showing the leader", shows)
+                .await
+                .unwrap();
+        }
+    };
+    for member in &members[..2] {
+        let node = node_status(member).await.unwrap();
+        let admin = journal(member);
+        let leads_all = async || {
+            for group in &node.groups {
+                let to = Some(NodeId(node.node_id));
+                let _ = admin.transfer_leader(group.id(), to).await;
+            }
+            leads_everything(member).await
+        };
+        member.wait_until("leading", leads_all).await.unwrap();
+        all_show(member).await;
+    }
+
+    let target_id = listed_id(&members[2]).await;
+    let move_at = async |member: &Member, target_id: u64| {
+        let request = MoveLeaderRequest { target_id };
+        let answer = MaintenanceClient::new(member.channel())
+            .move_leader(request)
+            .await;
+        answer.map(drop).map_err(|it| it.message().to_owned())
+    };
+    assert_eq!(
+        move_at(&members[0], target_id).await.unwrap_err(),
+        "etcdserver: not leader"
+    );
+    assert_eq!(
+        move_at(&members[1], 1).await.unwrap_err(),
+        "etcdserver: bad leader transferee"
+    );
+    move_at(&members[1], target_id).await.unwrap();
+    let drained = node_status(&members[1]).await.unwrap();
+    assert!(!drained.groups.iter().any(|it| it.leads()), "{drained:?}");
+    all_show(&members[2]).await;
+}
+
+async fn leads_everything(member: &Member) -> bool {
+    let node = node_status(member).await;
+    node.is_some_and(|node| node.groups.iter().all(|group| group.leads()))
+}
+
 /// The steps of etcd's own tests of a reconfiguration. They wait for the line in the log, and then
 /// repeat neither `etcdctl endpoint health` nor the removal.
 #[tokio::test]

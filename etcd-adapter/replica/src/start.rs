@@ -154,11 +154,9 @@ impl Replica {
             background
                 .tasks
                 .until_stop(nodes.clone().follow(*own, replica.clone(), env.clone()));
-            background.tasks.until_stop(
-                nodes
-                    .clone()
-                    .watch_vote(replayed.description.id, replica.clone()),
-            );
+            background
+                .tasks
+                .until_stop(nodes.clone().watch_vote(replica.clone()));
         }
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);

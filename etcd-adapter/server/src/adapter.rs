@@ -564,7 +564,8 @@ async fn begin(
             .wrap_journal
             .as_ref()
             .map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
-        let nodes = cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), config)));
+        let nodes =
+            cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), tried.id, config)));
         let started = tokio::select! {
             biased;
             started = Replica::start(wrapped, description, nodes, process) => started,

@@ -21,6 +21,7 @@
 //! the catalogue finishes a removal that it has recorded. Every member then removes the record that
 //! such a removal has left behind.
 
+mod own;
 mod roster;
 mod vote;
 
@@ -43,6 +44,7 @@ use crate::config::{Config, OwnNode, Source};
 use crate::end::End;
 use crate::env::Env;
 use crate::view::View;
+use own::Seen;
 use roster::{Roster, Step};
 pub use vote::MissingVote;
 
@@ -67,12 +69,14 @@ const LOG_AFTER: Duration = Duration::from_secs(3);
 pub struct Nodes {
     cluster: Cluster,
     journal: Arc<dyn Journal>,
+    journal_id: JournalId,
     /// A member's own node comes first.
     endpoints: Vec<String>,
     /// Opened at its first use, because most plain adapters never need it.
     catalogue: OnceLock<RemoteJournal>,
     /// Why the own node did not vote when it was last asked.
     missing_vote: Mutex<Option<MissingVote>>,
+    seen: Mutex<Seen>,
     /// The own node has left the journal to separate nodes, so the member needs no vote.
     has_grown: AtomicBool,
 }
@@ -90,7 +94,12 @@ pub enum NotRemoved {
 
 impl Nodes {
     /// `cluster` is the client that `journal` uses.
-    pub fn new(cluster: Cluster, journal: Arc<dyn Journal>, config: &Config) -> Nodes {
+    pub fn new(
+        cluster: Cluster,
+        journal: Arc<dyn Journal>,
+        journal_id: JournalId,
+        config: &Config,
+    ) -> Nodes {
         let endpoints = match &config.source {
             Source::Cluster(source) => source.endpoints.clone(),
             Source::Ephemeral => Vec::new(),
@@ -99,9 +108,11 @@ impl Nodes {
         Nodes {
             cluster,
             journal,
+            journal_id,
             endpoints,
             catalogue: OnceLock::new(),
             missing_vote,
+            seen: Mutex::default(),
             has_grown: false.into(),
         }
     }

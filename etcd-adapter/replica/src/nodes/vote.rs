@@ -19,7 +19,7 @@ use crate::Replica;
 use crate::failover::supervisor_stats;
 
 /// Time between two questions to the own node. The node updates its own readiness at the same rate.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const ASK_EVERY: Duration = Duration::from_millis(500);
 /// How long a node may know no leader although the journal answers, before its vote counts as
 /// missing. This is longer than a node needs to learn the result of an election, so another node's
 /// failure makes no member unready.
@@ -166,12 +166,9 @@ impl Replica {
 }
 
 impl Nodes {
-    /// Runs for ever, and keeps [`Replica::missing_vote`] up to date. `journal` is the adapter's
-    /// journal.
-    pub async fn watch_vote(self: Arc<Self>, journal: JournalId, replica: Arc<Replica>) {
-        let (admin, Some(address)) = (self.cluster.admin(), self.endpoints.first()) else {
-            return;
-        };
+    /// Runs for ever, and keeps [`Replica::missing_vote`] up to date.
+    pub async fn watch_vote(self: Arc<Self>, replica: Arc<Replica>) {
+        let admin = self.cluster.admin();
         let mut doubted_since = Instant::now();
         let mut missing_since = Instant::now();
         let mut logged = None;
@@ -180,12 +177,12 @@ impl Nodes {
                 sleep(ASK_EVERY).await;
                 continue;
             }
-            let mut answer = admin.status(address).await;
+            let mut answer = self.ask_own().await;
             if answer.is_err() {
                 // One timeout may only mean that this machine has stalled.
-                answer = admin.status(address).await;
+                answer = self.ask_own().await;
             }
-            let found = MissingVote::of(&answer, journal, supervisor_stats::is_silent());
+            let found = MissingVote::of(&answer, self.journal_id, supervisor_stats::is_silent());
             let trouble = found.as_ref().map(|found| found.trouble);
             // Both troubles also appear for a moment without a fault of this member: after an
             // election or a pause.
@@ -220,7 +217,7 @@ impl Nodes {
                 // The supervisor accepts the node's connections, so a member that restarts now
                 // could not reach this leader. The node stays a follower, because the majority may
                 // need it. A failed transfer is repeated.
-                let _ = admin.transfer_all_leaders(address, None).await;
+                let _ = admin.transfer_all_leaders(self.own_address(), None).await;
                 sleep(ELECTION_MAX).await;
             }
             // Ask often only at first, so that a start ends soon, and an overloaded node gets no

@@ -285,7 +285,7 @@ impl Cluster for ClusterService {
                 return Err(status::NOT_ENOUGH_STARTED.into());
             }
             let replica = &self.0.replica;
-            if let Some(nodes) = replica.nodes.as_ref().filter(|_| replica.has_node())
+            if let Some(nodes) = replica.nodes_of_member()
                 && timeout(NODE_WAIT_MAX, nodes.may_add(&replica.view)).await != Ok(true)
             {
                 return Err(status::UNHEALTHY.into());

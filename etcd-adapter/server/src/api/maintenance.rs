@@ -6,6 +6,7 @@ use std::time::Duration;
 use etcd_file::{CRC_METADATA, Checksum};
 use etcd_replica::auth::Credentials;
 use etcd_replica::config::{STORAGE_VERSION, VERSION};
+use etcd_replica::nodes::Nodes;
 use etcd_replica::summary::SUMMARY_METADATA;
 use etcd_replica::view::ReadError;
 use proto::etcd::alarm_request::AlarmAction as WireAction;
@@ -67,6 +68,29 @@ impl MaintenanceService {
         let of_client = request.metadata().get("grpc-timeout");
         let of_client = of_client.and_then(|value| calls::timeout(value.as_bytes()));
         of_client.map_or(longest, |of_client| longest.min(of_client / 2))
+    }
+
+    /// Moves the journal's leadership to the node of the member `target`.
+    async fn move_leader_of_members(&self, nodes: &Nodes, target: u64) -> Result<(), Status> {
+        let replica = &self.0.replica;
+        nodes.refresh_leader().await;
+        let leader = replica.view.with_state(|state| replica.shown_leader(state));
+        if replica.member_id.get() != Some(&leader) {
+            return Err(status::NOT_LEADER.into());
+        }
+        let node = replica
+            .view
+            .with_state(|state| state.member(target).filter(|it| !it.learner)?.node);
+        let node = node.ok_or(status::BAD_LEADER_TRANSFEREE)?;
+        let patience = self.0.config.limits.request_timeout();
+        let moved = nodes.move_leader(node, patience).await;
+        moved.map_err(|why| status::transfer_timeout(&why))?;
+        // The adapters' leadership follows, because its term is the `raft_term` that clients see.
+        let term = replica.view.with_state(State::term);
+        replica
+            .proposer
+            .submit(Command::MoveLeader { target, term });
+        Ok(())
     }
 
     /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded
@@ -245,13 +269,16 @@ impl Maintenance for MaintenanceService {
         if !shared.is_local_root(&client) {
             shared.check_known(&client).await?;
         }
+        if let Some(nodes) = shared.replica.nodes_of_member() {
+            nodes.refresh_leader().await;
+        }
         let own_alarm = shared.replica.journal_alarm();
         let read = shared.replica.view.published(|state| {
             let alarms: Vec<_> = state.alarms().chain(own_alarm).collect();
             // Never 0, because etcdctl divides by it.
             let size = state.logical_bytes().max(1) as i64;
             (
-                state.leader(),
+                shared.replica.shown_leader(state),
                 size,
                 state.downgrade().map(str::to_owned),
                 alarms,
@@ -384,6 +411,10 @@ impl Maintenance for MaintenanceService {
         let target = request.into_inner().target_id;
         self.0.check_root(&client).await?;
         self.0.confirm().await?;
+        if let Some(nodes) = self.0.replica.nodes_of_member() {
+            self.move_leader_of_members(nodes, target).await?;
+            return Ok(Response::new(MoveLeaderResponse { header: None }));
+        }
         let term = self.0.replica.view.with_state(State::term);
         if !self.0.replica.leads() {
             return Err(status::NOT_LEADER.into());

@@ -110,6 +110,14 @@ pub fn invalid_table(why: &str) -> Status {
     Status::invalid_argument(format!("etcdserver: {why}"))
 }
 
+/// The error for a `MoveLeader` that the journal's nodes have not carried out. It begins with
+/// etcd's text.
+pub fn transfer_timeout(why: &anyhow::Error) -> Status {
+    Status::unavailable(format!(
+        "etcdserver: request timed out, leader transfer took too long: {why:#}"
+    ))
+}
+
 /// The error for a call that had no effect and that another adapter can serve. The client sees a
 /// refused HTTP/2 stream, and therefore retries automatically.
 pub fn elsewhere() -> Status {
