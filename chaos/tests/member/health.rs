@@ -43,6 +43,7 @@ async fn wait_without_vote(member: &Member, trouble: &str) -> String {
                 &format!("adapter_trouble{{trouble=\"{trouble}\"}} 1"),
             )
             .await
+            && shows("/metrics", 200, "\netcd_server_has_leader 0\n").await
             && shows("/livez", 200, "ok").await
             && shows("/health?serializable=true", 200, "true").await
             && member

@@ -7,6 +7,7 @@
 // These tests run in real time, so they wait for conditions and assert no times. See clippy.toml.
 #![warn(clippy::disallowed_methods)]
 
+mod alerts;
 mod changes;
 mod directory;
 mod forks;

@@ -94,7 +94,9 @@ impl Sample {
         let process = Sample {
             started: sum("process_start_time_seconds"),
             cpu: sum("process_cpu_seconds_total"),
-            memory: sum("process_resident_memory_bytes") - sum("adapter_memory_bytes"),
+            memory: sum("process_resident_memory_bytes")
+                - sum("adapter_memory_bytes")
+                - sum("adapter_other_processes_bytes"),
             ..Sample::default()
         };
         if sum("journal_build_info") > 0.0 {

@@ -20,6 +20,13 @@ use proto::metric::{self, Family, Metric};
 /// The content type of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// The bucket bounds in seconds by which a node's status counts its syncs. The first is 1 ms, and
+/// each further one is twice the one before it.
+pub const SYNC_BOUNDS: &[f64] = &[
+    0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
+    8.192,
+];
+
 /// A metrics page that is being written. Each metric may be written at most once.
 #[derive(Default)]
 pub struct Page(String);
@@ -127,6 +134,7 @@ impl Value<metric::Histogram> for &Histogram {
 }
 
 /// A histogram of durations. It has a fixed size, and needs no lock.
+#[derive(Debug)]
 pub struct Histogram {
     bounds: &'static [f64],
     /// A counter for each bound, and another for everything above the last.
@@ -142,6 +150,23 @@ impl Histogram {
             buckets,
             nanos: AtomicU64::new(0),
         }
+    }
+
+    /// A copy of another process's histogram, from its [`Histogram::counts`] and its sum.
+    pub fn of_counts(bounds: &'static [f64], counts: &[u64], sum: Duration) -> Histogram {
+        let histogram = Histogram::new(bounds);
+        for (bucket, count) in histogram.buckets.iter().zip(counts) {
+            bucket.store(*count, Ordering::Relaxed);
+        }
+        let nanos = sum.as_nanos() as u64;
+        histogram.nanos.store(nanos, Ordering::Relaxed);
+        histogram
+    }
+
+    /// The number of observations in each bucket, without those of lower buckets.
+    pub fn counts(&self) -> Vec<u64> {
+        let count = |bucket: &AtomicU64| bucket.load(Ordering::Relaxed);
+        self.buckets.iter().map(count).collect()
     }
 
     #[inline]
@@ -205,15 +230,6 @@ impl Process {
         /// Clock ticks per second, on every Linux that this runs on.
         const TICKS: f64 = 100.0;
         let read = |path: &str| std::fs::read_to_string(path).ok();
-        let number_after = |text: &str, start: &str| {
-            text.lines().find_map(|line| {
-                line.strip_prefix(start)?
-                    .split_whitespace()
-                    .next()?
-                    .parse::<u64>()
-                    .ok()
-            })
-        };
         let stat = read("/proc/self/stat")?;
         let status = read("/proc/self/status")?;
         // The second field is the command's name in parentheses, and may contain blanks. So split
@@ -229,10 +245,25 @@ impl Process {
             virtual_bytes: number_after(&status, "VmSize:")? << 10,
             resident_bytes: resident_kib << 10,
             peak_bytes: number_after(&status, "VmHWM:").unwrap_or(resident_kib) << 10,
-            own_bytes: number_after(&status, "RssAnon:").unwrap_or(resident_kib) << 10,
+            own_bytes: own_bytes(&status)?,
             open_fds: std::fs::read_dir("/proc/self/fd").ok()?.count(),
             max_fds: number_after(&read("/proc/self/limits")?, "Max open files")?,
         })
+    }
+
+    /// The sum of [`Process::own_bytes`] over this process's parent and the parent's other
+    /// children. A process that cannot be read counts as 0.
+    pub fn bytes_of_relatives() -> u64 {
+        let own = std::process::id().to_string();
+        let parent = std::os::unix::process::parent_id().to_string();
+        let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"));
+        let children = children.unwrap_or_default();
+        let siblings = children.split_whitespace().filter(|pid| *pid != own);
+        siblings
+            .chain([parent.as_str()])
+            .filter_map(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok())
+            .filter_map(|status| own_bytes(&status))
+            .sum()
     }
 
     pub fn write(&self, page: &mut Page) {
@@ -243,6 +274,20 @@ impl Process {
         page.one(process_open_fds, self.open_fds);
         page.one(process_max_fds, self.max_fds);
     }
+}
+
+/// [`Process::own_bytes`], from the text of a process's file `status`.
+fn own_bytes(status: &str) -> Option<u64> {
+    let kib = number_after(status, "RssAnon:").or_else(|| number_after(status, "VmRSS:"))?;
+    Some(kib << 10)
+}
+
+/// The first number in the line that begins with `start`.
+fn number_after(text: &str, start: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let mut words = line.strip_prefix(start)?.split_whitespace();
+        words.next()?.parse().ok()
+    })
 }
 
 #[cfg(test)]

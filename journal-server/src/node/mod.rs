@@ -430,6 +430,8 @@ impl Node {
                 health: self.disk.health().to_string(),
                 segments_damaged: self.repairs.damaged_segments(),
                 frames_repaired: self.repairs.repaired(),
+                sync_counts: self.disk.all_syncs().counts(),
+                sync_sum_us: self.disk.all_syncs().sum().as_micros() as u64,
             }),
             ..wire::StatusReply::default()
         }

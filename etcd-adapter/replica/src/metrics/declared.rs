@@ -28,6 +28,8 @@ proto::declare_metrics! {
     Counter adapter_reads_confirmed_total "Linearizable reads that requests for the tail served";
     Gauge adapter_memory_bytes(part) "Memory held for clients";
     Gauge adapter_memory_bytes_max(part) "Limit on the memory held for clients";
+    Gauge adapter_other_processes_bytes
+        "Memory of a member's other processes, which `process_resident_memory_bytes` includes";
     Counter adapter_kv_calls_failed_total
         "Unary KV calls that failed on the server's side, or were cancelled after a second";
     Counter adapter_requests_refused_total "Requests refused for lack of memory";
@@ -81,7 +83,7 @@ proto::declare_metrics! {
     Histogram grpc_server_handling_seconds(grpc_method, grpc_service, grpc_type)
         "Calls; only with `--metrics=extensive`";
     Counter etcd_server_client_requests_total(type, client_api_version) "Calls, by client version";
-    Gauge etcd_server_has_leader "1 if the journal has a leader that answers";
+    Gauge etcd_server_has_leader "1 if the journal has a leader that answers, and a member's node follows it";
     Gauge etcd_server_is_leader "1 if clients see this member as the leader";
     Gauge etcd_server_is_learner "1 if this member is a learner";
     Counter etcd_server_leader_changes_seen_total "Changes of the journal's leader";
@@ -109,9 +111,11 @@ proto::declare_metrics! {
     Counter etcd_server_healthchecks_total(type, name, status) "Checks of `/livez` and `/readyz`";
     Gauge etcd_debugging_server_alarms(server_id, alarm_type) "1 while the alarm is active";
     // The store.
-    Histogram etcd_disk_wal_fsync_duration_seconds "From sending an entry until a majority has synced it";
+    Histogram etcd_disk_wal_fsync_duration_seconds
+        "From sending an entry until a majority has synced it; on a member, one sync of its own node";
     Counter etcd_disk_wal_write_bytes_total "Bytes of keys and values put";
-    Histogram etcd_disk_backend_commit_duration_seconds "One write batch of the local store";
+    Histogram etcd_disk_backend_commit_duration_seconds
+        "One write batch of the local store; on a member, one sync of its own node";
     Histogram etcd_disk_backend_snapshot_duration_seconds "Snapshots that clients saved";
     Histogram etcd_mvcc_hash_duration_seconds "Hash calls";
     Histogram etcd_mvcc_hash_rev_duration_seconds "HashKV calls";

@@ -1,14 +1,17 @@
 //! What a member learns from its own node, and shows as etcd would.
 //!
 //! Clients of a member see the journal's leader as the leader, and not the adapters' leader,
-//! because operators drain that machine before they stop it.
+//! because operators drain that machine before they stop it. And a member's metrics show the syncs
+//! of its own disk, because a majority hides one slow disk.
 
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use etcd_state::mvcc::State;
 use journal_client::{Error, NodeStatus};
+use journal_service::metrics::{Histogram, SYNC_BOUNDS};
 use proto::NodeId;
+use proto::journal::DiskStatus;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::vote::ASK_EVERY;
@@ -20,6 +23,8 @@ use crate::Replica;
 pub(super) struct Seen {
     /// The leader of the adapters' journal. `None` if the node knows none, or did not answer.
     leader: Option<NodeId>,
+    /// From the last answer that there was, because counters must not fall while the node hangs.
+    disk: DiskStatus,
 }
 
 impl Replica {
@@ -52,12 +57,22 @@ impl Nodes {
         let answer = self.cluster.admin().status(self.own_address()).await;
         let status = answer.as_ref().ok();
         self.seen.lock().leader = status.and_then(|status| self.leader_in(status));
+        if let Some(disk) = status.and_then(|status| status.disk.clone()) {
+            self.seen.lock().disk = disk;
+        }
         answer
     }
 
     fn leader_in(&self, status: &NodeStatus) -> Option<NodeId> {
         let leader = status.group(self.journal_id)?.leader;
         (leader != 0).then_some(NodeId(leader))
+    }
+
+    /// The durations of the own node's syncs.
+    pub fn own_syncs(&self) -> Histogram {
+        let seen = self.seen.lock();
+        let sum = Duration::from_micros(seen.disk.sync_sum_us);
+        Histogram::of_counts(SYNC_BOUNDS, &seen.disk.sync_counts, sum)
     }
 
     /// Brings [`Replica::shown_leader`] up to date, unless the own node is slow to answer.

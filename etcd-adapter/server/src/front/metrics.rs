@@ -5,14 +5,16 @@
 //! caller.
 
 use etcd_http2::memory::Budget;
+use etcd_replica::Replica;
 use etcd_replica::apply::ApplyStatus;
 use etcd_replica::boot::progress::Step;
 use etcd_replica::config::VERSION;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use etcd_replica::metrics::declared::*;
 use etcd_replica::metrics::{DEFRAGMENTATIONS, Histogram, Kind, Requests, TRANSFERS};
+use etcd_replica::nodes::Nodes;
 use journal_service::metrics::{Page, Process};
-use proto::Position;
+use proto::{Position, Trouble};
 
 use super::capacity;
 use super::health::Health;
@@ -69,7 +71,15 @@ pub fn write(page: &mut Page, health: &Health, with_users: bool) {
         health.metrics.tls_failures.get(),
     );
     supervisor(page);
-    if let Some(process) = Process::read() {
+    // An etcd member is one process, so its dashboards expect all of a member's memory here.
+    let others = if health.has_node {
+        Process::bytes_of_relatives()
+    } else {
+        0
+    };
+    page.one(adapter_other_processes_bytes, others);
+    if let Some(mut process) = Process::read() {
+        process.resident_bytes += others;
         process.write(page);
         page.one(os_fd_used, process.open_fds);
         page.one(os_fd_limit, process.max_fds);
@@ -115,6 +125,18 @@ fn supervisor(page: &mut Page) {
 
 /// The metrics that show the progress of the startup.
 fn starting(page: &mut Page, step: &Step) {
+    // A start reaches these steps only after a majority has confirmed the journal's leader, and
+    // begins anew if that leader is lost. A long start must not fire `etcdNoLeader`.
+    let has_leader = match step {
+        Step::Reading(_) | Step::Loading(_) => true,
+        Step::Replaying(replay) => !replay.is_disputed(),
+        Step::Finding
+        | Step::Waiting(_)
+        | Step::Refused(_)
+        | Step::Forked(_)
+        | Step::CatchingUp => false,
+    };
+    page.one(etcd_server_has_leader, u8::from(has_leader));
     match step {
         Step::Finding
         | Step::Waiting(_)
@@ -134,6 +156,14 @@ fn starting(page: &mut Page, step: &Step) {
     }
 }
 
+/// The value of `etcd_server_has_leader`. A member whose node has failed shows no leader, although
+/// it serves through the other nodes. etcd would be down in its place, and no other alert of etcd
+/// would notice that the next failure costs the majority.
+fn shows_a_leader(replica: &Replica) -> bool {
+    let missing = replica.missing_vote();
+    replica.has_leader() && missing.is_none_or(|it| it.trouble == Trouble::FOLLOWER_BEHIND)
+}
+
 fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
     let m = &*shared.metrics;
     let own_alarm = shared.replica.journal_alarm();
@@ -146,7 +176,7 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
     let (unresolved, _) = shared.replica.proposer.depth();
     page.one(
         etcd_server_has_leader,
-        u8::from(shared.replica.has_leader()),
+        u8::from(shows_a_leader(&shared.replica)),
     );
     page.one(etcd_server_is_leader, u8::from(leader == member));
     page.one(
@@ -225,11 +255,19 @@ fn store(page: &mut Page, shared: &Shared) {
         )
     });
     let size = shared.replica.view.logical_bytes();
-    // An append to the journal takes the place of etcd's WAL sync, because the journal makes
-    // entries durable.
-    page.one(etcd_disk_wal_fsync_duration_seconds, &m.append);
+    // etcd syncs its disk for both its log and its database, and its alerts on these two find a
+    // slow disk. On a member, only the node syncs. Without a node, an append to the journal takes
+    // the place of etcd's WAL sync, because the journal makes entries durable.
+    let syncs = shared.replica.nodes_of_member().map(Nodes::own_syncs);
+    page.one(
+        etcd_disk_wal_fsync_duration_seconds,
+        syncs.as_ref().unwrap_or(&m.append),
+    );
     page.one(etcd_disk_wal_write_bytes_total, m.put_bytes.get());
-    page.one(etcd_disk_backend_commit_duration_seconds, &m.commit);
+    page.one(
+        etcd_disk_backend_commit_duration_seconds,
+        syncs.as_ref().unwrap_or(&m.commit),
+    );
     page.one(etcd_disk_defrag_inflight, 0);
     page.one(
         etcd_disk_backend_defrag_duration_seconds,

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
+use journal_service::metrics::{Histogram, SYNC_BOUNDS};
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::sync::watch;
@@ -88,6 +89,7 @@ struct Inner {
     health: AtomicU8,
     transfers: watch::Sender<u64>,
     syncs: Mutex<Syncs>,
+    all_syncs: Histogram,
 }
 
 #[derive(Debug)]
@@ -133,6 +135,7 @@ impl Disk {
                 under_way: BTreeMap::new(),
                 recent: RecentLatencies::default(),
             }),
+            all_syncs: Histogram::new(SYNC_BOUNDS),
         }));
         // A start lists the history only if the disk has filled up meanwhile.
         if disk.history_bytes_max(space) == 0 {
@@ -272,6 +275,11 @@ impl Disk {
     /// Latencies of the recent syncs.
     pub fn sync_times(&self) -> Latencies {
         self.0.syncs.lock().recent.get(Instant::now())
+    }
+
+    /// Latencies of all syncs since the start.
+    pub fn all_syncs(&self) -> &Histogram {
+        &self.0.all_syncs
     }
 
     /// Samples the free space, and reports every change of the space level, for ever. A node may be
@@ -458,6 +466,7 @@ impl SyncTimer {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
         metrics::journal_sync_seconds.series([]).record(took);
+        self.disk.0.all_syncs.observe(took);
         let mut syncs = self.disk.0.syncs.lock();
         syncs.watch.synced(now, took);
         syncs.recent.record(now, took);
