@@ -3,7 +3,7 @@
 use http::Method;
 
 use crate::ask::each;
-use crate::rescue::Access;
+use crate::rescue::{Access, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:\n  etcd-adapter hash --endpoints 10.0.0.11:2379,10.0.0.12:2379")]
@@ -13,6 +13,7 @@ pub struct Args {
         long,
         value_name = "HOST:PORT,..",
         value_delimiter = ',',
+        env = ENDPOINTS,
         default_value = "127.0.0.1:2379"
     )]
     endpoints: Vec<String>,

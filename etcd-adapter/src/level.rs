@@ -3,7 +3,7 @@
 use anyhow::bail;
 use http::Method;
 
-use crate::rescue::Access;
+use crate::rescue::{Access, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -19,6 +19,7 @@ pub struct Args {
         long,
         value_name = "HOST:PORT,..",
         value_delimiter = ',',
+        env = ENDPOINTS,
         default_value = "127.0.0.1:2379"
     )]
     endpoints: Vec<String>,

@@ -30,7 +30,7 @@ use crate::Conclusion;
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
 use crate::import;
-use crate::rescue::{Access, names_adapter};
+use crate::rescue::{Access, endpoints_of_shell, names_adapter};
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
 const MAX_LOSS: Duration = Duration::from_secs(60);
@@ -131,6 +131,8 @@ pub async fn run(
         hints,
         ..recoverer
     };
+    // Only hints, because the variable may still name a machine that was replaced long ago.
+    recoverer.hints.extend(endpoints_of_shell());
     let mut work_dirs = Vec::new();
     for place in &places {
         let opened = unless_stopped(open(place, &mut recoverer, &work)).await;

@@ -4,12 +4,23 @@ use std::sync::Arc;
 
 use etcd_recovery::transfer::remote::{Dialer, log_in};
 pub use etcd_recovery::transfer::remote::{call, request};
+use etcd_replica::summary::address_of;
 use journal_client::TcpConnector;
 use journal_client::tls::Role;
 use journal_client::transport::Channel;
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::ask::Certificates;
+
+/// etcdctl's variable for `--endpoints`.
+pub const ENDPOINTS: &str = "ETCDCTL_ENDPOINTS";
+
+/// The addresses in the variable [`ENDPOINTS`].
+pub fn endpoints_of_shell() -> Vec<String> {
+    let list = std::env::var(ENDPOINTS).unwrap_or_default();
+    let urls = list.split(',').filter(|url| !url.is_empty());
+    urls.map(|url| address_of(url).to_owned()).collect()
+}
 
 /// How to reach adapters, and log in.
 #[derive(clap::Args)]

@@ -3,6 +3,7 @@
 //! Clients may remember revisions that this state does not have. A restore therefore raises the
 //! current revision above any that clients may remember. The source is not changed.
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use journal_client::{Description, FillingKind};
 use crate::archive::{JOURNAL_PREFIX, When, connect, open};
 use crate::flags::{JournalFlags, Work};
 use crate::import;
-use crate::rescue::{Access, names_adapter};
+use crate::rescue::{Access, ENDPOINTS, names_adapter};
 
 #[derive(clap::Args)]
 #[command(
@@ -71,7 +72,7 @@ pub struct Args {
     file: Option<PathBuf>,
     /// For members of the program `etcd`: the client URL of one member, which is asked for the ids
     /// that they keep
-    #[arg(long, value_name = "URL", default_value = "127.0.0.1:2379")]
+    #[arg(long, value_name = "URL", env = ENDPOINTS, default_value = "127.0.0.1:2379", value_parser = first_of_list)]
     endpoint: String,
     #[command(flatten)]
     work: Work,
@@ -79,6 +80,11 @@ pub struct Args {
     journal: JournalFlags,
     #[command(flatten, next_help_heading = "To reach running adapters")]
     access: Access,
+}
+
+/// etcdctl's variable is a list, and any member can answer.
+fn first_of_list(list: &str) -> Result<String, Infallible> {
+    Ok(list.split(',').next().unwrap_or(list).to_owned())
 }
 
 /// What `--from` names.

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use crate::archive::connect;
 use crate::flags::JournalFlags;
 use crate::recover::{installed, locate};
-use crate::rescue::Access;
+use crate::rescue::{Access, ENDPOINTS};
 
 /// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait
 /// without an answer.
@@ -50,7 +50,7 @@ pub struct Args {
     #[arg(long)]
     check: bool,
     /// Client addresses of adapters; the others are found through them
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', env = ENDPOINTS)]
     endpoints: Vec<String>,
     #[command(flatten)]
     access: Access,

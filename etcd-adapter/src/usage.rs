@@ -9,7 +9,7 @@ use etcd_server::front::usage::{Client, Key, Part, SAMPLED, Totals, Usage, WALK_
 use http::Method;
 
 use crate::ask::each;
-use crate::rescue::Access;
+use crate::rescue::{Access, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -25,6 +25,7 @@ pub struct Args {
         long,
         value_name = "HOST:PORT,..",
         value_delimiter = ',',
+        env = ENDPOINTS,
         default_value = "127.0.0.1:2379"
     )]
     endpoints: Vec<String>,

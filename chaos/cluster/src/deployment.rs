@@ -485,6 +485,7 @@ impl Deployment {
         let mut command =
             Command::new(sibling_program(program).expect("the deployment's programs are built"));
         remove_variables(&mut command, "JOURNAL_");
+        remove_variables(&mut command, "ETCDCTL_");
         command
             .args(args)
             .env("JOURNAL_ENDPOINTS", self.journal_endpoints().join(","));

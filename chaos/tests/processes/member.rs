@@ -36,6 +36,38 @@ fn etcd(member: &Member, line: &str) -> Result<String, String> {
         .env("JOURNAL_TIMEOUT", "60s"))
 }
 
+/// No adapter of the test listens at the default address.
+#[tokio::test]
+async fn commands_ask_the_adapters_in_etcdctls_variable() {
+    let members = Deployment::members(1).start().await.unwrap();
+    let member = &members[0];
+    let address = member.endpoint().to_string();
+    for (line, expected) in [
+        ("hash", address.as_str()),
+        ("status", "LARGEST KINDS"),
+        ("usage /", "in all"),
+        ("partitions", "pods"),
+        ("raise-level 1", "is in force"),
+    ] {
+        let key = "/registry/namespaces/kube-system";
+        member.client().put(key, "value").await.unwrap();
+        let args: Vec<&str> = line.split(' ').collect();
+        let mut command = members.tool("etcd-adapter", &args);
+        command.env("ETCDCTL_ENDPOINTS", member.client_url());
+        wait_printed(member, command, expected).await;
+    }
+}
+
+/// Repeats a command until it succeeds, and prints this text.
+async fn wait_printed(member: &Member, mut command: Command, text: &str) {
+    let prints = async || match run(&mut command) {
+        Ok(printed) if printed.contains(text) => Ok(()),
+        other => Err(other),
+    };
+    let what = format!("printing `{text}`");
+    member.wait_until(&what, prints).await.unwrap();
+}
+
 async fn ids(member: &Member) -> Vec<u64> {
     let list = async || {
         ClusterClient::new(member.channel())

@@ -9,7 +9,7 @@ use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{MemberListRequest, MemberListResponse, RangeRequest};
 
-use crate::rescue::{Access, call, request};
+use crate::rescue::{Access, ENDPOINTS, call, request};
 
 #[derive(clap::Args)]
 pub struct Connection {
@@ -18,6 +18,7 @@ pub struct Connection {
         long,
         value_name = "HOST:PORT,..",
         value_delimiter = ',',
+        env = ENDPOINTS,
         default_value = "127.0.0.1:2379"
     )]
     pub endpoints: Vec<String>,
