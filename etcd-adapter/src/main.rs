@@ -110,14 +110,16 @@ fn command() -> clap::Command {
 /// Whether this command line starts an etcd member. Only the first argument can name a subcommand.
 /// etcd refuses any word in that place, so no command line of etcd changes its meaning.
 fn is_member(args: &[OsString]) -> bool {
-    let has_subcommand = args
-        .get(1)
-        .and_then(|word| word.to_str())
-        .is_some_and(Command::has_subcommand);
-    !has_subcommand
+    !has_subcommand(args)
         && args
             .first()
             .is_some_and(|program| etcd_member::is_named(program.as_ref()))
+}
+
+fn has_subcommand(args: &[OsString]) -> bool {
+    args.get(1)
+        .and_then(|word| word.to_str())
+        .is_some_and(Command::has_subcommand)
 }
 
 fn main() -> ExitCode {
@@ -126,6 +128,9 @@ fn main() -> ExitCode {
     let is_ephemeral = std::env::var("ETCD_EPHEMERAL").is_ok_and(|value| value == "true");
     if !is_ephemeral && is_member(&args) {
         return etcd_member::main(args);
+    }
+    if has_subcommand(&args) {
+        etcd_member::shell::set_up(&args);
     }
     // This word is no subcommand, because only a supervisor may use it.
     let is_child = args.get(1).is_some_and(|arg| arg == CHILD);

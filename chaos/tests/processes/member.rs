@@ -58,6 +58,28 @@ async fn commands_ask_the_adapters_in_etcdctls_variable() {
     }
 }
 
+/// With kubeadm's TLS, and with the node outside the data directory.
+#[tokio::test]
+async fn commands_find_a_members_settings_in_its_directory() {
+    let members = Deployment::members(1).tls().prepare().await.unwrap();
+    let member = &members[0];
+    member.set_flag("wal-dir", &members.path("wal"));
+    members.start().await.unwrap();
+    member.client().put("/shop/cart", "full").await.unwrap();
+    let address = member.endpoint().to_string();
+    for (line, expected) in [
+        ("history /shop/", "/shop/cart"),
+        ("journal list", "kubernetes"),
+        ("hash", address.as_str()),
+    ] {
+        let mut etcd = Command::new(member.bin().join("etcd"));
+        etcd.args(line.split(' '))
+            .env_clear()
+            .env("ETCD_DATA_DIR", member.data_dir());
+        wait_printed(member, etcd, expected).await;
+    }
+}
+
 /// Repeats a command until it succeeds, and prints this text.
 async fn wait_printed(member: &Member, mut command: Command, text: &str) {
     let prints = async || match run(&mut command) {

@@ -6,6 +6,7 @@
 //! ```text
 //! member/snap            the guard file: a regular file where etcd needs a directory, so that stock etcd exits
 //! member/member.json     the record: how this member came to its journal
+//! member/access.json     the addresses and the certificates' paths, for the commands
 //! member/peer-tls        for each member's address, whether its peer URLs demand TLS
 //! member/has-users       whether authentication is enabled
 //! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
@@ -38,6 +39,7 @@ const GUARD_FILE: &str = "snap";
 /// etcd's `snap` directory while the guard file is set.
 pub const ETCD_SNAP: &str = "snap.etcd";
 const RECORD: &str = "member.json";
+pub const ACCESS: &str = "access.json";
 const PEER_TLS: &str = "peer-tls";
 const HAS_USERS: &str = "has-users";
 
@@ -188,6 +190,7 @@ impl Directory {
     }
 
     pub fn remove_record(&self) -> anyhow::Result<()> {
+        self.remove(ACCESS)?;
         self.remove(PEER_TLS)?;
         self.remove(HAS_USERS)?;
         self.remove(RECORD)

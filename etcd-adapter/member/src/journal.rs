@@ -12,6 +12,7 @@ use super::context::Member;
 use super::directory::{Origin, Record};
 use super::peers::nodes_in;
 use super::settings::{Engine, address_of};
+use super::shell;
 
 /// Interval between two checks that the guard file is there.
 const GUARD_EVERY: Duration = Duration::from_secs(1);
@@ -38,6 +39,9 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
     if record.was_forced != member.settings.force_new_cluster {
         record.was_forced = member.settings.force_new_cluster;
         directory.keep_record(&record)?;
+    }
+    if let Err(error) = shell::record(&member.settings, directory) {
+        tracing::warn!("cannot record the settings for the commands: {error:#}");
     }
     member.set_engine(Engine::Journal);
     let serving = async {

@@ -22,6 +22,7 @@ mod peers;
 pub mod place;
 mod ports;
 mod settings;
+pub mod shell;
 mod stock;
 mod switch;
 
@@ -56,6 +57,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         return child::main(assignment);
     }
     if args.get(1).is_some_and(|word| word == "journal") {
+        shell::set_up(&args);
         return journal_server::tool::main(args[1..].to_vec());
     }
     if args

@@ -12,6 +12,11 @@ use super::peers::nodes_in;
 /// The data directory that kubeadm and most other installers choose.
 const USUAL_DATA_DIR: &str = "/var/lib/etcd";
 
+/// Where commands look for this machine's member.
+pub(crate) fn own_data_dir() -> String {
+    std::env::var("ETCD_DATA_DIR").unwrap_or_else(|_| USUAL_DATA_DIR.into())
+}
+
 /// The directories of the node and the store, if the place is a member's data directory, or the
 /// `member` in one. Otherwise the place itself. The node comes first, because its lock shows
 /// whether the member runs.
@@ -32,7 +37,7 @@ pub fn parts(place: String) -> Vec<String> {
 /// The addresses of the members' nodes, separated by commas. This machine's member knows them, or
 /// else one of the `places`.
 pub fn nodes(places: &[String]) -> Option<String> {
-    let own = parts(std::env::var("ETCD_DATA_DIR").unwrap_or_else(|_| USUAL_DATA_DIR.into()));
+    let own = parts(own_data_dir());
     own.iter().chain(places).find_map(|dir| {
         let file = NodeFile::load(&RealFs, &Path::new(dir).join("node")).ok()?;
         let addresses: Vec<&str> = nodes_in(&file)

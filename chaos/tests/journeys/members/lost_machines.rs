@@ -30,7 +30,7 @@ impl Journey {
         let lost_majority = page("lost-majority");
         let cluster = &self.cluster;
         let survivor = &cluster.hosts[0];
-        let operator = self.operator.after("unset JOURNAL_ENDPOINTS");
+        let operator = self.operator.clone();
         let look = lost_majority.block(HEADING, "recover\n");
         let give_up = lost_majority.block(HEADING, "--gone");
         // A member holds every write that it has acknowledged.

@@ -1,0 +1,249 @@
+//! Gives the commands of the program `etcd` the addresses and certificates of this machine's
+//! member, so that an operator need not set up a shell in an emergency.
+//!
+//! A member records these settings in its data directory. A command then runs again with the
+//! variables that its shell lacks. So every command takes them by its own rules, and a flag or a
+//! variable of the operator still wins. The names of the variables never come from the file,
+//! because root runs the commands, and the member's user can write the file.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use etcd_replica::summary::address_of;
+use journal_service::settings::environment;
+use serde::{Deserialize, Serialize};
+
+use super::directory::{ACCESS, Directory};
+use super::settings::{Given, Settings};
+use super::{is_named, place};
+
+const NODES: &str = "JOURNAL_ENDPOINTS";
+const ADAPTERS: &str = "ETCDCTL_ENDPOINTS";
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+
+/// Variables that are set together or not at all.
+type Group = Vec<(&'static str, String)>;
+
+/// How commands reach a member's cluster. All paths are absolute.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Access {
+    /// The node's directory, which has the current list of the nodes.
+    node_dir: String,
+    /// `ETCD_JOURNAL_ENDPOINTS`.
+    separate_nodes: Vec<String>,
+    /// `None` if commands cannot verify the peers, as with `--peer-auto-tls`.
+    peer_port: Option<Security>,
+    /// The advertised URL. `None` if there is no such URL, or commands cannot verify its server.
+    client_port: Option<(String, Security)>,
+    archive_key: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Security {
+    Plain,
+    /// The files of the authorities, the certificate, and its key.
+    Tls([String; 3]),
+}
+
+impl Security {
+    /// The settings of a port, from etcd's flags with this prefix. As etcd does, prefers a
+    /// certificate for calls to the server's own.
+    fn of(given: &Given, prefix: &str, has_tls: bool) -> Option<Security> {
+        if !has_tls {
+            return Some(Security::Plain);
+        }
+        let file = |name: &str| given.text(&format!("{prefix}{name}")).map(absolute);
+        Some(Security::Tls([
+            file("trusted-ca-file")?,
+            file("client-cert-file").or_else(|| file("cert-file"))?,
+            file("client-key-file").or_else(|| file("key-file"))?,
+        ]))
+    }
+
+    /// The variables for the files. `None` if one cannot be read here, for example because it has
+    /// its path only in the member's container.
+    fn variables(&self, names: [&'static str; 3]) -> Option<Group> {
+        match self {
+            Security::Plain => Some(Group::new()),
+            Security::Tls(files) => {
+                let are_readable = files.iter().all(|file| is_readable(file));
+                are_readable.then(|| names.into_iter().zip(files.clone()).collect())
+            }
+        }
+    }
+}
+
+impl Access {
+    fn of(settings: &Settings) -> Access {
+        let given = &settings.given;
+        let mut urls = settings.config.client_urls.iter();
+        let client_port = urls.find(|url| url.starts_with("http")).and_then(|url| {
+            let security = Security::of(given, "", url.starts_with("https"))?;
+            Some((url.trim_end_matches('/').to_owned(), security))
+        });
+        Access {
+            node_dir: absolute(Directory::of(settings).node),
+            separate_nodes: settings.journal_endpoints.clone(),
+            peer_port: Security::of(given, "peer-", settings.peer_url.tls),
+            client_port,
+            archive_key: given.text("archive-key-file").map(absolute),
+        }
+    }
+
+    /// The addresses of the nodes, separated by commas.
+    fn nodes(&self) -> Option<String> {
+        if self.separate_nodes.is_empty() {
+            place::nodes(std::slice::from_ref(&self.node_dir))
+        } else {
+            Some(self.separate_nodes.join(","))
+        }
+    }
+
+    /// The variables that `shell` lacks. There are none if the shell names another cluster, because
+    /// a command must not work on a mixture of two.
+    fn missing_in(&self, shell: &BTreeMap<String, String>) -> Group {
+        let nodes = self.nodes();
+        let client_url = self.client_port.as_ref().map(|(url, _)| url);
+        let addresses = nodes.iter().chain(client_url);
+        let own: Vec<&str> = addresses.flat_map(|list| hosts(list)).collect();
+        let is_own = |host: &str| own.contains(&host) || LOOPBACK.contains(&host);
+        let mut named = [NODES, ADAPTERS].into_iter().filter_map(|it| shell.get(it));
+        if named.any(|list| !hosts(list).any(is_own)) {
+            return Group::new();
+        }
+        let is_unset = |group: &Group| group.iter().all(|(name, _)| !shell.contains_key(*name));
+        let groups = self.groups(nodes.as_deref());
+        groups.into_iter().filter(is_unset).flatten().collect()
+    }
+
+    fn groups(&self, nodes: Option<&str>) -> Vec<Group> {
+        let one = |name: &'static str, value: &str| vec![(name, value.to_owned())];
+        let mut groups = Vec::new();
+        if let Some(security) = &self.peer_port
+            && let Some(files) =
+                security.variables(["JOURNAL_CA_FILE", "JOURNAL_CERT_FILE", "JOURNAL_KEY_FILE"])
+        {
+            groups.push(files);
+            groups.extend(nodes.map(|nodes| one(NODES, nodes)));
+            if *security == Security::Plain {
+                groups.push(one("JOURNAL_ALLOW_PLAINTEXT", "true"));
+            }
+        }
+        if let Some((url, security)) = &self.client_port
+            && let Some(files) =
+                security.variables(["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"])
+        {
+            groups.push(files);
+            groups.push(one(ADAPTERS, url));
+        }
+        if let Some(file) = self.archive_key.as_ref().filter(|file| is_readable(file)) {
+            groups.push(one("ETCD_ARCHIVE_KEY_FILE", file));
+        }
+        groups
+    }
+}
+
+/// Records a member's settings for the commands, unless they are unchanged.
+pub(crate) fn record(settings: &Settings, directory: &Directory) -> anyhow::Result<()> {
+    let access = Access::of(settings);
+    let recorded = directory.read::<Access>(ACCESS).ok().flatten();
+    if recorded.as_ref() == Some(&access) {
+        return Ok(());
+    }
+    directory.write(ACCESS, &access)
+}
+
+/// Replaces this process by the same command line with the member's variables. Returns if the
+/// program is not named `etcd`, if this machine has no member, or if no variable is missing. The
+/// last is the case in the new process.
+pub fn set_up(args: &[OsString]) {
+    let Some((program, args)) = args.split_first() else {
+        return;
+    };
+    if !is_named(Path::new(program)) {
+        return;
+    }
+    let Some(access) = recorded_here() else {
+        return;
+    };
+    let variables = access.missing_in(&environment());
+    if variables.is_empty() {
+        return;
+    }
+    let mut again = Command::new("/proc/self/exe");
+    let error = again.arg0(program).args(args).envs(variables).exec();
+    eprintln!("etcd: cannot take the settings of this machine's member: {error}");
+}
+
+fn recorded_here() -> Option<Access> {
+    let file = PathBuf::from(place::own_data_dir())
+        .join("member")
+        .join(ACCESS);
+    serde_json::from_slice(&fs::read(file).ok()?).ok()
+}
+
+/// The hosts in a list of addresses or URLs.
+fn hosts(list: &str) -> impl Iterator<Item = &str> {
+    let addresses = list.split(',').map(address_of);
+    addresses.map(|address| address.rsplit_once(':').map_or(address, |(host, _)| host))
+}
+
+fn absolute(path: impl AsRef<Path>) -> String {
+    let path = path.as_ref();
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    absolute.display().to_string()
+}
+
+fn is_readable(file: &str) -> bool {
+    File::open(file).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::tests::load;
+
+    /// The variables that a shell gets from a member with this file as all its peer certificates.
+    fn missing(file: &str, shell: &[(&str, &str)]) -> Vec<&'static str> {
+        let flags = format!(
+            "--advertise-client-urls=http://10.0.0.11:2379 --initial-advertise-peer-urls=https://10.0.0.11:2380 \
+             --peer-trusted-ca-file={file} --peer-cert-file={file} --peer-key-file={file}"
+        );
+        let settings = load(&flags, &[("ETCD_JOURNAL_ENDPOINTS", "10.0.0.1:7400")]).unwrap();
+        let shell = shell
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let missing = Access::of(&settings).missing_in(&shell.collect());
+        missing.into_iter().map(|(name, _)| name).collect()
+    }
+
+    #[test]
+    fn a_shell_gets_only_what_it_lacks_and_can_use() {
+        let files = ["JOURNAL_CA_FILE", "JOURNAL_CERT_FILE", "JOURNAL_KEY_FILE"];
+        assert_eq!(
+            missing("/dev/null", &[]),
+            [&files[..], &[NODES, ADAPTERS]].concat()
+        );
+        let shell = [
+            ("JOURNAL_CA_FILE", "mine"),
+            (ADAPTERS, "https://127.0.0.1:2379"),
+        ];
+        assert_eq!(missing("/dev/null", &shell), [NODES]);
+        assert_eq!(missing("/no/such/file", &[]), [ADAPTERS]);
+    }
+
+    #[test]
+    fn a_shell_that_names_another_cluster_gets_nothing() {
+        for shell in [
+            (ADAPTERS, "https://10.9.9.9:2379"),
+            (NODES, "10.9.9.9:7400"),
+        ] {
+            assert!(missing("/dev/null", &[shell]).is_empty(), "{shell:?}");
+        }
+        assert!(!missing("/dev/null", &[(NODES, "10.9.9.9:7400,10.0.0.1:7400")]).is_empty());
+    }
+}
