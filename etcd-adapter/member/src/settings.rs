@@ -79,6 +79,20 @@ const OF_MEMBER: [(&str, &str); 11] = [
     ("unsafe-no-fsync", "No effect: the journal always syncs"),
 ];
 
+/// The beginning of the help. The commands stand here, because the flags fill several screens.
+const ABOUT: &str = "\
+An etcd member that keeps its data in a journal
+
+Commands (`etcd COMMAND --help` describes each):
+  status                          Show whether writes work, and what to do
+  history, undelete               Show what has changed, and bring deleted objects back
+  recover                         Make the cluster work again after a lost majority or a fork
+  archive, restore, import        Keep backups, and go back to one
+  usage, partitions, tier         Show what fills the store, and change its quotas
+  rehearse, compare, raise-level  Try a new release, and finish an upgrade
+  hash                            Show the members' state hashes
+  journal                         Run the program journal, as in `etcd journal status`";
+
 const HELP: &str = "\
 Every flag can also be set by a variable: ETCD_NAME for --name. These settings are variables only:
   ETCD_ENGINE             journal or etcd: the cluster switches when all members want the other engine
@@ -92,11 +106,7 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: keep everything]
   ETCD_ARCHIVE_KEY_FILE   File with the key that encrypts the archive [default: no encryption]
 The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW and JOURNAL_HISTORY, as \
-journal-server does.
-
-The commands are those of etcd-adapter: status, import, restore, recover, history, undelete, archive, rehearse, \
-compare, raise-level, partitions, tier, usage and hash. `etcd COMMAND --help` describes each. `etcd journal` is the \
-program journal, as in `etcd journal status`.";
+journal-server does.";
 
 /// The program that keeps the data and serves the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,7 +186,7 @@ fn command() -> Command {
         arg.allow_hyphen_values(!is_switch)
     };
     Command::new("etcd")
-        .about("An etcd member that keeps its data in a journal")
+        .about(ABOUT)
         .override_usage(
             "etcd [flags]\n       etcd --config-file FILE\n       etcd --version\n       etcd COMMAND\n       \
              etcd gateway|grpc-proxy ...    (runs etcd.stock)",
@@ -485,6 +495,13 @@ pub mod tests {
                 .to_string()
                 .contains("ETCD_NAME")
         );
+    }
+
+    #[test]
+    fn the_help_begins_with_the_commands() {
+        let help = command().render_help().to_string();
+        let (beginning, _) = help.split_once("Usage:").unwrap();
+        assert!(beginning.contains("undelete"), "{beginning}");
     }
 
     #[test]
