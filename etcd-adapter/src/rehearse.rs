@@ -33,7 +33,7 @@ pub struct Args {
     from: String,
     /// Replay at least the entries after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a
     /// position [default: the second-newest checkpoint]
-    #[arg(long, value_name = "MOMENT")]
+    #[arg(long, value_name = "MOMENT", value_parser = Moment::since)]
     since: Option<Moment>,
     #[command(flatten)]
     work: Work,

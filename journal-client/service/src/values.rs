@@ -46,11 +46,15 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-const SIZE_UNITS: [(&str, u64); 12] = [
+const SIZE_UNITS: [(&str, u64); 16] = [
     ("KiB", 1 << 10),
     ("MiB", 1 << 20),
     ("GiB", 1 << 30),
     ("TiB", 1 << 40),
+    ("Ki", 1 << 10),
+    ("Mi", 1 << 20),
+    ("Gi", 1 << 30),
+    ("Ti", 1 << 40),
     ("KB", 1_000),
     ("MB", 1_000_000),
     ("GB", 1_000_000_000),
@@ -61,7 +65,8 @@ const SIZE_UNITS: [(&str, u64); 12] = [
     ("B", 1),
 ];
 
-/// A number of bytes, with or without a unit: `4096`, `4KiB`, `4k`, `2 MB`. Case does not matter.
+/// A number of bytes, with or without a unit: `4096`, `4KiB`, `4Ki`, `4k`, `2 MB`. Case does not
+/// matter.
 pub fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let text = text.trim();
     let (number, unit) = text.split_at(
@@ -123,6 +128,14 @@ mod tests {
         for bad in ["", "5", "s", "5 s", "1x", "-5s", "1h-"] {
             assert!(duration(bad).is_err(), "{bad} was accepted as a duration");
         }
+    }
+
+    #[test]
+    fn sizes_may_have_the_units_of_kubernetes() {
+        assert_eq!(
+            ["4Ki", "4Mi", "4Gi", "4Ti"].map(size),
+            [4_u64 << 10, 4 << 20, 4 << 30, 4 << 40].map(Ok)
+        );
     }
 
     #[test]

@@ -57,6 +57,14 @@ pub enum Moment {
     Time(u64),
 }
 
+impl Moment {
+    /// Parses the value of `--since`, which may also be a bare age such as `10m`, as for kubectl.
+    pub fn since(text: &str) -> Result<Moment, String> {
+        let as_age = |advice: String| format!("{text} ago").parse::<Moment>().map_err(|_| advice);
+        text.parse::<Moment>().or_else(as_age)
+    }
+}
+
 impl FromStr for Moment {
     type Err = String;
 
@@ -421,6 +429,13 @@ pub mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn since_also_takes_a_bare_age() {
+        assert!(matches!(Moment::since("10m"), Ok(Moment::Time(_))));
+        assert_eq!(Moment::since("10"), Ok(Moment::Position(Position(10))));
+        assert!(Moment::since("soon").is_err());
     }
 
     #[test]
