@@ -343,7 +343,7 @@ impl Disk {
                         );
                     }
                     health => {
-                        tracing::warn!(%trouble, %health, ?waiting, "the disk is slow");
+                        tracing::warn!(%trouble, %health, took = ?verdict.took, "the disk is slow");
                         check.degraded(trouble, format!("the disk is {health}"));
                     }
                 }

@@ -55,6 +55,8 @@ impl fmt::Display for DiskHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskAction {
     pub health: DiskHealth,
+    /// The duration of the sync that decides the health. That sync may still be under way.
+    pub took: Duration,
     /// Transfer the leaderships now. Set at most once in [`TRANSFER_PAUSE`].
     pub transfer: bool,
     /// Exit, because the disk hangs and a healthy majority remains without this node.
@@ -77,10 +79,10 @@ const PEERS_HEALTHY_FOR: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct LatencyMonitor {
     limits: SlowDisk,
-    /// The end of the last sync that took at least `limits.degraded`.
-    last_degraded: Option<Instant>,
-    /// The end of the last sync that took at least `limits.slow`.
-    last_slow: Option<Instant>,
+    /// The end and the duration of the last sync that took at least `limits.degraded`.
+    last_degraded: Option<(Instant, Duration)>,
+    /// The end and the duration of the last sync that took at least `limits.slow`.
+    last_slow: Option<(Instant, Duration)>,
     last_transfer: Option<Instant>,
     /// When a healthy majority without this node was last found. `None` if the last look found
     /// none.
@@ -106,24 +108,27 @@ impl LatencyMonitor {
     /// Records a sync that ended at `now` and lasted `took`.
     pub fn synced(&mut self, now: Instant, took: Duration) {
         if took >= self.limits.degraded {
-            self.last_degraded = Some(now);
+            self.last_degraded = Some((now, took));
         }
         if took >= self.limits.slow {
-            self.last_slow = Some(now);
+            self.last_slow = Some((now, took));
         }
     }
 
     /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest
     /// unfinished sync.
     pub fn evaluate(&mut self, now: Instant, waiting: Duration) -> DiskAction {
-        let recent = |at: Option<Instant>| {
-            at.is_some_and(|at| now.saturating_duration_since(at) < SLOW_SYNC_WINDOW)
-        };
+        let took = [self.last_slow, self.last_degraded]
+            .into_iter()
+            .flatten()
+            .filter(|(ended, _)| now.saturating_duration_since(*ended) < SLOW_SYNC_WINDOW)
+            .map(|(_, took)| took)
+            .fold(waiting, Duration::max);
         let health = if waiting >= self.limits.failed {
             DiskHealth::Failed
-        } else if waiting >= self.limits.slow || recent(self.last_slow) {
+        } else if took >= self.limits.slow {
             DiskHealth::Slow
-        } else if waiting >= self.limits.degraded || recent(self.last_degraded) {
+        } else if took >= self.limits.degraded {
             DiskHealth::Degraded
         } else {
             DiskHealth::Ok
@@ -140,6 +145,7 @@ impl LatencyMonitor {
             .is_some_and(|at| now.saturating_duration_since(at) < PEERS_HEALTHY_FOR);
         DiskAction {
             health,
+            took,
             transfer,
             exit: health == DiskHealth::Failed && peers_healthy,
         }
@@ -202,6 +208,17 @@ mod tests {
             watch.evaluate(start + ms(12_000), ms(0)).health,
             DiskHealth::Ok
         );
+    }
+
+    #[test]
+    fn a_verdict_names_the_sync_that_has_caused_it() {
+        let start = Instant::now();
+        let mut watch = LatencyMonitor::new(LIMITS);
+        watch.synced(start, ms(1500));
+        watch.synced(start + ms(2000), ms(150));
+        assert_eq!(watch.evaluate(start + ms(3000), ms(0)).took, ms(1500));
+        assert_eq!(watch.evaluate(start + ms(11_000), ms(0)).took, ms(150));
+        assert_eq!(watch.evaluate(start + ms(11_000), ms(700)).took, ms(700));
     }
 
     #[test]
