@@ -110,6 +110,12 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     cluster.node(1).kill9();
     browser.wait_for_texts(&[STOPPED]).await;
     browser.wait_for_no_leaders().await;
+    let links = "[...document.querySelectorAll('#verdict a')].map(it => it.href).join(' ')";
+    let links = browser.evaluate(links).await.to_string();
+    assert!(
+        links.contains("/docs/operations/lost-majority.md"),
+        "{links}"
+    );
     browser.take_screenshot("page-stopped.png").await;
 }
 

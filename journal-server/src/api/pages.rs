@@ -17,7 +17,7 @@ use crate::api::rules::Rules;
 use crate::api::{REASON_HIDDEN, ServiceGate};
 use crate::process::health::{Health, Line};
 use crate::view::hosts::PageHosts;
-use crate::view::live::{LiveView, PAGE, PAGE_POLICY};
+use crate::view::live::{LiveView, PAGE_POLICY, page_with};
 
 /// Everything that the pages show.
 #[derive(Clone)]
@@ -81,7 +81,7 @@ impl Pages {
             "/livez" => self.state(request, shows_all, "live", |line| line.live),
             "/readyz" => self.state(request, shows_all, "ready", |line| line.ready),
             "/" => {
-                let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", PAGE);
+                let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", page_with(""));
                 let policy = HeaderValue::from_static(PAGE_POLICY);
                 response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
                 response

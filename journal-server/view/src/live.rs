@@ -13,16 +13,24 @@ use tokio::time::Instant;
 use crate::{Answers, View};
 
 /// The HTML page. It loads only `status.json`, from the server that served the page.
-pub const PAGE: &str = include_str!("page.html");
+const PAGE: &str = include_str!("page.html");
 
-/// The page with further sections, for a server that shows more than the nodes. `extension` is HTML
-/// with a script that defines `showExtension(view)`, which the page calls with each new
-/// `status.json`.
+/// The folder or web address that holds `docs/operations`. `make dist` sets the variable to the
+/// base that it gives the alerts' runbooks.
+const RUNBOOKS: &str = match option_env!("BUILD_RUNBOOKS") {
+    Some(base) => base,
+    None => "file:///usr/share/doc/journal",
+};
+
+/// The page, with further sections for a server that shows more than the nodes. `extension` is
+/// empty, or HTML with a script that defines `showExtension(view)`, which the page calls with each
+/// new `status.json`.
 pub fn page_with(extension: &str) -> String {
-    PAGE.replace("<!-- extension -->", extension)
+    PAGE.replace("\"BUILD_RUNBOOKS\"", &json!(RUNBOOKS).to_string())
+        .replace("<!-- extension -->", extension)
 }
 
-/// The Content Security Policy of [`PAGE`]: it may run its inline script and fetch data from its
+/// The Content Security Policy of the page: it may run its inline script and fetch data from its
 /// own server, but may load nothing else.
 pub const PAGE_POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
