@@ -16,7 +16,7 @@ tests:
     alert_rule_test:
       - {eval_time: 62m, alertname: EtcdRequestsFailing, exp_alerts: []}
       - {eval_time: 66m, alertname: EtcdRequestsFailing, exp_alerts: [
-          {exp_labels: {severity: critical},
+          {exp_labels: {job: etcd-adapter, severity: critical},
            exp_annotations: {summary: "50% of reads and writes fail",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
       - {eval_time: 76m, alertname: EtcdRequestsFailing, exp_alerts: []}
@@ -42,14 +42,14 @@ tests:
   - name: one adapter is stale from 5m on; the other one starts anew from 10m to 15m
     interval: 30s
     input_series:
-      - {series: 'up{job="etcd-adapter",instance="a1:2381"}', values: 1x40}
-      - {series: 'up{job="etcd-adapter",instance="a2:2381"}', values: 1x40}
+      - {series: 'adapter_build_info{job="etcd-adapter",instance="a1:2381"}', values: 1x40}
+      - {series: 'adapter_build_info{job="etcd-adapter",instance="a2:2381"}', values: 1x40}
       - {series: 'adapter_view_age_seconds{job="etcd-adapter",instance="a1:2381"}', values: 0.9x9 28.6+30x30}
       - {series: 'adapter_view_age_seconds{job="etcd-adapter",instance="a2:2381"}', values: 0.9x19 stale _x9 0.9x10}
     alert_rule_test:
       - {eval_time: 10m30s, alertname: EtcdAllAdaptersStale, exp_alerts: []}
       - {eval_time: 11m, alertname: EtcdAllAdaptersStale, exp_alerts: [
-          {exp_labels: {severity: critical},
+          {exp_labels: {job: etcd-adapter, severity: critical},
            exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
       - {eval_time: 16m, alertname: EtcdAllAdaptersStale, exp_alerts: []}
@@ -109,7 +109,7 @@ tests:
       # One adapter of two is enough, whereas etcd would have lost its majority.
       - {eval_time: 15m30s, alertname: EtcdNoAdapter, exp_alerts: []}
       - {eval_time: 16m, alertname: EtcdNoAdapter, exp_alerts: [
-          {exp_labels: {severity: critical},
+          {exp_labels: {job: etcd-adapter, severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
 
@@ -412,11 +412,13 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="etcd-adapter",cluster="good",instance="a1"}', values: 1x10}
+      - {series: 'adapter_build_info{job="etcd-adapter",cluster="good",instance="a1"}', values: 1x10}
       - {series: 'adapter_view_age_seconds{job="etcd-adapter",cluster="good",instance="a1"}', values: 1x10}
       - {series: 'grpc_server_started_total{job="etcd-adapter",cluster="good",instance="a1",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+600000x10}
       - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter",cluster="good",instance="a1"}', values: 0+60x10}
       - {series: 'adapter_partition_refusals_total{job="etcd-adapter",cluster="good",instance="a1",partition="events"}', values: 0+60x10}
       - {series: 'up{job="etcd-adapter",cluster="bad",instance="a1"}', values: 1x10}
+      - {series: 'adapter_build_info{job="etcd-adapter",cluster="bad",instance="a1"}', values: 1x10}
       - {series: 'adapter_view_age_seconds{job="etcd-adapter",cluster="bad",instance="a1"}', values: 30x10}
       - {series: 'adapter_view_age_seconds{job="etcd-adapter-events",cluster="bad",instance="a1"}', values: 1x10}
       - {series: 'grpc_server_started_total{job="etcd-adapter",cluster="bad",instance="a1",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+60x10}
@@ -424,14 +426,47 @@ tests:
       - {series: 'up{job="etcd-adapter",cluster="dead",instance="a1"}', values: 0x10}
     alert_rule_test:
       - {eval_time: 8m, alertname: EtcdRequestsFailing, exp_alerts: [
-          {exp_labels: {cluster: bad, severity: critical},
+          {exp_labels: {job: etcd-adapter, cluster: bad, severity: critical},
            exp_annotations: {summary: "100% of reads and writes fail",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
       - {eval_time: 8m, alertname: EtcdAllAdaptersStale, exp_alerts: [
-          {exp_labels: {cluster: bad, severity: critical},
+          {exp_labels: {job: etcd-adapter, cluster: bad, severity: critical},
            exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
       - {eval_time: 8m, alertname: EtcdNoAdapter, exp_alerts: [
-          {exp_labels: {cluster: dead, severity: critical},
+          {exp_labels: {job: etcd-adapter, cluster: dead, severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
+
+  - name: under kube-prometheus-stack, one cluster is stale, one is down, and one still runs stock etcd
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kube-etcd",cluster="bad",instance="m1"}', values: 1x10}
+      - {series: 'adapter_build_info{job="kube-etcd",cluster="bad",instance="m1"}', values: 1x10}
+      - {series: 'adapter_view_age_seconds{job="kube-etcd",cluster="bad",instance="m1"}', values: 30x10}
+      - {series: 'grpc_server_started_total{job="kube-etcd",cluster="bad",instance="m1",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+60x10}
+      - {series: 'adapter_kv_calls_failed_total{job="kube-etcd",cluster="bad",instance="m1"}', values: 0+60x10}
+      - {series: 'up{job="kube-etcd",cluster="dead",instance="m1"}', values: 0x10}
+      - {series: 'up{job="journal-archive",cluster="dead",instance="m1"}', values: 0x10}
+      - {series: 'up{job="kube-etcd",cluster="stock",instance="m1"}', values: 1x10}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: EtcdRequestsFailing, exp_alerts: [
+          {exp_labels: {job: kube-etcd, cluster: bad, severity: critical},
+           exp_annotations: {summary: "100% of reads and writes fail",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
+      - {eval_time: 8m, alertname: EtcdAllAdaptersStale, exp_alerts: [
+          {exp_labels: {job: kube-etcd, cluster: bad, severity: critical},
+           exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
+      - {eval_time: 8m, alertname: EtcdNoAdapter, exp_alerts: [
+          {exp_labels: {job: kube-etcd, cluster: dead, severity: critical},
+           exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
+      - {eval_time: 8m, alertname: EtcdAdapterDown, exp_alerts: [
+          {exp_labels: {job: kube-etcd, cluster: dead, instance: m1, severity: warning},
+           exp_annotations: {summary: "adapter m1 does not answer",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
+      - {eval_time: 8m, alertname: ArchiverDown, exp_alerts: [
+          {exp_labels: {job: journal-archive, cluster: dead, instance: m1, severity: warning},
+           exp_annotations: {summary: "archiver m1 does not answer: nothing is archived",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-archive"}}]}

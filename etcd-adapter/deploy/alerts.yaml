@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
 # They expect the scrape jobs `etcd-adapter` (--listen-metrics-urls) and, if there is an archive, `etcd-archive`
-# (--metrics-listen).
+# (--metrics-listen). With kube-prometheus-stack, these jobs are called `kube-etcd` and `journal-archive`.
 #
 # Each aggregation keeps the label `cluster`, so that one Prometheus can watch several clusters.
 # docs/operations/alerts.md says how to set that label, and how to change the base of each `runbook_url`.
@@ -19,21 +19,21 @@ groups:
         # works without new events. The last line keeps a few failures in an idle cluster from paging.
         expr: >-
           (
-            sum by (cluster) (rate(adapter_kv_calls_failed_total{job="etcd-adapter"}[5m]))
-              - sum by (cluster) (rate(adapter_partition_refusals_total{job="etcd-adapter", partition="events"}[5m]))
-            or sum by (cluster) (rate(adapter_kv_calls_failed_total{job="etcd-adapter"}[5m]))
-          ) / sum by (cluster) (
-            rate(grpc_server_started_total{job="etcd-adapter", grpc_service="etcdserverpb.KV", grpc_type="unary"}[5m])
+            sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[5m]))
+              - sum by (cluster, job) (rate(adapter_partition_refusals_total{job=~"etcd-adapter|kube-etcd", partition="events"}[5m]))
+            or sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[5m]))
+          ) / sum by (cluster, job) (
+            rate(grpc_server_started_total{job=~"etcd-adapter|kube-etcd", grpc_service="etcdserverpb.KV", grpc_type="unary"}[5m])
           ) > 0.0144
           and
           (
-            sum by (cluster) (rate(adapter_kv_calls_failed_total{job="etcd-adapter"}[1h]))
-              - sum by (cluster) (rate(adapter_partition_refusals_total{job="etcd-adapter", partition="events"}[1h]))
-            or sum by (cluster) (rate(adapter_kv_calls_failed_total{job="etcd-adapter"}[1h]))
-          ) / sum by (cluster) (
-            rate(grpc_server_started_total{job="etcd-adapter", grpc_service="etcdserverpb.KV", grpc_type="unary"}[1h])
+            sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[1h]))
+              - sum by (cluster, job) (rate(adapter_partition_refusals_total{job=~"etcd-adapter|kube-etcd", partition="events"}[1h]))
+            or sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[1h]))
+          ) / sum by (cluster, job) (
+            rate(grpc_server_started_total{job=~"etcd-adapter|kube-etcd", grpc_service="etcdserverpb.KV", grpc_type="unary"}[1h])
           ) > 0.0144
-          and sum by (cluster) (increase(adapter_kv_calls_failed_total{job="etcd-adapter"}[5m])) >= 10
+          and sum by (cluster, job) (increase(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[5m])) >= 10
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -41,30 +41,31 @@ groups:
           runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
       - alert: EtcdAllAdaptersStale
         # Needs no failed calls, because clients that wait send few. An adapter that is starting exports no age.
+        # Nor does stock etcd, so the rule counts the adapters, and not the targets.
         expr: >-
-          sum by (cluster) (up{job="etcd-adapter"}) > 0
-          unless count by (cluster) (adapter_view_age_seconds{job="etcd-adapter"} <= 10)
+          count by (cluster, job) (adapter_build_info{job=~"etcd-adapter|kube-etcd"})
+          unless count by (cluster, job) (adapter_view_age_seconds{job=~"etcd-adapter|kube-etcd"} <= 10)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "no adapter keeps up with the journal: writes and linearizable reads wait"
           runbook_url: file:///usr/share/doc/journal/docs/operations/adapter-down.md
       - alert: EtcdAdapterDown
-        expr: up{job=~"etcd-adapter|etcd-adapter-events"} == 0
+        expr: up{job=~"etcd-adapter|etcd-adapter-events|kube-etcd"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "adapter {{ $labels.instance }} does not answer"
           runbook_url: file:///usr/share/doc/journal/docs/operations/adapter-down.md
       - alert: EtcdNoAdapter
-        expr: sum by (cluster) (up{job="etcd-adapter"}) == 0
+        expr: sum by (cluster, job) (up{job=~"etcd-adapter|kube-etcd"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "no adapter answers: clients can neither read nor write"
           runbook_url: file:///usr/share/doc/journal/docs/operations/adapter-down.md
       - alert: EtcdAdapterNoJournal
-        # Uses the adapter's own metric, because etcd's metrics do not exist yet while an adapter starts.
+        # Uses the adapter's own metric, because `etcd_server_has_leader` is 0 for other reasons, too.
         expr: adapter_trouble{trouble="no-journal"} > 0
         for: 1m
         labels: {severity: warning}
@@ -101,7 +102,7 @@ groups:
       - alert: EtcdAdapterQuota
         # With partitions, etcd's two metrics only repeat the fullest partition.
         expr: >-
-          etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+          etcd_mvcc_db_total_size_in_bytes{job=~"etcd-adapter|kube-etcd"} / (etcd_server_quota_backend_bytes > 0) > 0.8
             unless ignoring (partition) adapter_partition_quota_bytes
           or adapter_partition_bytes / adapter_partition_quota_bytes > 0.8
         for: 10m
@@ -204,7 +205,7 @@ groups:
   - name: etcd-archive
     rules:
       - alert: ArchiverDown
-        expr: up{job="etcd-archive"} == 0
+        expr: up{job=~"etcd-archive|journal-archive"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -10,6 +10,7 @@
   regex:
     - up
     - adapter_answers_lost_total
+    - adapter_build_info
     - adapter_command_panics_total
     - adapter_disagrees
     - adapter_ends_at_one_position
