@@ -91,7 +91,7 @@ impl Recoverer {
                 survey.stores.push((given.place.clone(), state.0.clone()));
             }
         }
-        if mode != Mode::Force {
+        if mode.asks_others() {
             self.ask_adapters(&mut survey, seen).await;
         }
         // Ask the nodes last, because a silent adapter takes long, and the evidence must be fresh.

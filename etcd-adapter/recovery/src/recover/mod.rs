@@ -2,9 +2,9 @@
 //! the only code that chooses among copies: for `etcd-adapter recover`, for the archiver, and for
 //! `--force-new-cluster` ([`Mode`]).
 //!
-//! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and does one step (`round.rs`):
+//! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase (`round.rs`):
 //!
-//! 1. It reads and verifies the furthest source (`read.rs`). This changes nothing, and is all that
+//! 1. It reads and verifies the furthest source (`source.rs`). This changes nothing, and is all that
 //!    a dry run does.
 //! 2. If the old journal still takes writes, it closes that journal.
 //! 3. If the majority is lost, it retires the survivors, which set their data aside. The empty
@@ -23,13 +23,16 @@
 //! tokio's clock, and reaches the machine only through a [`Site`], because the simulation runs it
 //! too.
 
+mod act;
 mod ask;
 mod given;
 mod members;
+mod outage;
 mod plan;
 mod read;
 mod report;
 mod round;
+mod source;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -45,10 +48,11 @@ use proto::JournalName;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::given::Given;
+use self::outage::Outage;
 pub use self::plan::Mode;
 pub use self::read::{File, Work};
 pub use self::report::{Report, Verdict};
-use self::round::{Outage, Round};
+use self::round::Round;
 pub use self::survey::{Archived, Known, Log, Place, Survey};
 use crate::archive::store::{Archive, ReportRecord};
 use crate::blocked::{Blocked, Cause};
@@ -174,7 +178,7 @@ impl Recoverer {
     pub async fn run(&self, mode: Mode) -> Result<Outcome, Blocked> {
         let mut outage = Outage::new(mode);
         let mut blocked_since = None;
-        if mode != Mode::Force {
+        if mode.asks_others() {
             self.find_adapters(&mut outage).await;
         }
         let ended = loop {
@@ -201,8 +205,8 @@ impl Recoverer {
             }
             sleep(pause).await;
         };
-        if !outage.has_shown {
-            self.site.on_event(Event::Copies(&outage.listing));
+        if !outage.shown.has_plan {
+            self.site.on_event(Event::Copies(&outage.shown.listing));
         }
         ended
     }

@@ -45,6 +45,27 @@ pub enum Mode {
     Force,
 }
 
+impl Mode {
+    /// Whether no operator has asked for this recovery, or sees its plan.
+    pub(super) fn is_unattended(self) -> bool {
+        self == Mode::Watch
+    }
+
+    pub(super) fn may_change(self) -> bool {
+        self != Mode::Look
+    }
+
+    /// Whether the recovery asks running adapters, and gives way to another instance.
+    pub(super) fn asks_others(self) -> bool {
+        self != Mode::Force
+    }
+
+    /// Whether the recovery ends only once the adapters and the nodes run on the journal.
+    pub(super) fn awaits_adapters(self) -> bool {
+        matches!(self, Mode::Look | Mode::Act)
+    }
+}
+
 /// What a plan depends on, apart from the survey.
 pub struct Orders<'a> {
     pub name: &'a str,

@@ -1,0 +1,271 @@
+//! The phase in which a recovery changes the cluster: it closes the old journal, retires nodes, or
+//! publishes the new journal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::Context;
+use journal_client::{FillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
+use tokio::time::{Instant, timeout};
+
+use super::outage::{Outage, Read};
+use super::plan::{Plan, Step};
+use super::report::Report;
+use super::round::Round;
+use super::survey::{Known, Survey};
+use super::{Event, Outcome, Recoverer};
+use crate::archive::moment::time;
+use crate::blocked::{Blocked, Cause};
+use crate::transfer::Destination;
+
+/// Limits of the catalogue on the clusters and nodes that one publication supersedes.
+const SUPERSEDED_MAX: (usize, usize) = (16, 64);
+
+impl Recoverer {
+    /// Asks the fence, and only then takes the survey that allows the step, because the fence may
+    /// take minutes, in which the old majority may return. Returns `None` if that survey leads to
+    /// another plan.
+    async fn confirm(
+        &self,
+        outage: &mut Outage,
+        survey: &Survey,
+        plan: &Plan,
+    ) -> Result<Option<Survey>, Blocked> {
+        let fenced = survey.missing();
+        self.fence(&plan.lost, fenced.clone()).await?;
+        let (now, Some(next)) = self.decide(outage).await? else {
+            return Ok(None);
+        };
+        let is_same = (next.old.identity, next.is_lost, &next.step)
+            == (plan.old.identity, plan.is_lost, &plan.step)
+            && next.lost.iter().all(|node| plan.lost.contains(node))
+            && now.missing().iter().all(|adapter| fenced.contains(adapter))
+            && (next.source.is_none() || outage.sources.read_for(&now, &next).is_some());
+        outage.waits.has_begun |= is_same;
+        Ok(is_same.then_some(now))
+    }
+
+    pub(super) async fn act(
+        &self,
+        outage: &mut Outage,
+        survey: &Survey,
+        plan: &Plan,
+    ) -> Result<Round, Blocked> {
+        // `waits_for` has recorded this evidence, and the clock never goes back, whatever the
+        // survey says.
+        let has_held = |(journal, since): (_, Instant)| {
+            journal == plan.old.identity && since.elapsed() >= self.wait
+        };
+        assert!(
+            !plan.is_lost || outage.waits.evidence.is_some_and(has_held),
+            "a recovery acts before its evidence has held"
+        );
+        assert!(outage.mode.may_change(), "a dry run acts");
+        if let Step::Fill { cluster_id, holder } = &plan.step {
+            return self
+                .publish(outage, survey, plan, (cluster_id, *holder))
+                .await;
+        }
+        if self.confirm(outage, survey, plan).await?.is_none() {
+            return Ok(Round::Again);
+        }
+        match (&plan.step, &survey.serving) {
+            (Step::Close, Some(journal)) => {
+                self.tell(outage, &format!("closing the journal `{}`", self.name));
+                outage.has_acted = true;
+                let cluster = self.cluster.within(&journal.cluster_id, &journal.nodes)?;
+                cluster
+                    .journal_with_id(journal.id)
+                    .close()
+                    .await
+                    .context("cannot close the journal")?;
+            }
+            (Step::Retire(nodes), _) => {
+                for (address, cluster) in nodes {
+                    self.tell(outage, &format!("retiring the node at {address}"));
+                    outage.has_acted = true;
+                    let retired = self
+                        .cluster
+                        .admin()
+                        .retire_without(address, cluster, &self.gone)
+                        .await;
+                    retired.with_context(|| format!("cannot retire {address}"))?;
+                }
+                // A log that its node could not serve may be readable now.
+                outage.sources.failed_reads.clear();
+                outage.sources.skipped.clear();
+            }
+            _ => return Err(Cause::Failed.because("the cluster has changed: run this again")),
+        }
+        Ok(Round::Acted)
+    }
+
+    /// The report, if its loss is acceptable.
+    fn check_loss(&self, outage: &Outage, survey: &Survey, plan: &Plan) -> Result<Report, Blocked> {
+        let report = outage
+            .sources
+            .report(survey, plan)
+            .context("the source is not the furthest any more")?;
+        let began_ms = outage.waits.began_ms.unwrap_or_else(|| self.site.now_ms());
+        let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
+        if report.verdict.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
+            return Err(Cause::MaxLoss.because(format!(
+                "the furthest copy is {}, which ends at {} UTC, but the outage was first seen at {} UTC: that is more \
+                 than --max-loss. Bring back an adapter or a disk, or accept the loss with `etcd-adapter recover`",
+                report.source,
+                time(report.time_ms),
+                time(began_ms)
+            )));
+        }
+        Ok(report)
+    }
+
+    /// Fills a journal with the source that was read, and publishes it.
+    async fn publish(
+        &self,
+        outage: &mut Outage,
+        survey: &Survey,
+        plan: &Plan,
+        (cluster_id, holder): (&str, Option<JournalIdentity>),
+    ) -> Result<Round, Blocked> {
+        // Check first, because writing takes long.
+        self.fence(&plan.lost, survey.missing()).await?;
+        self.check_loss(outage, survey, plan)?;
+        outage.waits.has_begun = true;
+        let old = plan.old.identity;
+        let name = &self.name;
+        let Read {
+            content, chosen, ..
+        } = outage.sources.read.as_mut().context("no source was read")?;
+        // Adapters delete their old stores on this claim. `read.rs` caps `verified` at the end of
+        // the source, and `read` overwrites what the source says about itself.
+        let is_verified = content
+            .source
+            .is_some_and(|it| it.journal == old && it.position <= chosen.verified);
+        assert!(is_verified, "the new journal claims what was not verified");
+        assert!(
+            chosen.verified <= chosen.source.end,
+            "more is verified than the source holds"
+        );
+        // The holders of every history follow the new journal.
+        let journals: Vec<_> = survey
+            .copies(name.as_str())
+            .into_iter()
+            .map(|(_, it)| it)
+            .collect();
+        content.generation_above = journals
+            .iter()
+            .map(|it| it.identity.generation)
+            .max()
+            .unwrap_or(0);
+        content.replaces = journals.iter().map(|it| it.identity.lineage).collect();
+        self.site.on_event(Event::Step(&format!(
+            "writing {} keys to the new journal",
+            content.state().index().live()
+        )));
+        let cluster = self
+            .cluster
+            .within(cluster_id, &survey.nodes.survivors(cluster_id))?;
+        let destination = Destination::new(cluster, name.clone(), FillingKind::Replacement);
+        let filling = destination
+            .write(content, self.site.now_ms(), &mut |_, _| ())
+            .await?;
+        outage.has_acted = true;
+        let prepared = async {
+            let mut logs = outage.seen.logs.values();
+            if let Some(log) =
+                logs.find(|log| log.description().identity() == old && log.quota_bytes() > 0)
+            {
+                filling.set_quota(log.quota_bytes()).await?;
+            }
+            let new = filling.journal().describe().await?.identity();
+            // Another journal may come from another instance, and have acknowledged writes since.
+            let is_expected = filling.closes().map(|it| it.identity()) == holder;
+            let Some(now) = self
+                .confirm(outage, survey, plan)
+                .await?
+                .filter(|_| is_expected)
+            else {
+                return Ok(None);
+            };
+            let report = Report {
+                new,
+                ..self.check_loss(outage, &now, plan)?
+            };
+            Ok::<_, Blocked>(Some((superseded(&now, plan, cluster_id), report)))
+        };
+        let (superseded, report) = match prepared.await {
+            Ok(Some(prepared)) => prepared,
+            other => {
+                // A filling that cannot be deleted does no harm, because it stays invisible.
+                let _ = filling.abandon().await;
+                return other.map(|_| Round::Again);
+            }
+        };
+        self.site.on_event(Event::Report(&report));
+        if let Some(archive) = &self.archive {
+            let kept = timeout(
+                self.timeout,
+                archive.keep_report(report.new.into(), &report.record()),
+            )
+            .await;
+            if let Err(error) = kept.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                self.tell(outage, &format!("the report is not archived: {error:#}"));
+            }
+        }
+        filling
+            .publish_with(superseded)
+            .await
+            .context("the new journal may not be published yet")?;
+        self.tell(outage, &format!("the journal `{name}` is recovered"));
+        if !outage.mode.awaits_adapters() {
+            return Ok(Round::Done(Outcome::Recovered(Box::new(report))));
+        }
+        outage.forget_reads();
+        outage.published = Some(Box::new(report));
+        Ok(Round::Acted)
+    }
+}
+
+/// The lost cluster, and those that it had superseded in turn, as far as retired directories name
+/// them. Their members become spares, and so do the empty nodes that answer, because no node
+/// remembers the spares if all disks were lost.
+fn superseded(survey: &Survey, plan: &Plan, own: &str) -> Option<Superseded> {
+    let old = &plan.old;
+    let earlier = survey
+        .logs
+        .iter()
+        .map(|log| Known::of(&log.description))
+        .filter(|log| old.continues(log));
+    let earlier: BTreeSet<String> = earlier
+        .map(|log| log.cluster_id)
+        .filter(|id| *id != old.cluster_id)
+        .collect();
+    let clusters = std::iter::once(old.cluster_id.clone())
+        .chain(earlier)
+        .filter(|id| !id.is_empty() && id != own);
+    let clusters: Vec<_> = clusters.take(SUPERSEDED_MAX.0).collect();
+    let members = clusters
+        .iter()
+        .rev()
+        .flat_map(|cluster| survey.nodes.members(cluster));
+    let empty = survey
+        .answers()
+        .map(|(_, node)| node)
+        .filter(|node| node.cluster_id.is_empty());
+    let empty = empty.map(|it| NamedNode {
+        node_id: it.node_id,
+        name: it.name.clone(),
+        address: it.address.clone(),
+        kind: it.kind,
+    });
+    // Of several nodes with one address, the last and newest counts.
+    let nodes: BTreeMap<_, _> = members
+        .chain(empty)
+        .map(|node| (node.address.clone(), node))
+        .collect();
+    plan.is_lost.then(|| Superseded {
+        nodes: nodes.into_values().take(SUPERSEDED_MAX.1).collect(),
+        clusters,
+    })
+}

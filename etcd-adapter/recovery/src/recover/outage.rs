@@ -1,0 +1,133 @@
+//! What one instance has observed during one outage. Losing it only makes the next instance wait
+//! and read again.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+
+use journal_client::JournalIdentity;
+use proto::Position;
+use tokio::time::Instant;
+
+use super::ask::Seen;
+use super::plan::{Mode, Plan, Source, Step};
+use super::report::{Chosen, Report};
+use super::survey::{Place, Survey};
+use crate::blocked::{Blocked, Cause};
+use crate::transfer::Content;
+
+#[derive(Default)]
+pub(super) struct Outage {
+    pub mode: Mode,
+    pub seen: Seen,
+    pub waits: Waits,
+    pub sources: Sources,
+    pub shown: Shown,
+    /// Whether this instance has changed anything.
+    pub has_acted: bool,
+    /// The report, once this instance has published the new journal.
+    pub published: Option<Box<Report>>,
+}
+
+/// The times that decide how long a recovery waits.
+#[derive(Default)]
+pub(super) struct Waits {
+    /// When a node or an adapter first answered although the journal did not work. Silence does not
+    /// count, because the cluster may have gone on behind a partition.
+    pub began_ms: Option<u64>,
+    /// The old journal, and since when the first two conditions hold for it.
+    pub evidence: Option<(JournalIdentity, Instant)>,
+    /// Whether the fence has held. From then on the wait is not repeated, because the recovery
+    /// itself restarts nodes.
+    pub has_begun: bool,
+    /// When each adapter last answered, by name and by address.
+    pub heard: BTreeMap<String, Instant>,
+    /// The progress of another instance's filling, and when it last changed.
+    pub filling: Option<((u64, u64), Instant)>,
+}
+
+/// The results of reading sources.
+#[derive(Default)]
+pub(super) struct Sources {
+    pub read: Option<Read>,
+    pub failed_reads: BTreeMap<Place, u32>,
+    /// The sources that were found unusable, each with the reason.
+    pub skipped: BTreeMap<Place, String>,
+}
+
+/// A source that was read and verified.
+pub(super) struct Read {
+    pub old: JournalIdentity,
+    /// The survey by which it was chosen.
+    pub survey: Survey,
+    pub chosen: Chosen,
+    pub content: Content,
+    pub _guard: Box<dyn Any>,
+}
+
+/// What the operator has seen.
+#[derive(Default)]
+pub(super) struct Shown {
+    /// Whether the operator has seen the copies and the plan.
+    pub has_plan: bool,
+    /// The copies in the last survey.
+    pub listing: Vec<String>,
+    /// The text of the last event, which is not repeated.
+    pub told: String,
+}
+
+impl Outage {
+    pub fn new(mode: Mode) -> Outage {
+        Outage {
+            mode,
+            ..Outage::default()
+        }
+    }
+
+    /// Whether the sources were read, and none will do without a person.
+    pub fn is_exhausted(&self, blocked: &Blocked) -> bool {
+        matches!(blocked.cause, Cause::MaxLoss | Cause::Forked)
+            || blocked.cause == Cause::NoSource && !self.sources.skipped.is_empty()
+    }
+
+    pub fn forget_reads(&mut self) {
+        self.sources = Sources::default();
+        self.seen.forked.clear();
+    }
+}
+
+impl Sources {
+    /// The source that was read, if it has all that the plan's source has.
+    pub fn read_for(&self, survey: &Survey, plan: &Plan) -> Option<&Read> {
+        let read = self
+            .read
+            .as_ref()
+            .filter(|it| it.old == plan.old.identity && it.survey.apart == survey.apart)?;
+        let Chosen {
+            source, verified, ..
+        } = &read.chosen;
+        // A log with a later term may have other entries after the verified ones.
+        let covers = |best: &Source| {
+            best.end <= *verified || best.end <= source.end && best.term <= source.term
+        };
+        let mut hashed = survey.witnesses(read.old).filter(|(_, it)| it.hash != 0);
+        let is_best = plan.source.as_ref().is_none_or(covers)
+            && hashed.all(|(_, it)| Position(it.applied) <= *verified);
+        // A journal that is not closed yet grows, and is read again afterwards.
+        (is_best || plan.step == Step::Close).then_some(read)
+    }
+
+    pub fn report(&self, survey: &Survey, plan: &Plan) -> Option<Report> {
+        let Read {
+            old,
+            survey: before,
+            chosen,
+            ..
+        } = self.read_for(survey, plan)?;
+        let now = if plan.step == Step::Close {
+            before
+        } else {
+            survey
+        };
+        Some(Report::new(*old, chosen, [before, now], &self.skipped))
+    }
+}

@@ -1,0 +1,162 @@
+//! The phase in which a recovery reads its source. It changes nothing.
+
+use etcd_state::mvcc::Member;
+use journal_client::JournalIdentity;
+use proto::Position;
+
+use super::Recoverer;
+use super::outage::{Outage, Read};
+use super::plan::{self, Source};
+use super::read::{SourceError, Work};
+use super::survey::{Place, Survey};
+use crate::blocked::{Blocked, Cause};
+use crate::transfer;
+
+/// Attempts to read a log or the archive, before the next source is taken.
+const READ_TRIES: u32 = 3;
+
+impl Recoverer {
+    /// Reads a copy for its member list, unless adapters are known already. The first round reports
+    /// any failure.
+    pub(super) async fn find_adapters(&self, outage: &mut Outage) {
+        let Ok(survey) = self.survey(&mut outage.seen, outage.mode).await else {
+            return;
+        };
+        if !survey.expected.is_empty() {
+            return;
+        }
+        let mut journals: Vec<_> = survey
+            .copies(self.name.as_str())
+            .into_iter()
+            .map(|(_, it)| it.identity)
+            .collect();
+        journals.sort_by_key(|it| it.generation);
+        let furthest = |old: JournalIdentity| {
+            Some((old, plan::furthest(&survey, old, &outage.sources.skipped)?))
+        };
+        if let Some((old, source)) = journals.into_iter().rev().find_map(furthest) {
+            let _ = self.read(outage, survey.clone(), old, source.clone()).await;
+            // After a fork, the copy fails its comparison with the others. Its member list is still
+            // good.
+            if outage.sources.read.is_none() {
+                let places = survey
+                    .copies(self.name.as_str())
+                    .into_iter()
+                    .map(|(place, _)| place);
+                let apart = places.filter(|place| *place != source.place).collect();
+                let _ = self
+                    .read(outage, Survey { apart, ..survey }, old, source)
+                    .await;
+                outage.sources.read = None;
+            }
+        }
+    }
+
+    /// Reads and verifies a source, and keeps it for the next rounds.
+    pub(super) async fn read(
+        &self,
+        outage: &mut Outage,
+        survey: Survey,
+        old: JournalIdentity,
+        source: Source,
+    ) -> Result<(), Blocked> {
+        let place = source.place.clone();
+        self.tell(
+            outage,
+            &format!("reading {place}, which ends at position {}", source.end),
+        );
+        outage.sources.read = None;
+        let Work { env, file, guard } = self.site.work()?;
+        let read = async {
+            let (mut content, chosen) = self
+                .read_source(old, source, (&survey, &outage.seen), (&env, file))
+                .await?;
+            // Members of the program `etcd` keep their ids, unless neither an adapter nor the
+            // source lists them.
+            content.members = match self.present_members(&survey).await {
+                _ if !survey.has_members() => Vec::new(),
+                Some(members) => members,
+                None if !content.members.is_empty() => std::mem::take(&mut content.members),
+                None => content.state().members().cloned().collect(),
+            };
+            Ok::<_, SourceError>((content, chosen))
+        };
+        let (mut content, mut chosen) = match read.await {
+            Ok(read) => read,
+            Err(error) => return self.on_failed_read(outage, &survey, place, &error),
+        };
+        // A journal that no adapter has written to is as new as its generation.
+        chosen.time_ms = chosen.time_ms.max(old.generation);
+        // An adapter deletes its old store if the new journal holds all of it, so claim only what
+        // is verified. After a fork, positions do not tell what a store holds.
+        let position = if survey.apart.is_empty() {
+            chosen.verified
+        } else {
+            Position::NONE
+        };
+        content.source = Some(transfer::Source {
+            journal: old,
+            position,
+        });
+        outage.seen.expect(&chosen.known);
+        outage.sources.read = Some(Read {
+            old,
+            survey,
+            chosen,
+            content,
+            _guard: guard,
+        });
+        Ok(())
+    }
+
+    /// The members of the program `etcd`, as the furthest adapter that is not forked lists them.
+    /// The source may have no list, because a snapshot has none, and a forked adapter is offline.
+    async fn present_members(&self, survey: &Survey) -> Option<Vec<Member>> {
+        let answers = survey
+            .adapters
+            .iter()
+            .filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
+        let listing = answers.filter(|(_, it)| it.fork.is_none() && survey.has_members());
+        let (address, _) =
+            listing.max_by_key(|(_, it)| (it.has_leader, it.generation, it.applied))?;
+        Some(self.dialer.members(address).await.ok()?.1)
+    }
+
+    fn on_failed_read(
+        &self,
+        outage: &mut Outage,
+        survey: &Survey,
+        place: Place,
+        error: &SourceError,
+    ) -> Result<(), Blocked> {
+        // An adapter that answers is never skipped, because it is certain to hold acknowledged
+        // writes.
+        if matches!(place, Place::Adapter { .. }) {
+            return Err(Cause::Failed.because(format!("cannot read {place}: {error:#}")));
+        }
+        // Only the uncommitted end of a log can be a deposed leader's.
+        if let SourceError::Differs(other, end) = error
+            && survey
+                .logs
+                .iter()
+                .any(|log| log.place == place && *end <= log.committed)
+        {
+            outage.seen.forked.insert(
+                other.clone(),
+                format!("it differs from {place} below {end}"),
+            );
+            return Ok(());
+        }
+        self.tell(outage, &format!("cannot use {place}: {error:#}"));
+        let failed = outage
+            .sources
+            .failed_reads
+            .entry(place.clone())
+            .or_default();
+        *failed += 1;
+        if *failed >= READ_TRIES || matches!(error, SourceError::Differs(..)) {
+            outage.sources.skipped.insert(place, format!("{error:#}"));
+        }
+        Ok(())
+    }
+}
