@@ -13,6 +13,32 @@ pub struct Mark {
 }
 
 impl Mark {
+    /// Number of terms that a log or a reader remembers. A reader or a node that has missed more
+    /// elections than this cannot be compared.
+    pub const TERMS_MAX: usize = 64;
+
+    /// Adds this mark to the last marks of the terms that a reader has read, which are in ascending
+    /// order. Does nothing if the reader has been further.
+    pub fn add_to(self, marks: &mut Vec<Mark>) {
+        if marks.last().is_some_and(|it| it.position >= self.position) {
+            return;
+        }
+        marks.retain(|it| it.position < self.since);
+        marks.push(self);
+        marks.drain(..marks.len().saturating_sub(Mark::TERMS_MAX));
+    }
+
+    /// Whether one leader has written the entries at both marks. The two histories are then equal
+    /// up to the lower position.
+    pub fn has_term_of(&self, other: &Mark) -> bool {
+        self.since == other.since && self.nonce == other.nonce && self.nonce != 0
+    }
+
+    /// Whether the history up to this mark is known to include the history up to `other`.
+    pub fn includes(&self, other: &Mark) -> bool {
+        self.has_term_of(other) && other.position <= self.position
+    }
+
     /// Whether the two marks give one position to two different leaders, so that they cannot be of
     /// one history.
     pub fn contradicts(&self, other: &Mark) -> bool {

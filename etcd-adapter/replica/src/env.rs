@@ -88,8 +88,12 @@ pub trait DataDirectory: Send + Sync {
         Ok(())
     }
     /// The furthest mark up to which the adapter has applied the journal with this key.
-    fn mark(&self, _journal: u64) -> Option<Mark> {
-        None
+    fn mark(&self, journal: u64) -> Option<Mark> {
+        self.marks(journal).pop()
+    }
+    /// The last mark of each of the latest terms that the adapter has read, in ascending order.
+    fn marks(&self, _journal: u64) -> Vec<Mark> {
+        Vec::new()
     }
     /// Records such a mark. A directory on a file system gets it with the served position instead,
     /// in the same write.
@@ -126,7 +130,8 @@ pub struct InMemory {
     new: Mutex<Arc<Memory>>,
     identity: Mutex<Option<Identity>>,
     record: Mutex<Option<Record>>,
-    mark: Mutex<Option<(u64, Mark)>>,
+    /// The key of a journal, and the marks of its terms.
+    marks: Mutex<(u64, Vec<Mark>)>,
     /// The stores that were set aside, each with its place.
     kept: Mutex<Vec<(String, Arc<InMemory>)>>,
 }
@@ -152,7 +157,7 @@ impl InMemory {
         InMemory {
             identity: Mutex::new(*self.identity.lock()),
             record: Mutex::new(self.record.lock().clone()),
-            mark: Mutex::new(*self.mark.lock()),
+            marks: Mutex::new(self.marks.lock().clone()),
             kept: Mutex::new(self.kept.lock().clone()),
             ..InMemory::of(Arc::new(left))
         }
@@ -202,20 +207,17 @@ impl DataDirectory for InMemory {
         Ok(())
     }
 
-    fn mark(&self, journal: u64) -> Option<Mark> {
-        self.mark
-            .lock()
-            .filter(|(key, _)| *key == journal)
-            .map(|(_, mark)| mark)
+    fn marks(&self, journal: u64) -> Vec<Mark> {
+        let (key, marks) = self.marks.lock().clone();
+        if key == journal { marks } else { Vec::new() }
     }
 
     fn keep_mark(&self, journal: u64, mark: Mark) {
-        if self
-            .mark(journal)
-            .is_none_or(|kept| kept.position < mark.position)
-        {
-            *self.mark.lock() = Some((journal, mark));
+        let mut kept = self.marks.lock();
+        if kept.0 != journal {
+            *kept = (journal, Vec::new());
         }
+        mark.add_to(&mut kept.1);
     }
 
     fn set_aside(&self, record: &Record) -> io::Result<String> {
@@ -246,7 +248,7 @@ impl DataDirectory for InMemory {
     fn clear(&self) -> io::Result<()> {
         *self.identity.lock() = None;
         *self.record.lock() = None;
-        *self.mark.lock() = None;
+        *self.marks.lock() = Default::default();
         self.discard()
     }
 

@@ -189,6 +189,7 @@ impl Replica {
             identity,
             ..
         } = self.record.clone();
+        let marks = self.data_directory.marks(identity.key);
         Ok(Summary {
             name: self.config.name.clone(),
             cluster_id,
@@ -204,7 +205,7 @@ impl Replica {
             is_ephemeral: matches!(self.config.source, config::Source::Ephemeral),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
-            mark: self.data_directory.mark(identity.key).map(Into::into),
+            marks: marks.into_iter().map(Into::into).collect(),
             known,
             members: self.view.with_state(summary::member_names),
             time_ms,

@@ -34,8 +34,9 @@ pub struct Summary {
     pub disagrees: bool,
     /// How the journal's history contradicts this state, if it does.
     pub fork: Option<String>,
-    /// Identifies the history that the adapter has applied.
-    pub mark: Option<SummaryMark>,
+    /// Identify the history that the adapter has applied: the last mark of each term, in ascending
+    /// order.
+    pub marks: Vec<SummaryMark>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
     /// See [`member_names`].

@@ -128,7 +128,7 @@ pub struct RetiredJournal {
     logs: Arc<dyn RetiredLogs>,
     description: Description,
     committed: Position,
-    mark: Option<Mark>,
+    marks: Vec<Mark>,
     others: Vec<String>,
     quota_bytes: u64,
     retention: wire::Retention,
@@ -153,7 +153,7 @@ impl RetiredJournal {
                 .unwrap_or_default(),
             description: description(described)?,
             committed: Position(reply.committed),
-            mark: reply.mark.map(Mark::from),
+            marks: reply.marks.into_iter().map(Mark::from).collect(),
             others: reply.others,
         })
     }
@@ -169,9 +169,9 @@ impl RetiredJournal {
         self.committed
     }
 
-    /// Identifies the history of the committed entries.
-    pub fn mark(&self) -> Option<Mark> {
-        self.mark
+    /// The last mark of each of the log's latest terms, committed or not, in ascending order.
+    pub fn marks(&self) -> &[Mark] {
+        &self.marks
     }
 
     /// The names of the other journals in the directory.

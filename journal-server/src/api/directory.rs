@@ -195,17 +195,18 @@ impl Directory {
             ..wire::DescribeReply::default()
         };
         let committed = committed.min(tail);
-        let mark = match &self.logs {
-            Logs::Running(groups) => groups.get(id)?.mark_at(committed.saturating_sub(1)),
-            Logs::Stopped { .. } => terms::mark_in_stopped(&log, committed.saturating_sub(1)),
+        let end = tail.min(end_of(&log));
+        let marks = match &self.logs {
+            Logs::Running(groups) => groups.get(id)?.marks_below(end),
+            Logs::Stopped { .. } => terms::marks_in_stopped(&log, end),
         };
         let description = Some(description);
-        let mark = mark.map(Into::into);
+        let marks = marks.into_iter().map(Into::into).collect();
         Ok(wire::DescribeRetiredReply {
             description,
             committed,
             others: Vec::new(),
-            mark,
+            marks,
         })
     }
 

@@ -20,10 +20,6 @@ use proto::{Mark, Position};
 use crate::process::offload::Offload;
 use crate::state;
 
-/// Number of terms that a log remembers, which bounds the size of versions and messages to about a
-/// kilobyte more. A reader or a node that has missed more elections than this cannot be compared.
-const TERMS_MAX: usize = 64;
-
 /// The first entries of the latest terms, committed or not, in ascending order and without a gap.
 #[derive(Debug, Default)]
 pub struct Terms(Mutex<Vec<TermStart>>);
@@ -119,6 +115,15 @@ impl Terms {
         mark_in(&self.0.lock(), position)
     }
 
+    /// The mark of the last position below `end` in each term, without checksums.
+    pub fn marks_below(&self, end: u64) -> Vec<Mark> {
+        let terms = self.0.lock();
+        let starts = terms.iter().map(|it| it.position);
+        let ends = starts.filter(|start| *start < end).skip(1).chain([end]);
+        ends.filter_map(|end| mark_in(&terms, end.checked_sub(1)?))
+            .collect()
+    }
+
     /// The first position that is known to differ, if the history of `mark` is not the one of this
     /// log. The log must be committed up to the mark. `entry` is the log's entry there. It shows a
     /// leader that has written a position twice, because its machine has returned to a snapshot of
@@ -138,11 +143,12 @@ impl Terms {
     }
 }
 
-/// The mark of a committed position in a log on which no replica runs. Blocks while it reads.
-pub fn mark_in_stopped(log: &Log, position: u64) -> Option<Mark> {
+/// [`Terms::marks_below`] for a log on which no replica runs. Blocks while it reads.
+pub fn marks_in_stopped(log: &Log, end: u64) -> Vec<Mark> {
     let terms = Terms::default();
-    terms.load(log, Offload::Inline).now_or_never()?;
-    terms.mark(position)
+    // An inline load never waits.
+    let _ = terms.load(log, Offload::Inline).now_or_never();
+    terms.marks_below(end)
 }
 
 /// The checksum of an entry in its mark.
@@ -213,8 +219,10 @@ fn mark_in(terms: &[TermStart], position: u64) -> Option<Mark> {
     })
 }
 
+/// The terms that a log remembers. The limit bounds the size of versions and messages to about a
+/// kilobyte more.
 fn latest<T>(terms: &[T]) -> &[T] {
-    &terms[terms.len().saturating_sub(TERMS_MAX)..]
+    &terms[terms.len().saturating_sub(Mark::TERMS_MAX)..]
 }
 
 #[cfg(test)]
@@ -282,6 +290,19 @@ mod tests {
             Some(140),
             "equal ids"
         );
+    }
+
+    #[test]
+    fn each_term_has_the_mark_of_its_last_position() {
+        let terms = Terms::default();
+        terms.replace(&history(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
+        let below = |end| {
+            let marks = terms.marks_below(end).into_iter();
+            Vec::from_iter(marks.map(|it| (it.since.0, it.position.0, it.nonce)))
+        };
+        assert_eq!(below(121), [(1, 99, 7), (100, 119, 8), (120, 120, 9)]);
+        assert_eq!(below(120), [(1, 99, 7), (100, 119, 8)]);
+        assert!(below(1).is_empty() && below(0).is_empty());
     }
 
     #[test]

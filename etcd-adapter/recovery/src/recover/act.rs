@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use anyhow::Context;
 use journal_client::{FillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
+use proto::Position;
 use tokio::time::{Instant, timeout};
 
 use super::outage::{Outage, Read};
 use super::plan::{Plan, Step};
 use super::report::Report;
 use super::round::Round;
-use super::survey::{Known, Survey};
+use super::survey::{Known, Place, Survey};
 use super::{Event, Outcome, Recoverer};
 use crate::archive::moment::time;
 use crate::blocked::{Blocked, Cause};
-use crate::transfer::Destination;
+use crate::transfer::{self, Destination};
 
 /// Limits of the catalogue on the clusters and nodes that one publication supersedes.
 const SUPERSEDED_MAX: (usize, usize) = (16, 64);
@@ -108,7 +109,7 @@ impl Recoverer {
             .context("the source is not the furthest any more")?;
         let began_ms = outage.waits.began_ms.unwrap_or_else(|| self.site.now_ms());
         let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
-        if report.verdict.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
+        if report.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
             return Err(Cause::MaxLoss.because(format!(
                 "the furthest copy is {}, which ends at {} UTC, but the outage was first seen at {} UTC: that is more \
                  than --max-loss. Bring back an adapter or a disk, or accept the loss with `etcd-adapter recover`",
@@ -130,19 +131,25 @@ impl Recoverer {
     ) -> Result<Round, Blocked> {
         // Check first, because writing takes long.
         self.fence(&plan.lost, survey.missing()).await?;
-        self.check_loss(outage, survey, plan)?;
+        let report = self.check_loss(outage, survey, plan)?;
         outage.waits.has_begun = true;
         let old = plan.old.identity;
         let name = &self.name;
         let Read {
             content, chosen, ..
         } = outage.sources.read.as_mut().context("no source was read")?;
-        // Adapters delete their old stores on this claim. `read.rs` caps `verified` at the end of
-        // the source, and `read` overwrites what the source says about itself.
-        let is_verified = content
-            .source
-            .is_some_and(|it| it.journal == old && it.position <= chosen.verified);
-        assert!(is_verified, "the new journal claims what was not verified");
+        // An adapter that lacks space deletes its old store if the new journal claims to hold all
+        // of it. So claim only what is verified, and nothing if a store may have another history.
+        let is_adapter = |place: &Place| matches!(place, Place::Adapter { .. });
+        let position = if report.is_forked || report.uncompared.iter().any(is_adapter) {
+            Position::NONE
+        } else {
+            chosen.verified
+        };
+        content.source = Some(transfer::Source {
+            journal: old,
+            position,
+        });
         assert!(
             chosen.verified <= chosen.source.end,
             "more is verified than the source holds"

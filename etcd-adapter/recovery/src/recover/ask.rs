@@ -35,6 +35,8 @@ pub struct Seen {
     pub logs: BTreeMap<Place, RetiredJournal>,
     /// See [`Survey::forked`].
     pub forked: BTreeMap<Place, String>,
+    /// See [`Survey::differing`].
+    pub differing: BTreeSet<(Place, Place)>,
     /// The last journal that was seen to work.
     serving: Option<JournalIdentity>,
     /// The last listing of the archive, and until when it may be used.
@@ -42,6 +44,11 @@ pub struct Seen {
 }
 
 impl Seen {
+    pub fn forget_forks(&mut self) {
+        self.forked.clear();
+        self.differing.clear();
+    }
+
     /// Adds adapters to those that each survey asks.
     pub fn expect(&mut self, known: &BTreeMap<String, String>) {
         for (name, address) in known {
@@ -108,11 +115,12 @@ impl Recoverer {
         if let Some(journal) = survey.serving.as_ref().map(Description::identity)
             && seen.serving.replace(journal) != Some(journal)
         {
-            seen.forked.clear();
+            seen.forget_forks();
         }
         self.open_logs(&mut survey, seen).await?;
         self.find_forks(serving, &survey, seen).await;
         survey.forked.clone_from(&seen.forked);
+        survey.differing.clone_from(&seen.differing);
         self.site.on_survey(&mut survey);
         Ok(survey)
     }
@@ -319,7 +327,7 @@ impl Recoverer {
                         is_retired,
                         description,
                         committed,
-                        mark: log.mark(),
+                        marks: log.marks().to_vec(),
                         others,
                     });
                     seen.logs.insert(place, log);

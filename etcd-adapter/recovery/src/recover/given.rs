@@ -49,7 +49,8 @@ impl Given {
             .map(|(_, position)| position);
         let mut given = Given::store(&dir.display().to_string(), record, (store, state), served)?;
         if let Held::State(state) = &mut given.held {
-            state.0.mark = served::mark(dir, journal.key).map(Into::into);
+            let marks = served::marks(dir, journal.key).into_iter();
+            state.0.marks = marks.map(Into::into).collect();
         }
         Ok(given)
     }

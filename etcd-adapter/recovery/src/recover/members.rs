@@ -6,7 +6,7 @@
 
 use journal_client::NodeStatus;
 
-use super::report::{Report, Verdict};
+use super::report::Report;
 use super::survey::{Known, Place, Survey};
 use crate::blocked::{Blocked, Cause};
 
@@ -40,7 +40,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
             && sets().all(|set| 2 * set.iter().filter(has_answered).count() > set.len())
     };
     // After a fork, nodes with different histories form no majority.
-    if survey.apart.is_empty() && nodes().any(is_majority) {
+    if survey.chosen.is_none() && nodes().any(is_majority) {
         return Err(Cause::MayReturn.because(
             "a majority of the members runs, but has no leader: check that they reach each other, and read their \
              /readyz. Stop a member that cannot vote again, and give it up with --gone",
@@ -85,8 +85,13 @@ pub fn steps(survey: &Survey, report: &Report) -> String {
              after step 1, before clients write. On that member's machine:"
         ),
     };
-    let is_log = survey.logs.iter().any(|log| log.place == report.source);
-    let store = if report.verdict == Verdict::Forked && is_log {
+    let is_own_store = |place: &Place| match (place, &report.source) {
+        (Place::Adapter { name, .. }, Place::Log { address, .. }) => {
+            name_at(survey, address) == Some(name.as_str())
+        }
+        _ => false,
+    };
+    let store = if survey.apart.keys().any(is_own_store) {
         "Stop the member, and move its store (member/adapter) aside, because the store's history would continue. "
     } else {
         ""

@@ -2,10 +2,12 @@
 //! the only code that chooses among copies: for `etcd-adapter recover`, for the archiver, and for
 //! `--force-new-cluster` ([`Mode`]).
 //!
-//! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase (`round.rs`):
+//! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase
+//! (`round.rs`):
 //!
-//! 1. It reads and verifies the furthest source (`source.rs`). This changes nothing, and is all that
-//!    a dry run does.
+//! 1. It groups the copies by their histories (`history.rs`), and reads and verifies the furthest
+//!    source of the history that continues (`source.rs`). This changes nothing, and is all that a
+//!    dry run does.
 //! 2. If the old journal still takes writes, it closes that journal.
 //! 3. If the majority is lost, it retires the survivors, which set their data aside. The empty
 //!    nodes then form a new cluster by themselves. For this, the evidence must have held for
@@ -26,6 +28,7 @@
 mod act;
 mod ask;
 mod given;
+mod history;
 mod members;
 mod outage;
 mod plan;
@@ -125,8 +128,8 @@ pub struct Recoverer {
     pub given: Vec<Given>,
     /// The names or addresses of the silent nodes and adapters that the operator has given up.
     pub gone: Vec<String>,
-    /// The copy whose history continues. It counts only while there is a fork, so the command can
-    /// be repeated.
+    /// Any copy of the history that continues. It counts only while there is a fork, so the command
+    /// can be repeated.
     pub continues: Option<String>,
     /// How long the evidence must hold, so that a volume that is merely mounted late starts no
     /// recovery.
@@ -253,7 +256,7 @@ impl Recoverer {
             let pause = match round {
                 Ok(Round::Done(outcome)) => {
                     if let Outcome::Recovered(report) = outcome {
-                        note_report(report.new, report.verdict.is_lossy());
+                        note_report(report.new, report.is_lossy());
                     }
                     outage = Outage::new(Mode::Watch);
                     self.timeout

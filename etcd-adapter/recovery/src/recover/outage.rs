@@ -91,17 +91,16 @@ impl Outage {
 
     pub fn forget_reads(&mut self) {
         self.sources = Sources::default();
-        self.seen.forked.clear();
+        self.seen.forget_forks();
     }
 }
 
 impl Sources {
     /// The source that was read, if it has all that the plan's source has.
     pub fn read_for(&self, survey: &Survey, plan: &Plan) -> Option<&Read> {
-        let read = self
-            .read
-            .as_ref()
-            .filter(|it| it.old == plan.old.identity && it.survey.apart == survey.apart)?;
+        let read = self.read.as_ref().filter(|it| {
+            it.old == plan.old.identity && it.survey.apart.keys().eq(survey.apart.keys())
+        })?;
         let Chosen {
             source, verified, ..
         } = &read.chosen;

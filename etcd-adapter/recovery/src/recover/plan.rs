@@ -1,8 +1,9 @@
 //! Decides the next step of a recovery from one survey. Pure.
 //!
 //! The *old* journal is the one that continues: the latest one of the name that anything has a copy
-//! of. After a fork, the operator names it. If the catalogue of its cluster has a leader, the new
-//! journal is published there. Otherwise the cluster is given up, but only on evidence:
+//! of. After a fork, the operator names it (`history.rs`). If the catalogue of its cluster has a
+//! leader, the new journal is published there. Otherwise the cluster is given up, but only on
+//! evidence:
 //!
 //! 1. at the addresses of a majority of its voters, nodes of the same names answer without the old
 //!    data, unless the operator has given them up, and all nodes of the initial cluster answer;
@@ -17,8 +18,8 @@ use std::time::Duration;
 use journal_client::{JournalIdentity, NamedNode};
 use proto::Position;
 
-use super::members;
 use super::survey::{Known, Place, Survey};
+use super::{history, members};
 use crate::blocked::{Blocked, Cause};
 use crate::transfer::remote::Unheard;
 
@@ -70,7 +71,7 @@ impl Mode {
 pub struct Orders<'a> {
     pub name: &'a str,
     pub mode: Mode,
-    /// The copy whose history continues after a fork.
+    /// Any copy of the history that continues after a fork.
     pub continues: Option<&'a str>,
     /// The sources that were found unusable, each with the reason.
     pub skipped: &'a BTreeMap<Place, String>,
@@ -109,8 +110,9 @@ pub enum Step {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     pub place: Place,
+    /// For a log of another history, the end of the part that both histories have.
     pub end: Position,
-    /// The term of a log's last entry; 0 for other copies.
+    /// The term of a whole log's last entry; 0 for other sources.
     pub term: u64,
 }
 
@@ -120,8 +122,8 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
     if orders.mode == Mode::Watch && survey.serving.is_some() {
         return Ok(None);
     }
-    mark_forks(survey);
-    let Some(old) = history(survey, orders)? else {
+    history::mark_forks(survey, orders.name);
+    let Some(old) = history::choose(survey, orders)? else {
         check_adapters(survey)?;
         let why = format!(
             "no node, adapter or archive that answers has a copy of `{}`: name the adapters with --endpoints, or \
@@ -137,11 +139,8 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         .is_some_and(|it| it.identity() == old.identity);
     // The working journal is in the history that continues, unless the operator has chosen a forked
     // copy.
-    let must_close = is_serving
-        && survey
-            .forked
-            .keys()
-            .all(|place| !is_chosen(survey, orders, &old, place));
+    let is_forked = |chosen: &Place| survey.forked.contains_key(chosen);
+    let must_close = is_serving && !survey.chosen.as_ref().is_some_and(is_forked);
     let (is_lost, lost, step) = if works(survey, &old.cluster_id) {
         // A leader claims its majority for a moment after it has lost it.
         let is_led = has_leader(survey, &old.cluster_id)
@@ -150,7 +149,7 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
             return Err(Cause::HasLeader
                 .because("a node of the old cluster has a leader, or has only just started"));
         }
-        if is_serving && survey.apart.is_empty() {
+        if is_serving && survey.chosen.is_none() {
             return Ok(None);
         }
         (
@@ -179,7 +178,14 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         (true, lost, if must_close { Step::Close } else { step })
     };
     check_adapters(survey)?;
-    let source = furthest(survey, old.identity, orders.skipped);
+    // `--force-new-cluster` on a member of the other history would continue that history.
+    let shared =
+        shared_part(survey, old.identity, orders.skipped).filter(|_| step != Step::HandOver);
+    // Of equal ends the last wins, which is a whole copy.
+    let sources = shared
+        .into_iter()
+        .chain(furthest(survey, old.identity, orders.skipped));
+    let source = sources.max_by_key(|it| it.end);
     if source.is_none() && !matches!(step, Step::Retire(_)) {
         return Err(no_source(survey, orders.name, old.identity));
     }
@@ -305,7 +311,7 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
     let is_closed = survey
         .closed()
         .any(|it| Some(it.description.identity()) == holder);
-    let is_given_up = is_closed || survey.serving.is_some() && !survey.apart.is_empty();
+    let is_given_up = is_closed || survey.serving.is_some() && survey.chosen.is_some();
     if holder.is_some() && (orders.mode == Mode::Watch || !is_given_up) {
         let cause = if orders.mode == Mode::Watch {
             Cause::OtherJournal
@@ -321,182 +327,6 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
         cluster_id: cluster_id.to_owned(),
         holder,
     })
-}
-
-/// Adds the forks that the ends, hashes and marks of the copies show.
-fn mark_forks(survey: &mut Survey) {
-    let mut forked = BTreeMap::new();
-    for (place, it) in survey.summaries() {
-        // Adapters that run on a journal compare their hashes themselves.
-        let differs = survey
-            .witnesses(it.journal())
-            .take_while(|(other, _)| *other != place)
-            .find(|(_, other)| {
-                other.applied == it.applied
-                    && other.hash != it.hash
-                    && other.hash.min(it.hash) != 0
-                    && !it.has_leader
-            });
-        if let Some(fork) = &it.fork {
-            forked.insert(place.clone(), fork.clone());
-        } else if let Some((other, _)) = differs.filter(|_| !it.disagrees) {
-            forked.insert(
-                place.clone(),
-                format!("it differs from {other} at the same position"),
-            );
-        }
-    }
-    // The tail of a working journal was asked after the ends of these copies, and that of a closed
-    // one is final.
-    let closed = survey.closed().map(|log| &log.description);
-    for journal in survey.serving.iter().chain(closed) {
-        let id = journal.identity();
-        let states = survey
-            .witnesses(id)
-            .map(|(place, it)| (place, Position(it.applied)));
-        let logs = survey
-            .logs_of(id)
-            .filter(|log| !log.is_running)
-            .map(|log| (log.place.clone(), log.committed));
-        let archived = survey.archive_of(id).map(|it| (Place::Archive, it.end));
-        // The entry that closes a journal lies at its tail.
-        let limit = if journal.closed {
-            journal.tail.next()
-        } else {
-            journal.tail
-        };
-        let ahead = states
-            .chain(logs)
-            .chain(archived)
-            .filter(|(_, end)| *end > limit);
-        forked.extend(ahead.map(|(place, _)| {
-            (
-                place,
-                format!("it has more than the journal, which ends at {limit}"),
-            )
-        }));
-    }
-    survey.forked.extend(forked);
-    // Without a working journal, no process has compared these copies with each other.
-    let journals = survey
-        .summaries()
-        .map(|(_, it)| it.journal())
-        .filter(|_| survey.serving.is_none());
-    for journal in Vec::from_iter(journals) {
-        let mut marks = survey.marks(journal);
-        marks.extend(
-            survey
-                .logs_of(journal)
-                .filter_map(|log| Some((log.place.clone(), log.mark?))),
-        );
-        marks.retain(|(place, _)| !survey.forked.contains_key(place));
-        let Some((furthest, own)) = marks.iter().max_by_key(|(_, mark)| mark.position) else {
-            continue;
-        };
-        let others = marks.iter().filter(|(_, mark)| mark.contradicts(own));
-        survey.forked.extend(
-            others.map(|(place, _)| (place.clone(), format!("it differs from {furthest}"))),
-        );
-    }
-}
-
-/// The journal that continues. Sets [`Survey::apart`] after a fork, and fails unless the operator
-/// has chosen.
-fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Blocked> {
-    let name = orders.name;
-    let copies = survey.copies(orders.name);
-    let serving = survey.serving.as_ref().map(Known::of);
-    // Not every copy knows what its journal replaces, and a snapshot does not know its cluster.
-    let rank = |it: &&Known| {
-        (
-            it.identity.generation,
-            it.replaces.len(),
-            !it.cluster_id.is_empty(),
-        )
-    };
-    let journals = || copies.iter().map(|(_, it)| it).chain(&serving);
-    let Some(latest) = journals().max_by_key(rank) else {
-        return Ok(None);
-    };
-    let contradicts = |(place, it): &&(Place, Known)| {
-        if it.identity == latest.identity {
-            return survey.forked.contains_key(place);
-        }
-        // An earlier generation that still works may have taken writes since the later one was
-        // published. So may one that was closed just now, on the way to ending this fork.
-        let has_worked = match &serving {
-            Some(serving) => serving.identity == it.identity,
-            None => {
-                it.cluster_id != latest.cluster_id
-                    && survey
-                        .closed()
-                        .any(|log| log.description.identity() == it.identity)
-            }
-        };
-        !latest.continues(it) || has_worked
-    };
-    let (others, main): (Vec<_>, Vec<_>) = copies.iter().partition(contradicts);
-    if others.is_empty() {
-        return Ok(Some(latest.clone()));
-    }
-    let is_meant = |place: &Place| orders.continues.is_some_and(|text| place.is_named(text));
-    let meant: Vec<_> = copies.iter().filter(|(place, _)| is_meant(place)).collect();
-    let is_adapter = |(place, _): &&(Place, Known)| matches!(place, Place::Adapter { .. });
-    let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter);
-    // A node's name also fits its retired logs. The log that it runs on comes first, and wins a
-    // tie.
-    let chosen = meant
-        .into_iter()
-        .rev()
-        .max_by_key(|(_, it)| it.identity.generation);
-    let Some((chosen, known)) = chosen.filter(|_| !is_ambiguous) else {
-        let main = main
-            .iter()
-            .filter(|(_, it)| it.identity == latest.identity)
-            .map(|(place, _)| place.to_string());
-        let with_reason = |(place, _): &&(Place, Known)| match survey.forked.get(place) {
-            Some(why) => format!("{place}: {why}"),
-            None => format!("{place}: it has another journal of this name"),
-        };
-        let unclear = orders
-            .continues
-            .map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
-        return Err(Cause::Forked.because(format!(
-            "`{name}` has two histories. One is in {}. Another is in {}. Wipe none of them. Name the furthest copy \
-             of the history that continues with `etcd-adapter recover --continue NAME`; the other is kept.{}",
-            main.reduce(|all, next| format!("{all}, {next}")).unwrap_or_else(|| "no copy that answers".into()),
-            others.iter().map(with_reason).collect::<Vec<_>>().join("; and in "),
-            unclear.unwrap_or_default(),
-        )));
-    };
-    let old = journals()
-        .filter(|it| it.identity == known.identity)
-        .max_by_key(rank)
-        .unwrap_or(known);
-    // Nothing shows that two forked copies agree with each other. So a forked copy continues alone.
-    let is_apart = |(place, it): &&(Place, Known)| {
-        if it.identity == old.identity {
-            place != chosen
-                && (survey.forked.contains_key(chosen) || survey.forked.contains_key(place))
-        } else {
-            !old.continues(it) || others.iter().any(|(other, _)| other == place)
-        }
-    };
-    let old = old.clone();
-    let apart = copies
-        .iter()
-        .filter(is_apart)
-        .map(|(place, _)| place.clone())
-        .collect();
-    survey.apart = apart;
-    Ok(Some(old))
-}
-
-/// Whether this is a copy of the history that continues.
-fn is_chosen(survey: &Survey, orders: &Orders<'_>, old: &Known, place: &Place) -> bool {
-    let mut copies = survey.copies(orders.name).into_iter();
-    !survey.apart.contains(place)
-        && copies.any(|(other, it)| other == *place && it.identity == old.identity)
 }
 
 /// The first condition.
@@ -540,7 +370,8 @@ fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
     Ok(())
 }
 
-/// The furthest copy of a journal. Each is a whole state, so nothing is merged.
+/// The furthest copy of a journal, in the history that continues. Each is a whole state, so nothing
+/// is merged.
 ///
 /// Adapters and the archive hold only committed entries, so their ends can be compared. A log may
 /// hold more, but also a deposed leader's entries. So the driver checks a log against the others,
@@ -556,6 +387,7 @@ pub fn furthest(
         .map(|it| (Place::Archive, it.end));
     let states = survey
         .witnesses(journal)
+        .filter(|(_, it)| it.applied > 0)
         .map(|(place, it)| (place, Position(it.applied)));
     // Of equal ends the last wins, which is an adapter, because its state needs no replay.
     let committed = archived
@@ -596,6 +428,28 @@ pub fn furthest(
         "an unusable source is chosen"
     );
     furthest
+}
+
+/// The longest beginning of the chosen history that a log of another history holds. It is the best
+/// source if a crash has left the stores of the chosen history behind the fork.
+fn shared_part(
+    survey: &Survey,
+    journal: JournalIdentity,
+    skipped: &BTreeMap<Place, String>,
+) -> Option<Source> {
+    let parts = survey.logs.iter().filter_map(|log| {
+        let it = &log.description;
+        let end = it.tail.min(*survey.apart.get(&log.place)?);
+        let mut checkpoints = it.checkpoints.iter().filter_map(|it| it.registered);
+        let has_base = it.start <= Position(1) || checkpoints.any(|it| it.position < end);
+        let is_usable = it.identity() == journal && !skipped.contains_key(&log.place);
+        (is_usable && has_base && end > it.start).then(|| Source {
+            place: log.place.clone(),
+            end,
+            term: 0,
+        })
+    });
+    parts.max_by_key(|it| it.end)
 }
 
 /// Only a person may go back a generation, because the latest one may be a restore that has undone

@@ -20,10 +20,12 @@ use tokio::time::timeout;
 
 use super::ask::Seen;
 use super::given::Held;
+use super::history::confirmed_end;
 use super::plan::Source;
 use super::report::Chosen;
 use super::survey::{Place, Survey};
 use super::{Event, LONG, Recoverer};
+use crate::archive::as_of::AsOf;
 use crate::archive::journal::ArchivedJournal;
 use crate::archive::store::Timeline;
 use crate::restore::restore;
@@ -190,7 +192,8 @@ impl Recoverer {
 
     /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must
     /// have the last committed entries of the archive and the other logs, and its replay must pass
-    /// through the state of each adapter. The writes after all of these get new revisions.
+    /// through the state of each adapter. The writes after all of these, and after the marks of all
+    /// copies, get new revisions. A log of another history is replayed only up to the fork.
     async fn read_log(
         &self,
         source: Source,
@@ -199,13 +202,19 @@ impl Recoverer {
         env: &Env,
     ) -> Result<(Content, Chosen), SourceError> {
         let log = seen.logs.get(&source.place).context("it is not open")?;
-        let history = log.description();
-        let mut verified = log.committed();
+        let confirmed = confirmed_end(survey, log.description().identity(), &source.place);
+        let mut verified = log.committed().max(confirmed).min(source.end);
+        let mut log: Arc<dyn ReadJournal> = Arc::new(log.clone());
+        if survey.apart.contains_key(&source.place) {
+            let shared = AsOf::new(log, source.end).await;
+            log = Arc::new(shared.map_err(anyhow::Error::from)?);
+        }
+        let history = &log.describe().await.map_err(anyhow::Error::from)?;
         for Compared {
             place,
             end,
             is_equal,
-        } in self.compare(log, history, survey, seen).await?
+        } in self.compare(&*log, history, survey, seen).await?
         {
             if !is_equal {
                 return Err(SourceError::Differs(place, end));
@@ -220,7 +229,6 @@ impl Recoverer {
         let verified = hashed
             .map(|(_, position, _)| *position)
             .fold(verified, Position::max);
-        let log = Arc::new(log.clone());
         let (mut content, revision) =
             replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
         let time_ms = reported_ms(content.state());

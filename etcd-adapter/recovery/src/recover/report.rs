@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use etcd_replica::summary::Summary;
 use journal_client::{Description, JournalIdentity};
 use proto::Position;
 
+use super::history::uncompared;
 use super::plan::Source;
 use super::survey::{Place, Survey};
 use crate::archive::moment::time;
@@ -37,7 +39,15 @@ pub struct Report {
     pub time_ms: u64,
     /// The adapters that may have acknowledged writes from `verified` on.
     pub unheard: Vec<String>,
+    /// What the history that continues loses.
     pub verdict: Verdict,
+    /// Whether the operator has chosen this history, so that another does not continue.
+    pub is_forked: bool,
+    /// The positions at which the other histories of the old journal have entries of their own.
+    /// They begin at 0 if the position of the fork is not known.
+    pub dropped: Option<Range<Position>>,
+    /// The copies that may hold another history, because their marks prove nothing.
+    pub uncompared: Vec<Place>,
     /// One line about each copy.
     pub notes: Vec<String>,
 }
@@ -50,18 +60,6 @@ pub enum Verdict {
     MayBeLost,
     /// The journal is known to have reached `to`, which is beyond the source.
     Lost { to: Position },
-    /// Other copies hold another history, which does not continue.
-    Forked,
-}
-
-impl Verdict {
-    /// Whether writes are lost, or may be.
-    pub fn is_lossy(self) -> bool {
-        match self {
-            Verdict::NothingLost => false,
-            Verdict::MayBeLost | Verdict::Lost { .. } | Verdict::Forked => true,
-        }
-    }
 }
 
 impl Report {
@@ -83,7 +81,7 @@ impl Report {
         let all = before
             .summaries()
             .chain(now.summaries())
-            .filter(|(place, _)| !now.apart.contains(place));
+            .filter(|(place, _)| !now.apart.contains_key(place));
         let summaries: Vec<&Summary> = all
             .map(|(_, it)| it)
             .filter(|it| it.journal() == old)
@@ -120,21 +118,24 @@ impl Report {
             .map(|it| served(it))
             .chain(now.logs_of(old).map(|log| log.committed));
         let verdict = match reached.chain(now.archive_of(old).map(|it| it.end)).max() {
-            _ if !now.apart.is_empty() => Verdict::Forked,
             Some(to) if to > end => Verdict::Lost { to },
             _ if unheard.is_empty() && has_answers => Verdict::NothingLost,
             _ => Verdict::MayBeLost,
         };
         let mut notes = listing(now, Some(old), skipped);
-        if now.forked.contains_key(&place) {
-            let states = now
-                .summaries()
-                .map(|(other, it)| (other, Position(it.applied)));
-            let later = states.chain(now.archived().map(|it| (Place::Archive, it.end)));
-            let later = later.filter(|(other, to)| *to > end && now.forked.contains_key(other));
-            notes.extend(later.map(|(other, _)| {
-                format!("{other} is forked too, and ends later: if it has the same history, --continue that copy")
-            }));
+        let mut dropped: Option<Range<Position>> = None;
+        for (other, to) in now.ends(old) {
+            let Some(&from) = now.apart.get(&other).filter(|from| **from < to) else {
+                continue;
+            };
+            let all = dropped.unwrap_or(from..to);
+            dropped = Some(all.start.min(from)..all.end.max(to));
+            if from == Position::NONE && to > end {
+                notes.push(format!(
+                    "{other} ends later, and shares no known term with the chosen history: if it has that history \
+                     all the same, --continue that copy"
+                ));
+            }
         }
         let others: BTreeSet<&str> = now
             .logs_of(old)
@@ -148,21 +149,29 @@ impl Report {
         Report {
             old,
             new: old,
+            uncompared: uncompared([before, now], old, &place),
             source: place,
             end,
             verified,
             time_ms,
             unheard,
             verdict,
+            is_forked: now.chosen.is_some(),
+            dropped,
             notes,
         }
+    }
+
+    /// Whether writes are lost, or may be.
+    pub fn is_lossy(&self) -> bool {
+        self.is_forked || self.verdict != Verdict::NothingLost
     }
 
     /// The form in which an archive keeps the report.
     pub fn record(&self) -> ReportRecord {
         let lines = self.to_string().lines().map(str::to_owned).collect();
         ReportRecord {
-            is_lossy: self.verdict.is_lossy(),
+            is_lossy: self.is_lossy(),
             lines,
         }
     }
@@ -184,17 +193,31 @@ impl Report {
             "writes through {through} from position {verified} ({}) on may be lost",
             when(self.time_ms)
         );
-        match self.verdict {
-            Verdict::NothingLost => "Verdict: no known adapter acknowledged more.".into(),
-            Verdict::MayBeLost => format!("Verdict: {may}."),
-            Verdict::Lost { to } => {
-                format!("Verdict: the positions {end} to {to} are lost, and {may}.")
-            }
-            Verdict::Forked => {
-                "Verdict: the writes of the other history are not continued. Its copies are kept."
-                    .into()
-            }
+        let lost = match self.verdict {
+            Verdict::NothingLost => "no known adapter acknowledged more".to_owned(),
+            Verdict::MayBeLost => may,
+            Verdict::Lost { to } => format!("the positions {end} to {to} are lost, and {may}"),
+        };
+        let mut line = if self.is_forked {
+            let positions = match &self.dropped {
+                None => String::new(),
+                Some(it) if it.start == Position::NONE => format!(" (below position {})", it.end),
+                Some(it) => format!(" (at the positions {} to {})", it.start, it.end),
+            };
+            format!(
+                "Verdict: the writes of the other history are not continued{positions}. Its copies are kept. In the \
+                 chosen history, {lost}."
+            )
+        } else {
+            format!("Verdict: {lost}.")
+        };
+        for place in &self.uncompared {
+            line += &format!(
+                " But {place} cannot be compared with the source, and may hold other writes if nodes have returned \
+                 to old images."
+            );
         }
+        line
     }
 }
 
@@ -224,8 +247,8 @@ pub fn listing(
             };
             line += &format!(", in the journal {:016x} (generation: {since})", of.key);
         }
-        if survey.apart.contains(place)
-            || survey.apart.is_empty() && survey.forked.contains_key(place)
+        if survey.apart.contains_key(place)
+            || survey.chosen.is_none() && survey.forked.contains_key(place)
         {
             line += ", and holds another history";
         }

@@ -10,7 +10,6 @@ use super::plan::{self, Source};
 use super::read::{SourceError, Work};
 use super::survey::{Place, Survey};
 use crate::blocked::{Blocked, Cause};
-use crate::transfer;
 
 /// Attempts to read a log or the archive, before the next source is taken.
 const READ_TRIES: u32 = 3;
@@ -43,7 +42,8 @@ impl Recoverer {
                     .copies(self.name.as_str())
                     .into_iter()
                     .map(|(place, _)| place);
-                let apart = places.filter(|place| *place != source.place).collect();
+                let others = places.filter(|place| *place != source.place);
+                let apart = others.map(|place| (place, Position::NONE)).collect();
                 let _ = self
                     .read(outage, Survey { apart, ..survey }, old, source)
                     .await;
@@ -81,23 +81,12 @@ impl Recoverer {
             };
             Ok::<_, SourceError>((content, chosen))
         };
-        let (mut content, mut chosen) = match read.await {
+        let (content, mut chosen) = match read.await {
             Ok(read) => read,
             Err(error) => return self.on_failed_read(outage, &survey, place, &error),
         };
         // A journal that no adapter has written to is as new as its generation.
         chosen.time_ms = chosen.time_ms.max(old.generation);
-        // An adapter deletes its old store if the new journal holds all of it, so claim only what
-        // is verified. After a fork, positions do not tell what a store holds.
-        let position = if survey.apart.is_empty() {
-            chosen.verified
-        } else {
-            Position::NONE
-        };
-        content.source = Some(transfer::Source {
-            journal: old,
-            position,
-        });
         outage.seen.expect(&chosen.known);
         outage.sources.read = Some(Read {
             old,
@@ -136,6 +125,7 @@ impl Recoverer {
         }
         // Only the uncommitted end of a log can be a deposed leader's.
         if let SourceError::Differs(other, end) = error
+            && !survey.apart.contains_key(&place)
             && survey
                 .logs
                 .iter()
@@ -145,6 +135,7 @@ impl Recoverer {
                 other.clone(),
                 format!("it differs from {place} below {end}"),
             );
+            outage.seen.differing.insert((place, other.clone()));
             return Ok(());
         }
         self.tell(outage, &format!("cannot use {place}: {error:#}"));

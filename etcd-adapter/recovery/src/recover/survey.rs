@@ -33,35 +33,32 @@ pub struct Survey {
     pub archive: Result<Option<Archived>, String>,
     /// The copies that contradict other copies of their journal, each with the reason.
     pub forked: BTreeMap<Place, String>,
-    /// After a fork, the copies of the histories that do not continue. They are neither a source
-    /// nor a witness.
-    pub apart: BTreeSet<Place>,
+    /// The pairs of copies in which a replay or a comparison of entries has found a difference.
+    pub differing: BTreeSet<(Place, Place)>,
+    /// After a fork, the copy that the operator has named.
+    pub chosen: Option<Place>,
+    /// After a fork, the copies of the histories that do not continue, each with the position below
+    /// which it is known to have the chosen history. They are no witness, and only that beginning
+    /// of a log may be a source.
+    pub apart: BTreeMap<Place, Position>,
 }
 
 impl Default for Survey {
     fn default() -> Survey {
-        let nodes = Default::default();
-        let serving = Default::default();
-        let adapters = Default::default();
-        let expected = Default::default();
-        let named = Default::default();
-        let stores = Default::default();
-        let logs = Default::default();
-        let damaged = Default::default();
-        let forked = Default::default();
-        let apart = Default::default();
         Survey {
-            nodes,
-            serving,
-            adapters,
-            expected,
-            named,
-            stores,
-            logs,
-            damaged,
+            nodes: Default::default(),
+            serving: None,
+            adapters: BTreeMap::new(),
+            expected: BTreeMap::new(),
+            named: Vec::new(),
+            stores: Vec::new(),
+            logs: Vec::new(),
+            damaged: Vec::new(),
             archive: Ok(None),
-            forked,
-            apart,
+            forked: BTreeMap::new(),
+            differing: BTreeSet::new(),
+            chosen: None,
+            apart: BTreeMap::new(),
         }
     }
 }
@@ -78,8 +75,8 @@ pub struct Log {
     pub description: Description,
     /// The entries from this position on may be those of a deposed leader.
     pub committed: Position,
-    /// The mark of the last committed position.
-    pub mark: Option<Mark>,
+    /// The last mark of each of its latest terms, committed or not.
+    pub marks: Vec<Mark>,
     /// The names of the other journals in the directory.
     pub others: Vec<String>,
 }
@@ -259,15 +256,15 @@ impl Survey {
     /// entries.
     pub fn witnesses(&self, journal: JournalIdentity) -> impl Iterator<Item = (Place, &Summary)> {
         self.summaries().filter(move |(place, it)| {
-            it.journal() == journal && !it.disagrees && !self.apart.contains(place)
+            it.journal() == journal && !it.disagrees && !self.apart.contains_key(place)
         })
     }
 
-    /// The marks of the states and of the archive, as far as they belong to this journal.
+    /// The last marks of the states and of the archive, as far as they belong to this journal.
     pub fn marks(&self, journal: JournalIdentity) -> Vec<(Place, Mark)> {
         let states = self
             .witnesses(journal)
-            .filter_map(|(place, it)| Some((place, it.mark?.into())));
+            .filter_map(|(place, it)| Some((place, Mark::from(*it.marks.last()?))));
         states
             .chain(
                 self.archive_of(journal)
@@ -278,7 +275,7 @@ impl Survey {
 
     pub fn logs_of(&self, journal: JournalIdentity) -> impl Iterator<Item = &Log> {
         self.logs.iter().filter(move |log| {
-            log.description.identity() == journal && !self.apart.contains(&log.place)
+            log.description.identity() == journal && !self.apart.contains_key(&log.place)
         })
     }
 
@@ -287,8 +284,9 @@ impl Survey {
     }
 
     pub fn archive_of(&self, journal: JournalIdentity) -> Option<&Archived> {
-        self.archived()
-            .filter(|it| it.journal.identity == journal && !self.apart.contains(&Place::Archive))
+        self.archived().filter(|it| {
+            it.journal.identity == journal && !self.apart.contains_key(&Place::Archive)
+        })
     }
 
     /// The logs of running nodes whose journal is closed, but still has the name.
@@ -296,6 +294,29 @@ impl Survey {
         self.logs
             .iter()
             .filter(|log| log.is_running && log.description.closed)
+    }
+
+    /// Whether this journal works, or is closed and still has the name. Each survey then compares
+    /// the copies with it.
+    pub fn is_on_nodes(&self, journal: JournalIdentity) -> bool {
+        let closed = self.closed().map(|log| &log.description);
+        let mut journals = self.serving.iter().chain(closed);
+        journals.any(|it| it.identity() == journal)
+    }
+
+    /// How far each copy of this journal shows that its history has come, also if it is set apart.
+    pub fn ends(&self, journal: JournalIdentity) -> Vec<(Place, Position)> {
+        let mut ends = Vec::new();
+        for (place, it) in self.summaries().filter(|(_, it)| it.journal() == journal) {
+            ends.push((place, Position(it.applied.max(it.served.unwrap_or(0)))));
+        }
+        let logs = self.logs.iter();
+        for log in logs.filter(|log| log.description.identity() == journal) {
+            ends.push((log.place.clone(), log.description.tail));
+        }
+        let archived = self.archived().filter(|it| it.journal.identity == journal);
+        ends.extend(archived.map(|it| (Place::Archive, it.end)));
+        ends
     }
 
     /// Whether a node knows that this journal is closed.

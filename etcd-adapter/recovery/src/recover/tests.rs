@@ -161,6 +161,32 @@ fn log_place(term: u64) -> Place {
     }
 }
 
+/// Each term is given as its first position, its last position and its nonce.
+fn marks<T: From<Mark>>(terms: &[(u64, u64, u32)]) -> Vec<T> {
+    let mark =
+        |&(since, last, nonce): &(u64, u64, u32)| Mark::from(SummaryMark(last, since, nonce));
+    terms.iter().map(mark).map(T::from).collect()
+}
+
+/// An adapter that has served these terms, and whose store ends at `applied`.
+fn served(name: &str, applied: u64, terms: &[(u64, u64, u32)]) -> Summary {
+    Summary {
+        served: terms.last().map(|(_, last, _)| last + 1),
+        marks: marks(terms),
+        ..summary(name, applied)
+    }
+}
+
+fn leading() -> NodeStatus {
+    NodeStatus {
+        leaders: vec![SeenLeader {
+            node_id: 3,
+            ago_ms: 0,
+        }],
+        ..survivor()
+    }
+}
+
 impl Survey {
     fn with(mut self, summary: Summary) -> Survey {
         self.adapters
@@ -192,7 +218,7 @@ impl Survey {
             is_retired: true,
             description,
             committed,
-            mark: None,
+            marks: Vec::new(),
             others: Vec::new(),
         });
         self
@@ -255,6 +281,32 @@ impl Survey {
         Ok(plan
             .map_err(|blocked| blocked.cause)?
             .map(|plan| (plan.step, plan.source.unwrap().place)))
+    }
+
+    /// Gives these terms to the log that was added last.
+    fn with_terms(mut self, terms: &[(u64, u64, u32)]) -> Survey {
+        self.logs.last_mut().unwrap().marks = marks(terms);
+        self
+    }
+
+    /// The report of an operator's plan, if its source is verified to its end.
+    fn report(mut self, continues: Option<&str>) -> Result<Report, Cause> {
+        let skipped = &BTreeMap::new();
+        let orders = Orders {
+            name: NAME,
+            mode: Mode::Act,
+            continues,
+            skipped,
+        };
+        let plan = plan(&mut self, &orders).map_err(|blocked| blocked.cause)?;
+        let source = plan.unwrap().source.unwrap();
+        let chosen = Chosen {
+            verified: source.end,
+            source,
+            time_ms: 0,
+            known: BTreeMap::new(),
+        };
+        Ok(Report::new(old(), &chosen, [&self, &self], skipped))
     }
 
     /// Lets the old journal work, with its tail at 50.
@@ -427,18 +479,7 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
 
 #[test]
 fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
-    let leading = NodeStatus {
-        leaders: vec![SeenLeader {
-            node_id: 3,
-            ago_ms: 0,
-        }],
-        ..survivor()
-    };
-    let working = || {
-        survey_of([leading.clone()])
-            .serving()
-            .with(summary("a", 50))
-    };
+    let working = || survey_of([leading()]).serving().with(summary("a", 50));
     assert_eq!(working().by_hand(None), Ok(None));
     assert_eq!(
         working().by_hand(Some("a")),
@@ -482,7 +523,7 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
 #[test]
 fn two_histories_that_never_met_stop_the_plan() {
     let marked = |name, end, since, nonce| Summary {
-        mark: Some(SummaryMark(end - 1, since, nonce)),
+        marks: vec![SummaryMark(end - 1, since, nonce)],
         ..summary(name, end)
     };
     let beside = |other| formed().with(marked("a", 400, 100, 7)).with(other);
@@ -500,22 +541,110 @@ fn two_histories_that_never_met_stop_the_plan() {
 fn a_log_is_not_listed_under_the_history_of_a_further_adapter() {
     let beside_adapter = |nonce| {
         let further = Summary {
-            mark: Some(SummaryMark(399, 30, 7)),
+            marks: vec![SummaryMark(399, 30, 7)],
             ..summary("a", 400)
         };
         let mut survey = formed().with(further).with_log(3, 1, 50);
-        survey.logs[0].mark = Some(Mark {
-            position: Position(39),
-            since: Position(30),
-            nonce,
-            checksum: 0,
-        });
+        survey.logs[0].marks = marks(&[(30, 49, nonce)]);
         survey
     };
     let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
     assert_eq!(source(beside_adapter(7), None), Ok(adapter("a")));
     assert_eq!(source(beside_adapter(8), None), Err(Cause::Forked));
     assert_eq!(source(beside_adapter(8), Some("n3")), Ok(log_place(3)));
+}
+
+/// The working journal has had a second history since position 30. The adapter `b` has served the
+/// first one up to 45, but a crash has left its store at 10.
+fn forked_beside_a_stale_store() -> Survey {
+    let second = [(1, 29, 5), (30, 49, 8)];
+    let stale = Summary {
+        fork: Some("from 30 on".into()),
+        ..served("b", 10, &[(1, 44, 5)])
+    };
+    let working = survey_of([leading()]).serving().with_terms(&second);
+    working.with(served("a", 50, &second)).with(stale)
+}
+
+#[test]
+fn the_furthest_copy_of_the_chosen_history_is_the_source() {
+    let with_log = |nonce| {
+        let survey = forked_beside_a_stale_store().with_log(1, 1, 46);
+        survey.with_terms(&[(1, 45, nonce)])
+    };
+    let report = with_log(5).report(Some("b")).unwrap();
+    assert_eq!((report.source, report.end), (log_place(1), Position(46)));
+    assert_eq!(report.verdict, Verdict::NothingLost);
+    assert_eq!(report.dropped, Some(Position(30)..Position(50)));
+
+    let report = with_log(5).report(Some("a")).unwrap();
+    assert_eq!(report.source, adapter("a"));
+    assert_eq!(report.dropped, Some(Position(30)..Position(46)));
+
+    let report = with_log(6).report(Some("b")).unwrap();
+    assert_ne!(report.source, log_place(1), "it has a third history");
+}
+
+#[test]
+fn a_stale_store_does_not_lose_what_both_histories_have() {
+    let report = forked_beside_a_stale_store().report(Some("b")).unwrap();
+    let running = Place::running("h:3", &survivor());
+    assert_eq!((&report.source, report.end), (&running, Position(30)));
+    let loss = report.loss();
+    for expected in [
+        "the other history are not continued (at the positions 30 to 50)",
+        "the positions 30 to 45 are lost",
+    ] {
+        assert!(loss.contains(expected), "{loss}");
+    }
+
+    let mut trimmed = forked_beside_a_stale_store();
+    trimmed.logs[0].description.start = Position(35);
+    let report = trimmed.report(Some("b")).unwrap();
+    assert_eq!(report.source, adapter("b"));
+    assert_eq!(report.verdict, Verdict::Lost { to: Position(45) });
+}
+
+/// `c` has applied the second history from a checkpoint, and was killed before it read an entry.
+#[test]
+fn a_store_beyond_its_marks_is_in_no_history() {
+    let survey = formed()
+        .with(served("a", 90, &[(1, 29, 5), (30, 89, 8)]))
+        .with(served("b", 60, &[(1, 59, 5)]))
+        .with(served("c", 80, &[(1, 19, 5)]));
+    assert_eq!(survey.report(Some("b")).unwrap().source, adapter("b"));
+}
+
+/// The longer history has had another election since the end of the shorter one.
+#[test]
+fn a_fork_below_later_elections_is_found_or_not_denied() {
+    let second = [(1, 29, 5), (30, 99, 8), (100, 399, 9)];
+    let beside = |terms: &[(u64, u64, u32)]| {
+        let first = served("b", 60, &[(1, 59, 5)]);
+        formed().with(first).with(served("a", 400, terms))
+    };
+    assert_eq!(beside(&second).report(None), Err(Cause::Forked));
+    let log = beside(&second[2..]).with_log(3, 1, 400).with_terms(&second);
+    assert_eq!(log.report(None), Err(Cause::Forked));
+
+    let report = beside(&second[2..]).report(None).unwrap();
+    assert_eq!(report.uncompared, [adapter("b")]);
+    assert!(report.loss().contains("cannot be compared"), "{report}");
+    let same = beside(&[(1, 99, 5), (100, 399, 9)]).report(None).unwrap();
+    assert_eq!(same.loss(), "Verdict: no known adapter acknowledged more.");
+}
+
+/// The log knows only its entries below 40 to be committed.
+#[test]
+fn marks_tell_a_deposed_leaders_entries_from_committed_ones() {
+    let confirmed = |terms: &[(u64, u64, u32)]| {
+        let log = formed().with_log(1, 1, 70).with_terms(&[(1, 69, 5)]);
+        let survey = log.with(served("a", 10, terms));
+        assert!(survey.by_hand(None).is_ok(), "this is no fork");
+        history::confirmed_end(&survey, old(), &log_place(1))
+    };
+    assert_eq!(confirmed(&[(1, 59, 5)]), Position(60));
+    assert_eq!(confirmed(&[(1, 49, 5), (50, 89, 8)]), Position(50));
 }
 
 #[test]

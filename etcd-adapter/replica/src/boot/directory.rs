@@ -130,6 +130,10 @@ impl DataDirectory for Directory {
         served::mark(&self.data, journal)
     }
 
+    fn marks(&self, journal: u64) -> Vec<proto::Mark> {
+        served::marks(&self.data, journal)
+    }
+
     fn set_aside(&self, record: &Record) -> io::Result<String> {
         let name = format!("{KEPT}{:016x}", record.identity.key);
         let mut kept = Directory::below(&self.data.join(&name));

@@ -12,7 +12,9 @@
 //! the two.
 //!
 //! The adapter process also records the [`Mark`] of that position, so that its successor notices a
-//! fork even in entries that the store has lost, or that the journal has trimmed.
+//! fork even in entries that the store has lost, or that the journal has trimmed. After the two
+//! records, it keeps the last mark of each earlier term that it has read, by which a recovery
+//! compares this store with shorter copies.
 //!
 //! Forwarded clients return while their last answers from the standby adapter are still on their
 //! way, and that adapter may be ahead of this one. So the adapter process looks at the supervisor's
@@ -29,6 +31,9 @@ use proto::{Mark, Position};
 pub(crate) const FILE: &str = "served-position";
 /// The size in bytes of a record: the journal's key, the position, and the three words of a mark.
 const RECORD_BYTES: usize = 40;
+/// The offset of the marks of earlier terms. They have the form of records, each with the position
+/// 0. With [`Mark::TERMS_MAX`] of them, the file still fits into one page.
+const EARLIER: u64 = 2 * RECORD_BYTES as u64;
 
 /// The process that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +56,10 @@ pub struct ServedPosition {
     writer: Writer,
     pub journal: u64,
     position: Position,
-    mark: Mark,
+    /// The last mark of each term, in ascending order.
+    marks: Vec<Mark>,
+    /// Whether the file lacks the mark of an earlier term.
+    has_new_term: bool,
 }
 
 impl ServedPosition {
@@ -65,17 +73,20 @@ impl ServedPosition {
             .write(true)
             .open(dir.join(FILE))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
-        let (position, mark) = left.map_or_else(Default::default, |(_, position)| {
-            (position, mark_in(&file, writer))
-        });
-        let last = ServedPosition {
+        let position = left.map_or(Position::NONE, |(_, position)| position);
+        let marks = match writer {
+            Writer::Adapter => marks_in(&file, journal),
+            Writer::Supervisor => Vec::new(),
+        };
+        let mut last = ServedPosition {
             file: Arc::new(file),
             writer,
             journal,
             position,
-            mark: mark.unwrap_or_default(),
+            marks,
+            has_new_term: false,
         };
-        last.write(last.position)?;
+        last.write(position)?;
         Ok(last)
     }
 
@@ -94,9 +105,9 @@ impl ServedPosition {
     /// Sets the mark that the next [`ServedPosition::advance`] records, unless an earlier process
     /// has come further.
     pub fn set_mark(&mut self, mark: Mark) {
-        if mark.position > self.mark.position {
-            self.mark = mark;
-        }
+        let last = self.marks.last();
+        self.has_new_term |= last.is_some_and(|last| last.position < mark.since);
+        mark.add_to(&mut self.marks);
     }
 
     /// A handle that reads the supervisor's record.
@@ -109,25 +120,30 @@ impl ServedPosition {
 
     /// Writes the record with a single call. The record lies within one page of the file, so no
     /// reader sees it half written.
-    fn write(&self, position: Position) -> io::Result<()> {
-        let Mark {
-            position: marked,
-            since,
-            nonce,
-            checksum,
-        } = self.mark;
-        let words = [
-            self.journal,
-            position.0,
-            marked.0,
-            since.0,
-            u64::from(nonce) << 32 | u64::from(checksum),
-        ];
-        self.file.write_all_at(
-            words.map(u64::to_le_bytes).as_flattened(),
-            self.writer.place(),
-        )
+    fn write(&mut self, position: Position) -> io::Result<()> {
+        let last = self.marks.last().copied().unwrap_or_default();
+        if self.has_new_term {
+            let earlier = self.marks.iter().filter(|it| it.position < last.since);
+            let records = earlier.flat_map(|it| encode(self.journal, Position::NONE, *it));
+            self.file.write_all_at(&Vec::from_iter(records), EARLIER)?;
+            self.has_new_term = false;
+        }
+        let record = encode(self.journal, position, last);
+        self.file.write_all_at(&record, self.writer.place())
     }
+}
+
+fn encode(journal: u64, position: Position, mark: Mark) -> [u8; RECORD_BYTES] {
+    let words = [
+        journal,
+        position.0,
+        mark.position.0,
+        mark.since.0,
+        u64::from(mark.nonce) << 32 | u64::from(mark.checksum),
+    ];
+    let mut record = [0; RECORD_BYTES];
+    record.copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
+    record
 }
 
 /// The position up to which standby adapters have served this adapter's clients.
@@ -148,20 +164,20 @@ impl ForwardedPosition {
     }
 }
 
-fn words(file: &File, writer: Writer) -> Option<[u64; RECORD_BYTES / 8]> {
+fn words(file: &File, offset: u64) -> Option<[u64; RECORD_BYTES / 8]> {
     let mut words = [[0; 8]; RECORD_BYTES / 8];
-    file.read_exact_at(words.as_flattened_mut(), writer.place())
-        .ok()?;
+    file.read_exact_at(words.as_flattened_mut(), offset).ok()?;
     Some(words.map(u64::from_le_bytes))
 }
 
 fn record(file: &File, writer: Writer) -> Option<(u64, Position)> {
-    words(file, writer).map(|[journal, position, ..]| (journal, Position(position)))
+    words(file, writer.place()).map(|[journal, position, ..]| (journal, Position(position)))
 }
 
-fn mark_in(file: &File, writer: Writer) -> Option<Mark> {
-    let [_, _, position, since, rest] = words(file, writer).filter(|words| words[2] > 0)?;
-    Some(Mark {
+/// The mark in the record at this offset, if it belongs to that journal.
+fn mark_in(file: &File, offset: u64, journal: u64) -> Option<Mark> {
+    let [whose, _, position, since, rest] = words(file, offset)?;
+    (whose == journal && position > 0).then_some(Mark {
         position: Position(position),
         since: Position(since),
         nonce: (rest >> 32) as u32,
@@ -169,11 +185,32 @@ fn mark_in(file: &File, writer: Writer) -> Option<Mark> {
     })
 }
 
+fn marks_in(file: &File, journal: u64) -> Vec<Mark> {
+    let Some(last) = mark_in(file, Writer::Adapter.place(), journal) else {
+        return Vec::new();
+    };
+    let offsets = (EARLIER..).step_by(RECORD_BYTES).take(Mark::TERMS_MAX);
+    let earlier = offsets.map_while(|offset| mark_in(file, offset, journal));
+    let mut marks = Vec::new();
+    for mark in earlier.filter(|it| it.position < last.since) {
+        mark.add_to(&mut marks);
+    }
+    last.add_to(&mut marks);
+    marks
+}
+
 /// Reads the mark up to which the adapter with this data directory has applied that journal.
 pub fn mark(dir: &Path, journal: u64) -> Option<Mark> {
     let file = File::open(dir.join(FILE)).ok()?;
-    mark_in(&file, Writer::Adapter)
-        .filter(|_| record(&file, Writer::Adapter).is_some_and(|(key, _)| key == journal))
+    mark_in(&file, Writer::Adapter.place(), journal)
+}
+
+/// Reads the last mark of each of the latest terms of that journal that the adapter with this data
+/// directory has read, in ascending order.
+pub fn marks(dir: &Path, journal: u64) -> Vec<Mark> {
+    let file = File::open(dir.join(FILE));
+    file.map(|file| marks_in(&file, journal))
+        .unwrap_or_default()
 }
 
 /// Reads the journal's key and the served position from an adapter's data directory. `None` if the
@@ -202,6 +239,33 @@ mod tests {
             "the file is read-only"
         );
         assert!(served.advance(Position(500)).is_err());
+    }
+
+    #[test]
+    fn the_last_mark_of_each_term_outlives_the_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let of = |since, position| Mark {
+            position: Position(position),
+            since: Position(since),
+            nonce: since as u32,
+            checksum: 9,
+        };
+        // Each call stands for a process.
+        let read_up_to = |journal, read: &[Mark]| {
+            let mut served = ServedPosition::open(dir.path(), journal, Writer::Adapter).unwrap();
+            for mark in read {
+                served.set_mark(*mark);
+                served.advance(mark.position.next()).unwrap();
+            }
+            marks(dir.path(), journal)
+        };
+        let first = [of(1, 5), of(1, 9), of(10, 12)];
+        assert_eq!(read_up_to(7, &first), [of(1, 9), of(10, 12)]);
+        let replayed = [of(1, 9), of(10, 19), of(20, 20)];
+        assert_eq!(read_up_to(7, &replayed), replayed);
+        let many = Vec::from_iter((30..200).map(|at| of(at, at)));
+        assert_eq!(read_up_to(7, &many), many[many.len() - Mark::TERMS_MAX..]);
+        assert_eq!(read_up_to(8, &[of(500, 501)]), [of(500, 501)]);
     }
 
     #[test]

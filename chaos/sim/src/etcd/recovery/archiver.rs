@@ -240,7 +240,6 @@ impl Site for Surroundings {
                     recover::Verdict::NothingLost => "verdict-nothing-lost",
                     recover::Verdict::MayBeLost => "verdict-may-be-lost",
                     recover::Verdict::Lost { .. } => "verdict-lost",
-                    recover::Verdict::Forked => "verdict-forked",
                 };
                 trace.counted(
                     source,

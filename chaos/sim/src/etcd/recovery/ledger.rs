@@ -583,14 +583,13 @@ impl Inner {
         }
         let is_beyond = report.old != call.journal || positions.end > report.verified;
         let is_unheard = report.unheard.contains(&call.adapter);
-        let is_reported = match report.verdict {
+        let is_in_verdict = match report.verdict {
             recover::Verdict::NothingLost => false,
-            recover::Verdict::Forked => true,
             recover::Verdict::MayBeLost => is_unheard || report.unheard.is_empty(),
             recover::Verdict::Lost { to } => is_unheard || positions.start < to,
         };
         ensure!(
-            is_beyond && is_reported,
+            is_beyond && (is_in_verdict || report.is_forked),
             "a lost write is not in the report: {report:?}"
         );
         // The generation of a recovered journal is the time of the recovery.

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::blocked::Cause;
-use etcd_recovery::recover::{Outcome, Verdict};
+use etcd_recovery::recover::Outcome;
 use etcd_replica::boot::find;
 use journal_client::{Description, FillingKind};
 use tokio::time::timeout;
@@ -90,9 +90,9 @@ impl Recovery {
             let blocked = match self.recover(&flags, Kill::Never).await {
                 Ok(Outcome::Recovered(report)) => {
                     // After a fork, an adapter of the same journal may hold the other history.
-                    let continued = stores.into_iter().filter(|(it, _)| {
-                        *it == Some(report.old) && report.verdict != Verdict::Forked
-                    });
+                    let continued = stores
+                        .into_iter()
+                        .filter(|(it, _)| *it == Some(report.old) && !report.is_forked);
                     return Ok(continued.flat_map(|(_, keys)| keys).collect());
                 }
                 Ok(_) => return Ok(BTreeSet::new()),

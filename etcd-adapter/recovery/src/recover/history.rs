@@ -1,0 +1,445 @@
+//! Groups the copies of a journal by their histories, and sets apart those that do not continue
+//! (ADR 40). Pure.
+//!
+//! # When two copies have the same history
+//!
+//! Positions prove nothing, because after a fork two histories have the same positions. The proof
+//! comes from marks. A log has the last mark of each of its terms, an adapter that of each term
+//! that it has read, and the archive that of its last entry.
+//!
+//! 1. One process draws the nonce of a term, and writes each position of that term once, after one
+//!    prefix. So two copies with marks of the same term are equal up to the lower of the two
+//!    positions ([`shared_end`]). This holds for uncommitted entries too, and needs no entry, so it
+//!    outlasts a trim.
+//! 2. A copy is therefore a prefix of another if the other has a mark that includes its last mark
+//!    ([`Marked::is_in`]). A prefix of a prefix is a prefix, so one copy can vouch for another. But
+//!    two copies that merely begin with the same prefix are not compared by that.
+//! 3. Two copies whose marks give one position to two terms differ. If both know that position to
+//!    be committed, that is a fork. Otherwise one may be a deposed leader's log.
+//! 4. An adapter never applies a history that contradicts its mark. So its store is a prefix of the
+//!    history of its marks, also if a crash has left the store behind them, or empty.
+//!
+//! Marks may also prove nothing: a snapshot has none, and two copies may have no term in common.
+//! After a fork, such a copy is a history of its own. Without a sign of a fork, the recovery goes
+//! on, and the report names the copy ([`uncompared`]).
+//!
+//! The first rule fails if a leader's machine returns to a snapshot of its memory. So a difference
+//! in entries or state hashes overrules equal marks, and so does the verdict of a working journal.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use journal_client::JournalIdentity;
+use proto::{Mark, Position};
+
+use super::plan::Orders;
+use super::survey::{Known, Place, Survey};
+use crate::blocked::{Blocked, Cause};
+
+/// What one copy shows of its history.
+#[derive(Clone)]
+struct Marked {
+    place: Place,
+    /// In ascending order.
+    marks: Vec<Mark>,
+    /// For a log, the position from which its entries may be a deposed leader's.
+    committed: Option<Position>,
+    /// For a state, the next position to apply.
+    applied: Position,
+    /// For a state that is right, its hash. Otherwise 0.
+    hash: u128,
+}
+
+impl Marked {
+    fn of(survey: &Survey, place: &Place) -> Marked {
+        let state = survey.summaries().find(|(other, _)| other == place);
+        let state = state.map(|(_, summary)| summary);
+        let log = survey.logs.iter().find(|log| log.place == *place);
+        let archived = survey.archived().filter(|_| *place == Place::Archive);
+        let mut marks = Vec::new();
+        let of_state = state.iter().flat_map(|it| &it.marks);
+        let of_log = log.iter().flat_map(|it| &it.marks);
+        // This also bounds and orders the marks, which come from the network.
+        for mark in of_state.map(|it| Mark::from(*it)).chain(of_log.copied()) {
+            mark.add_to(&mut marks);
+        }
+        marks.extend(archived.and_then(|it| it.mark));
+        Marked {
+            place: place.clone(),
+            marks,
+            committed: log.map(|it| it.committed),
+            applied: Position(state.map_or(0, |it| it.applied)),
+            hash: state.filter(|it| !it.disagrees).map_or(0, |it| it.hash),
+        }
+    }
+
+    /// Leaves out the entries that may never have been committed.
+    fn without_uncommitted(mut self) -> Marked {
+        if let Some(committed) = self.committed {
+            self.marks.retain(|it| it.since < committed);
+            let last = Position(committed.0.saturating_sub(1));
+            for mark in &mut self.marks {
+                mark.position = mark.position.min(last);
+            }
+        }
+        self
+    }
+
+    fn last(&self) -> Option<Position> {
+        self.marks.last().map(|it| it.position)
+    }
+
+    /// Whether this whole copy is a prefix of the history that has these marks. A store that was
+    /// just filled from a checkpoint is beyond its own marks, which then say nothing about it.
+    fn is_in(&self, history: &[Mark]) -> bool {
+        self.marks.last().is_some_and(|last| {
+            self.applied.0 <= last.position.0.saturating_add(1)
+                && history.iter().any(|it| it.includes(last))
+        })
+    }
+
+    fn contradicts(&self, other: &Marked) -> bool {
+        let contradicts = |own: &Mark| other.marks.iter().any(|it| it.contradicts(own));
+        self.marks.iter().any(contradicts)
+    }
+
+    /// Whether neither copy can be a prefix of the other.
+    fn differs_from(&self, other: &Marked, survey: &Survey) -> bool {
+        let was_found = |one: &Marked, other: &Marked| {
+            let pair = (one.place.clone(), other.place.clone());
+            survey.differing.contains(&pair)
+        };
+        let has_other_hash = self.applied == other.applied
+            && self.hash != other.hash
+            && self.hash.min(other.hash) != 0;
+        has_other_hash
+            || self.contradicts(other)
+            || was_found(self, other)
+            || was_found(other, self)
+    }
+}
+
+/// The position below which the two histories are known to be equal.
+fn shared_end(one: &[Mark], other: &[Mark]) -> Position {
+    let ends = one.iter().filter_map(|own| {
+        let same = other.iter().find(|it| it.has_term_of(own))?;
+        Some(own.position.min(same.position).0.saturating_add(1))
+    });
+    Position(ends.max().unwrap_or(0))
+}
+
+/// The copies of one journal.
+fn copies_of(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Marked> {
+    let copies = survey.copies(name).into_iter();
+    copies
+        .filter(|(_, it)| it.identity == journal)
+        .map(|(place, _)| Marked::of(survey, &place))
+        .collect()
+}
+
+/// The committed parts of the copies of a journal that are not set apart, furthest first.
+fn continuing(survey: &Survey, journal: JournalIdentity) -> Vec<Marked> {
+    let places = survey.ends(journal).into_iter().map(|(place, _)| place);
+    let mut copies: Vec<Marked> = places
+        .filter(|place| !survey.apart.contains_key(place))
+        .map(|place| Marked::of(survey, &place).without_uncommitted())
+        .collect();
+    copies.sort_by_key(|it| Reverse(it.last()));
+    copies
+}
+
+/// The position below which the marks of the continuing copies show the entries of this log to be
+/// committed, although its node may not have known that.
+pub fn confirmed_end(survey: &Survey, journal: JournalIdentity, log: &Place) -> Position {
+    let log = Marked::of(survey, log);
+    let copies = continuing(survey, journal).into_iter();
+    let ends = copies.map(|copy| shared_end(&copy.marks, &log.marks));
+    ends.max().unwrap_or(Position::NONE)
+}
+
+/// The copies in the survey `now` whose marks neither contradict the source's history nor belong to
+/// it. `before` is the survey by which the source was chosen.
+pub fn uncompared(
+    [before, now]: [&Survey; 2],
+    journal: JournalIdentity,
+    source: &Place,
+) -> Vec<Place> {
+    // After a fork, such copies are set apart.
+    if now.chosen.is_some() {
+        return Vec::new();
+    }
+    let source = Marked::of(before, source);
+    let mut history = source.marks.clone();
+    let source = source.without_uncommitted();
+    let mut uncompared = Vec::new();
+    for copy in continuing(now, journal) {
+        if copy.is_in(&history) || source.is_in(&copy.marks) {
+            history.extend(copy.marks);
+        } else if copy.place != source.place && !copy.marks.is_empty() {
+            uncompared.push(copy.place);
+        }
+    }
+    uncompared
+}
+
+/// Adds the forks that the records, ends, hashes and marks of the copies show.
+pub fn mark_forks(survey: &mut Survey, name: &str) {
+    let mut forked = BTreeMap::new();
+    for (place, it) in survey.summaries() {
+        // Adapters that run on a journal compare their hashes themselves.
+        let differs = survey
+            .witnesses(it.journal())
+            .take_while(|(other, _)| *other != place)
+            .find(|(_, other)| {
+                other.applied == it.applied
+                    && other.hash != it.hash
+                    && other.hash.min(it.hash) != 0
+                    && !it.has_leader
+            });
+        if let Some(fork) = &it.fork {
+            forked.insert(place.clone(), fork.clone());
+        } else if let Some((other, _)) = differs.filter(|_| !it.disagrees) {
+            forked.insert(
+                place.clone(),
+                format!("it differs from {other} at the same position"),
+            );
+        }
+    }
+    // The tail of a working journal was asked after the ends of these copies, and that of a closed
+    // one is final.
+    let closed = survey.closed().map(|log| &log.description);
+    for journal in survey.serving.iter().chain(closed) {
+        let id = journal.identity();
+        let states = survey
+            .witnesses(id)
+            .map(|(place, it)| (place, Position(it.applied)));
+        let logs = survey
+            .logs_of(id)
+            .filter(|log| !log.is_running)
+            .map(|log| (log.place.clone(), log.committed));
+        let archived = survey.archive_of(id).map(|it| (Place::Archive, it.end));
+        // The entry that closes a journal lies at its tail.
+        let limit = if journal.closed {
+            journal.tail.next()
+        } else {
+            journal.tail
+        };
+        let ahead = states
+            .chain(logs)
+            .chain(archived)
+            .filter(|(_, end)| *end > limit);
+        forked.extend(ahead.map(|(place, _)| {
+            (
+                place,
+                format!("it has more than the journal, which ends at {limit}"),
+            )
+        }));
+    }
+    survey.forked.extend(forked);
+    let copies = survey.copies(name).into_iter();
+    let journals: BTreeMap<_, _> = copies
+        .map(|(_, it)| (it.identity.key, it.identity))
+        .collect();
+    for journal in journals.into_values() {
+        mark_contradictions(survey, name, journal);
+    }
+}
+
+/// Compares the committed marks of all copies of a journal with each other, because the histories
+/// may never have met. Of two copies that contradict each other, the working journal's log stays
+/// unmarked, or else the further copy.
+fn mark_contradictions(survey: &mut Survey, name: &str, journal: JournalIdentity) {
+    let is_on_nodes = survey.is_on_nodes(journal);
+    let is_journal = |copy: &Marked| {
+        let mut running = survey.logs.iter().filter(|log| log.is_running);
+        is_on_nodes && running.any(|log| log.place == copy.place)
+    };
+    let mut copies: Vec<Marked> = copies_of(survey, name, journal)
+        .into_iter()
+        .filter(|copy| !survey.forked.contains_key(&copy.place))
+        .map(Marked::without_uncommitted)
+        .collect();
+    copies.sort_by_key(|copy| Reverse((is_journal(copy), copy.last())));
+    let mut unmarked: Vec<Marked> = Vec::new();
+    for copy in copies {
+        let Some(other) = unmarked.iter().find(|it| it.contradicts(&copy)) else {
+            unmarked.push(copy);
+            continue;
+        };
+        let why = if is_on_nodes {
+            "it differs from the journal".to_owned()
+        } else {
+            format!("it differs from {}", other.place)
+        };
+        survey.forked.insert(copy.place, why);
+    }
+}
+
+/// Groups the copies of a journal, so that each group is one history. A log counts with its
+/// uncommitted entries, because it would continue with them.
+fn histories(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Vec<Marked>> {
+    let mut copies = copies_of(survey, name, journal);
+    let is_forked = |copy: &Marked| survey.forked.contains_key(&copy.place);
+    if !copies.iter().any(is_forked) {
+        return vec![copies];
+    }
+    // A journal on the nodes was compared with every copy, so those that agree with it are one
+    // history.
+    let mut agreeing = Vec::new();
+    if survey.is_on_nodes(journal) {
+        agreeing.extend(copies.extract_if(.., |copy| !is_forked(copy)));
+    }
+    // A copy can be a prefix only of one that comes before it in this order.
+    copies.sort_by_key(|copy| Reverse(copy.last()));
+    let mut histories: Vec<Vec<Marked>> = Vec::new();
+    for copy in copies {
+        match histories.iter().position(|it| is_prefix(&copy, it, survey)) {
+            Some(number) => histories[number].push(copy),
+            None => histories.push(vec![copy]),
+        }
+    }
+    if !agreeing.is_empty() {
+        histories.insert(0, agreeing);
+    }
+    histories
+}
+
+fn is_prefix(copy: &Marked, history: &[Marked], survey: &Survey) -> bool {
+    history.iter().any(|it| copy.is_in(&it.marks))
+        && !history.iter().any(|it| copy.differs_from(it, survey))
+}
+
+/// The copies of a journal that are not of the history of `chosen`, each with the position below
+/// which it is known to be of that history all the same.
+fn apart_from(
+    survey: &Survey,
+    name: &str,
+    journal: JournalIdentity,
+    chosen: &Place,
+) -> BTreeMap<Place, Position> {
+    let (own, others): (Vec<_>, Vec<_>) = histories(survey, name, journal)
+        .into_iter()
+        .partition(|history| history.iter().any(|copy| copy.place == *chosen));
+    let own = own.concat();
+    let is_forked = |place: &Place| survey.forked.contains_key(place);
+    let mut apart = BTreeMap::new();
+    for copy in others.into_iter().flatten() {
+        // A copy that ends before the fork belongs to both histories.
+        let is_overruled =
+            survey.is_on_nodes(journal) && is_forked(&copy.place) != is_forked(chosen);
+        if is_overruled || !is_prefix(&copy, &own, survey) {
+            let ends = own.iter().map(|it| shared_end(&it.marks, &copy.marks));
+            let shared = ends.max().unwrap_or(Position::NONE);
+            apart.insert(copy.place, shared);
+        }
+    }
+    apart
+}
+
+/// The journal that continues. After a fork, fails unless the operator has chosen, and sets
+/// [`Survey::chosen`] and [`Survey::apart`].
+pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Blocked> {
+    let name = orders.name;
+    let copies = survey.copies(orders.name);
+    let serving = survey.serving.as_ref().map(Known::of);
+    // Not every copy knows what its journal replaces, and a snapshot does not know its cluster.
+    let rank = |it: &&Known| {
+        (
+            it.identity.generation,
+            it.replaces.len(),
+            !it.cluster_id.is_empty(),
+        )
+    };
+    let journals = || copies.iter().map(|(_, it)| it).chain(&serving);
+    let Some(latest) = journals().max_by_key(rank) else {
+        return Ok(None);
+    };
+    let contradicts = |(place, it): &&(Place, Known)| {
+        if it.identity == latest.identity {
+            return survey.forked.contains_key(place);
+        }
+        // An earlier generation that still works may have taken writes since the later one was
+        // published. So may one that was closed just now, on the way to ending this fork.
+        let has_worked = match &serving {
+            Some(serving) => serving.identity == it.identity,
+            None => {
+                it.cluster_id != latest.cluster_id
+                    && survey
+                        .closed()
+                        .any(|log| log.description.identity() == it.identity)
+            }
+        };
+        !latest.continues(it) || has_worked
+    };
+    let others: Vec<_> = copies.iter().filter(contradicts).collect();
+    if others.is_empty() {
+        return Ok(Some(latest.clone()));
+    }
+    let is_meant = |place: &Place| orders.continues.is_some_and(|text| place.is_named(text));
+    let meant: Vec<_> = copies.iter().filter(|(place, _)| is_meant(place)).collect();
+    let is_adapter = |(place, _): &&(Place, Known)| matches!(place, Place::Adapter { .. });
+    let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter);
+    // A node's name also fits its retired logs. The log that it runs on comes first, and wins a
+    // tie.
+    let chosen = meant
+        .into_iter()
+        .rev()
+        .max_by_key(|(_, it)| it.identity.generation);
+    let Some((chosen, known)) = chosen.filter(|_| !is_ambiguous) else {
+        return Err(ask_for_choice(survey, orders, latest.identity, &others));
+    };
+    let old = journals()
+        .filter(|it| it.identity == known.identity)
+        .max_by_key(rank)
+        .unwrap_or(known)
+        .clone();
+    let mut apart = apart_from(survey, name, old.identity, chosen);
+    for (place, it) in copies.iter().filter(|(_, it)| it.identity != old.identity) {
+        if !old.continues(it) || others.iter().any(|(other, _)| other == place) {
+            apart.insert(place.clone(), Position::NONE);
+        }
+    }
+    survey.chosen = Some(chosen.clone());
+    survey.apart = apart;
+    Ok(Some(old))
+}
+
+/// Lists the histories. `others` are the copies that contradict the `latest` journal.
+fn ask_for_choice(
+    survey: &Survey,
+    orders: &Orders<'_>,
+    latest: JournalIdentity,
+    others: &[&(Place, Known)],
+) -> Blocked {
+    let name = orders.name;
+    let mut journals = vec![latest];
+    for (_, it) in others {
+        if !journals.contains(&it.identity) {
+            journals.push(it.identity);
+        }
+    }
+    let mut listed = Vec::new();
+    for journal in journals {
+        let with_reason = |Marked { place, .. }: &Marked| match survey.forked.get(place) {
+            Some(why) => format!("{place}: {why}"),
+            None if journal != latest => format!("{place}: it has another journal of this name"),
+            None => place.to_string(),
+        };
+        for history in histories(survey, name, journal) {
+            let copies: Vec<String> = history.iter().map(with_reason).collect();
+            listed.extend((!copies.is_empty()).then(|| copies.join("; and in ")));
+        }
+    }
+    if listed.len() == 1 {
+        listed.insert(0, "no copy that answers".to_owned());
+    }
+    let unclear = orders
+        .continues
+        .map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
+    Cause::Forked.because(format!(
+        "`{name}` has two histories. One is in {}. Wipe none of them. Name any copy of the history that continues \
+         with `etcd-adapter recover --continue NAME`; the other is kept.{}",
+        listed.join(". Another is in "),
+        unclear.unwrap_or_default(),
+    ))
+}
