@@ -596,7 +596,7 @@ async fn adapters_alone_are_enough_and_a_late_one_keeps_its_writes() {
     serves(&deployment[0], &["early"], &[]).await;
     assert_eq!(metric_value(&deployment[0], "adapter_kept_stores").await, 1);
     serves(&deployment[1], &["early"], &[]).await;
-    assert_eq!(metric_value(&deployment[1], "adapter_kept_stores").await, 0);
+    assert_eq!(metric_value(&deployment[1], "adapter_kept_stores").await, 1);
 }
 
 #[tokio::test]

@@ -100,11 +100,11 @@ impl Sources<'_> {
             },
         };
         let filled = self.fill(has_old, &mut set_aside).await?;
-        if let Some(old) = &set_aside {
-            let is_short = self
-                .store_space
-                .is_some_and(|space| space.falls_short(1).unwrap_or(false));
-            self.delete_if_redundant(old, is_short).await?;
+        if let Some(old) = &set_aside
+            && let Some(space) = self.store_space
+            && space.falls_short(1).unwrap_or(false)
+        {
+            self.make_room(old).await?;
         }
         Ok(filled)
     }
@@ -168,7 +168,7 @@ impl Sources<'_> {
                 }
                 Err(CheckpointError::Store(error)) => {
                     if let Some(old) = set_aside.take()
-                        && self.delete_if_redundant(&old, true).await?
+                        && self.make_room(&old).await?
                     {
                         continue;
                     }

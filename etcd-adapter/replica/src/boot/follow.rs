@@ -1,8 +1,9 @@
 //! Moves a data directory to the replacement of its journal.
 //!
 //! The old store is first set aside, and then the record is changed. So wherever the process ends,
-//! the old store exists under the record of its own journal. It is deleted only if another copy has
-//! all that it holds: the replacement, or, when space is short, the closed journal.
+//! the old store exists under the record of its own journal. It is deleted only when space is
+//! short, and only if the replacement or the closed journal has all its positions. Positions do not
+//! prove the same history, so that is no reason to delete it while there is room.
 
 use anyhow::{Context, anyhow};
 use proto::Position;
@@ -56,7 +57,12 @@ impl Sources<'_> {
             record: earlier,
             last,
         };
-        if !self.replacement_holds(&old) {
+        if self.replacement_holds(&old) {
+            tracing::info!(
+                place = old.place,
+                "the old store is kept: delete it once you have checked the new journal"
+            );
+        } else {
             tracing::warn!(
                 place = old.place,
                 "the old store is kept, because it may hold writes that the restored journal lacks: read it with \
@@ -77,22 +83,16 @@ impl Sources<'_> {
             .context("cannot write the record")
     }
 
-    /// Deletes the old store if it is not needed. `needs_room` says that the new store lacks space.
-    /// Returns whether the old store was deleted.
-    pub(super) async fn delete_if_redundant(
-        &self,
-        old: &SetAside,
-        needs_room: bool,
-    ) -> anyhow::Result<bool> {
-        if !self.replacement_holds(old) {
-            if !needs_room || !self.closed_journal_holds(old).await {
-                return Ok(false);
-            }
-            tracing::warn!(
-                place = old.place,
-                "deleting the old store to make room: the closed journal holds all of it"
-            );
+    /// Deletes the old store if a journal holds all of it. Call this only if the new store lacks
+    /// space. Returns whether the old store was deleted.
+    pub(super) async fn make_room(&self, old: &SetAside) -> anyhow::Result<bool> {
+        if !self.replacement_holds(old) && !self.closed_journal_holds(old).await {
+            return Ok(false);
         }
+        tracing::warn!(
+            place = old.place,
+            "deleting the old store to make room: the new or the closed journal holds all of it"
+        );
         self.data_directory
             .delete_kept(&old.place)
             .with_context(|| format!("cannot delete {}", old.place))?;

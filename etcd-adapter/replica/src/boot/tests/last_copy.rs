@@ -50,53 +50,20 @@ async fn refusal(
     why.0
 }
 
+/// The replacement has all positions of the store, but they may be those of another history.
 #[tokio::test]
-async fn a_store_is_set_aside_only_if_it_holds_more_than_the_replacement() {
+async fn a_replaced_store_is_kept_while_there_is_room() {
     let journal = journal("a", 9).await;
     let old = journal.describe().await.unwrap();
-    let of_another = Some(FilledFrom {
-        key: 1,
-        position: Position(100),
-    });
-    for (new, is_kept) in [
-        (replacement(&old, 10), false),
-        (replacement(&old, 9), true),
-        (
-            Description {
-                filled_from: None,
-                ..replacement(&old, 10)
-            },
-            true,
-        ),
-        (
-            Description {
-                filled_from: of_another,
-                ..replacement(&old, 10)
-            },
-            true,
-        ),
-    ] {
-        let (_dir, directory) = served(&journal).await;
-        assert_eq!(
-            begin(directory.clone(), &journal, &new)
-                .await
-                .unwrap()
-                .1
-                .applied(),
-            Position(1)
-        );
-        assert_eq!(directory.record().unwrap(), Some(Record::of(&new)));
-        assert_eq!(
-            directory.kept().len(),
-            usize::from(is_kept),
-            "{:?}",
-            new.filled_from
-        );
-        for kept in directory.kept() {
-            let (identity, _, state) = read_stopped(Path::new(&kept)).unwrap();
-            assert_eq!((identity, state.applied()), (old.identity(), Position(10)));
-        }
-    }
+    let new = replacement(&old, 10);
+    let (_dir, directory) = served(&journal).await;
+    let (_, state) = begin(directory.clone(), &journal, &new).await.unwrap();
+    assert_eq!(state.applied(), Position(1));
+    assert_eq!(directory.record().unwrap(), Some(Record::of(&new)));
+    let kept = directory.kept();
+    assert_eq!(kept.len(), 1);
+    let (identity, _, state) = read_stopped(Path::new(&kept[0])).unwrap();
+    assert_eq!((identity, state.applied()), (old.identity(), Position(10)));
 }
 
 #[tokio::test]
@@ -246,7 +213,7 @@ impl ReadJournal for Beside {
 }
 
 #[tokio::test]
-async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
+async fn a_kept_store_gives_room_only_if_a_journal_holds_it() {
     let full: Measure = |_| {
         Ok(Space {
             total: 1 << 30,
@@ -259,15 +226,18 @@ async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
             free: 1 << 30,
         })
     };
-    for (measure, entries, is_closed, is_kept) in [
-        (full, 9, true, false),
-        (roomy, 9, true, true),
-        (full, 8, true, true),
-        (full, 9, false, true),
+    // Each case has the entries of the old journal, and the position that the replacement claims.
+    for (measure, entries, is_closed, claimed, is_kept) in [
+        (full, 9, true, 4, false),
+        (roomy, 9, true, 4, true),
+        (full, 8, true, 4, true),
+        (full, 9, false, 9, true),
+        (full, 9, false, 10, false),
+        (roomy, 9, false, 10, true),
     ] {
         let (dir, directory) = served(&journal("a", 9).await).await;
         let old = journal("a", entries).await;
-        let description = &replacement(&old.describe().await.unwrap(), 4);
+        let description = &replacement(&old.describe().await.unwrap(), claimed);
         if is_closed {
             old.close();
         }
@@ -289,7 +259,7 @@ async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
         assert_eq!(
             directory.kept().len(),
             usize::from(is_kept),
-            "{entries} entries, closed: {is_closed}"
+            "{entries} entries, closed: {is_closed}, claimed: {claimed}"
         );
     }
 }
