@@ -670,7 +670,7 @@ const REFUSED: &[(&str, bool, &str)] = &[
     (
         "force-new-cluster",
         true,
-        "an adapter has no durable state; recover the journal with `journal repair`",
+        "an adapter has no durable state; recover the journal with `etcd-adapter recover`",
     ),
 ];
 

@@ -324,6 +324,7 @@ fn srv_5_flags_that_are_unsafe_to_ignore_are_refused_with_advice() {
     assert!(
         problems(&["--journal-endpoints=h:1", "--unsafe-no-fsync"]).contains("the journal decides")
     );
+    assert!(problems(&["--ephemeral", "--force-new-cluster"]).contains("etcd-adapter recover"));
     assert!(problems(&["--ephemeral", "--discovery-token=t"]).contains("--journal-endpoints"));
     assert!(
         load(&[
