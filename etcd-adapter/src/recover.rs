@@ -233,7 +233,7 @@ pub fn locate(
     flags: &JournalFlags,
     installed: &BTreeMap<String, String>,
 ) -> Result<(Journal, Vec<String>), LoadError> {
-    let is_inherited = |name: &String| name == "JOURNAL_ENDPOINTS" || name == "JOURNAL";
+    let is_inherited = |name: &String| name == "JOURNAL_ENDPOINTS" || name == "ETCD_JOURNAL";
     let journal = flags.journal_or(
         installed
             .clone()
@@ -419,6 +419,17 @@ mod tests {
             hints(&variables([file.to_owned()].into_iter())),
             ["10.0.0.11:2479", "10.0.0.11:2479", "[::2]:2479"]
         );
+    }
+
+    #[test]
+    fn the_settings_of_the_package_name_the_journal() {
+        use clap::{Args as _, FromArgMatches as _};
+
+        let matches = JournalFlags::augment_args(clap::Command::new("x")).get_matches_from(["x"]);
+        let flags = JournalFlags::from_arg_matches(&matches).unwrap();
+        let file = "JOURNAL_ENDPOINTS=127.0.0.1:7400\nETCD_JOURNAL=events\n";
+        let (journal, _) = locate(&flags, &variables([file.to_owned()].into_iter())).unwrap();
+        assert_eq!(journal.name.as_str(), "events");
     }
 
     #[test]
