@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use etcd_replica::env::Env;
 use journal_client::{Cluster, Description, Error, ReadJournal};
 use proto::{JournalName, Position};
@@ -10,8 +10,8 @@ use proto::{JournalName, Position};
 use super::{named_or_chosen, restore};
 use crate::archive::as_of::AsOf;
 use crate::archive::journal::ArchivedJournal;
-use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal};
-use crate::archive::store::Archive;
+use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
+use crate::archive::store::{Archive, Contents};
 use crate::foreign;
 use crate::transfer::Content;
 
@@ -75,6 +75,7 @@ impl Past {
         let (timeline, contents) = named_or_chosen(archive, timeline, name, moment).await?;
         let opened = async {
             let end = end_in_archive(archive, &contents, moment).await?;
+            check_reaches(&contents, moment)?;
             anyhow::Ok((
                 end,
                 ArchivedJournal::open(archive, timeline, end.until).await?,
@@ -108,5 +109,37 @@ impl Past {
         let mut content = restore(self.journal, &self.history, env).await?;
         content.generation_above = self.generation_max;
         Ok(content)
+    }
+}
+
+/// Fails if the archive ends before a time, because the journal may have had more writes until
+/// then. The search for a time would silently end at the last entry.
+fn check_reaches(contents: &Contents, moment: Moment) -> anyhow::Result<()> {
+    if let Moment::Time(time_ms) = moment {
+        let times = contents.timed_parts().map(|part| part.time_ms);
+        let last_ms = times.max().unwrap_or(0);
+        ensure!(
+            time_ms <= last_ms,
+            "the timeline ends at {} UTC: name an earlier time, or take the newest moment by leaving out --at",
+            time(last_ms)
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::moment::tests::written;
+
+    #[tokio::test]
+    async fn a_time_beyond_the_end_of_an_archive_is_refused() {
+        let (_, archive, _) = written((1..=20).map(|minute| 60_000 * minute)).await;
+        let is_beyond = async |time_ms: u64| {
+            let opened = Past::of_archive(&archive, None, None, Moment::Time(time_ms)).await;
+            opened.is_err_and(|error| format!("{error:#}").contains("the timeline ends at"))
+        };
+        assert!(!is_beyond(60_000 * 20).await);
+        assert!(is_beyond(60_000 * 20 + 1).await);
     }
 }
