@@ -39,6 +39,18 @@ async fn write(through: &[Member]) -> Written {
         .unwrap()
 }
 
+/// Returns the revision.
+async fn put(member: &Member, key: &str) -> i64 {
+    let puts = async || member.client().put(key, "x").await;
+    member.wait_until("taking a write", puts).await.unwrap()
+}
+
+async fn has(member: &Member, key: &str) -> bool {
+    let reads = async || member.client().get(key).await;
+    let found = member.wait_until("answering a read", reads).await.unwrap();
+    found.is_some()
+}
+
 async fn force(member: &Member) {
     member.set_flag("force-new-cluster", "true");
     member.restart().await.unwrap();
@@ -181,6 +193,24 @@ async fn a_deposed_leaders_write_reuses_no_revision() {
         revision > acknowledged,
         "revision {revision} has two meanings"
     );
+}
+
+/// The only copy is the directory of a node, such as the small third one.
+#[tokio::test]
+async fn members_that_began_anew_continue_from_a_nodes_directory() {
+    let members = Deployment::members(1).start().await.unwrap();
+    let member = &members[0];
+    let copy = members.path("copy");
+    put(member, "kept").await;
+    member.stop().await.unwrap();
+    std::fs::rename(member.data_dir().join("member/journal"), &copy).unwrap();
+    member.wipe().unwrap();
+    member.restart().await.unwrap();
+
+    fails_with(&members, &[&copy, "--yes"], "has two histories").await;
+    let continues = recover(&members, &[&copy, "--continue", &copy, "--yes"]);
+    continues.finish().await.unwrap();
+    assert!(has(member, "kept").await);
 }
 
 /// `m0` and `m1` acknowledge writes. Then `m1` returns from an earlier image, and forms a majority

@@ -29,6 +29,8 @@ const EXPECTED_MAX: usize = 256;
 #[derive(Default)]
 pub struct Seen {
     expected: BTreeMap<String, String>,
+    /// See [`Survey::members`].
+    pub members: BTreeMap<String, String>,
     /// A retired directory never changes, and opening its log may take long.
     retired: BTreeMap<Place, Result<RetiredJournal, Error>>,
     /// The logs of the last survey.
@@ -89,6 +91,7 @@ impl Recoverer {
     pub(super) async fn survey(&self, seen: &mut Seen, mode: Mode) -> Result<Survey, Blocked> {
         let mut survey = Survey {
             archive: self.archived(seen).await,
+            members: seen.members.clone(),
             named: self.adapters.clone(),
             ..Survey::default()
         };

@@ -376,7 +376,13 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
         return Ok(Some(latest.clone()));
     }
     let is_meant = |place: &Place| orders.continues.is_some_and(|text| place.is_named(text));
-    let meant: Vec<_> = copies.iter().filter(|(place, _)| is_meant(place)).collect();
+    let mut meant: Vec<_> = copies.iter().filter(|(place, _)| is_meant(place)).collect();
+    // A member's name stands for its node if its adapter has no store to answer from.
+    if meant.is_empty() && orders.continues.is_some() {
+        meant.extend(copies.iter().filter(|(place, _)| {
+            matches!(place, Place::Log { address, .. } if survey.member_at(address) == orders.continues)
+        }));
+    }
     let is_adapter = |(place, _): &&(Place, Known)| matches!(place, Place::Adapter { .. });
     let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter);
     // A node's name also fits its retired logs. The log that it runs on comes first, and wins a

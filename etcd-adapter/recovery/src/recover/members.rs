@@ -1,10 +1,11 @@
 //! The plan for members of the program `etcd` that have no majority. Pure.
 //!
 //! Only an operator changes their member list, so the plan is a text. It ends in
-//! `--force-new-cluster`, which splits the cluster in two if a majority works elsewhere. So the
-//! plan needs evidence, although it changes nothing.
+//! `--force-new-cluster` or in a new cluster, which splits the cluster in two if a majority works
+//! elsewhere. So the plan needs evidence, although it changes nothing.
 
 use journal_client::NodeStatus;
+use proto::NodeKind;
 
 use super::report::Report;
 use super::survey::{Known, Place, Survey};
@@ -48,7 +49,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
     }
     let silent_adapters = survey.silent();
     for (address, answer) in &survey.nodes.nodes {
-        let name = name_at(survey, address).unwrap_or(address);
+        let name = survey.member_at(address).unwrap_or(address);
         let is_settled =
             survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);
         if let (Err(error), false) = (answer, is_settled) {
@@ -61,33 +62,50 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
     Ok(())
 }
 
-/// The name of the member whose node has this address.
-fn name_at<'a>(survey: &'a Survey, address: &str) -> Option<&'a str> {
-    survey
-        .summaries()
-        .find_map(|(_, it)| it.members.get(address))
-        .map(String::as_str)
-}
-
-/// Names the furthest member and the steps there, and says what they lose.
+/// Names the furthest copy and the steps that continue it, and says what they lose.
 pub fn steps(survey: &Survey, report: &Report) -> String {
-    let furthest = |name: &str| format!("The furthest member is {name}. On its machine:");
-    let mut text = match &report.source {
-        Place::Log { address, .. } => furthest(name_at(survey, address).unwrap_or(address)),
-        Place::Adapter { name, .. } => furthest(name),
-        Place::Archive => {
-            "The archive is further than all members. On one remaining member, which must have it as ETCD_ARCHIVE:"
-                .into()
-        }
+    let is_separate = |address: &str| {
+        let mut nodes = survey.answers();
+        nodes.any(|(at, node)| at == address && node.kind() == NodeKind::Separate)
+    };
+    let member = |name: &str| format!("The furthest member is {name}. On its machine:");
+    let steps = match &report.source {
+        Place::Log { address, .. } if is_separate(address) => format!(
+            "The furthest copy is {}, which belongs to no member. Stop that node, and copy its data directory to DIR \
+             on a member's machine. Then:{}",
+            report.source,
+            start_anew("DIR")
+        ),
         Place::Given(path) => format!(
-            "The furthest copy is {path}. If that is part of a member's data directory, start that member, or make it \
-             the data directory of another. Otherwise take any member, and run `etcd restore --replace --from {path}` \
-             after step 1, before clients write. On that member's machine:"
+            "The furthest copy is {path}. If that is part of a member's data directory, start that member, and run \
+             this command again. Otherwise:{}",
+            start_anew(path)
+        ),
+        Place::Log { address, .. } => {
+            member(survey.member_at(address).unwrap_or(address)) + &force(survey, report)
+        }
+        Place::Adapter { name, .. } => member(name) + &force(survey, report),
+        Place::Archive => format!(
+            "The archive is further than all members. On one remaining member, which must have it as ETCD_ARCHIVE:{}",
+            force(survey, report)
         ),
     };
+    format!("Plan: {steps}\n{}", report.loss())
+}
+
+/// The steps for a copy that no member has. They give a recovery a cluster to publish in.
+fn start_anew(copy: &str) -> String {
+    format!(
+        "\n1. Stop the API servers and all members, and move the members' data directories aside.\n\
+         2. Start the members as a new, empty cluster.\n\
+         3. Run `etcd recover {copy} --continue {copy} --yes`, and start the API servers."
+    )
+}
+
+fn force(survey: &Survey, report: &Report) -> String {
     let is_own_store = |place: &Place| match (place, &report.source) {
         (Place::Adapter { name, .. }, Place::Log { address, .. }) => {
-            name_at(survey, address) == Some(name.as_str())
+            survey.member_at(address) == Some(name.as_str())
         }
         _ => false,
     };
@@ -96,12 +114,10 @@ pub fn steps(survey: &Survey, report: &Report) -> String {
     } else {
         ""
     };
-    text += &format!(
+    format!(
         "\n1. {store}Restart the member with --force-new-cluster, and wait until it is ready.\n\
          2. Remove the flag, and restart the member again.\n\
          3. Add the other members again, one after the other, each with its data directory moved aside. Never start \
-         one on its old data.\n{}",
-        report.loss()
-    );
-    format!("Plan: {text}")
+         one on its old data."
+    )
 }

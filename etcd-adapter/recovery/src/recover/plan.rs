@@ -162,17 +162,19 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
             },
         )
     } else if orders.mode == Mode::Force {
-        let formed = survey
-            .nodes
-            .clusters()
-            .into_iter()
-            .find(|cluster| has_leader(survey, cluster));
+        let formed = led_cluster(survey);
         let formed =
             formed.ok_or_else(|| Cause::Failed.because("the new cluster has not formed yet"))?;
         (false, Vec::new(), fill(survey, orders, formed)?)
     } else if survey.has_members() && orders.mode != Mode::Watch {
         members::check_evidence(survey, &old)?;
-        (false, Vec::new(), Step::HandOver)
+        // The operator may have started the members anew. `fill` replaces their journal only if the
+        // operator has chosen the old one.
+        let step = match led_cluster(survey) {
+            Some(formed) => fill(survey, orders, formed)?,
+            None => Step::HandOver,
+        };
+        (false, Vec::new(), step)
     } else {
         let (lost, step) = give_up(survey, orders, &old, is_serving)?;
         (true, lost, if must_close { Step::Close } else { step })
@@ -294,6 +296,12 @@ fn has_leader(survey: &Survey, cluster_id: &str) -> bool {
                 it.node_id == node.node_id && Duration::from_millis(it.ago_ms) < LEADER_GONE
             })
         })
+}
+
+/// A cluster whose catalogue has a leader.
+fn led_cluster(survey: &Survey) -> Option<&str> {
+    let mut clusters = survey.nodes.clusters().into_iter();
+    clusters.find(|cluster| has_leader(survey, cluster))
 }
 
 /// The step that publishes in this cluster. A journal that has the name there is replaced only if

@@ -88,6 +88,12 @@ impl Recoverer {
         // A journal that no adapter has written to is as new as its generation.
         chosen.time_ms = chosen.time_ms.max(old.generation);
         outage.seen.expect(&chosen.known);
+        for member in content.members.iter().filter(|it| !it.name.is_empty()) {
+            if let Some(address) = member.address() {
+                let name = member.name.clone();
+                outage.seen.members.insert(address.to_owned(), name);
+            }
+        }
         outage.sources.read = Some(Read {
             old,
             survey,

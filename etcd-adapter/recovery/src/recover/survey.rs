@@ -7,7 +7,7 @@ use std::fmt;
 use etcd_replica::summary::Summary;
 use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
-use proto::{JournalId, Lineage, Mark, NodeId, Position};
+use proto::{JournalId, Lineage, Mark, NodeId, NodeKind, Position};
 
 use crate::archive::store::Part;
 use crate::transfer::remote::Unheard;
@@ -21,6 +21,9 @@ pub struct Survey {
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
     /// The adapters that are members in some copy, by name, each with its address.
     pub expected: BTreeMap<String, String>,
+    /// The names of the members of the program `etcd` in the sources that were read, by the
+    /// addresses of their nodes.
+    pub members: BTreeMap<String, String>,
     /// The addresses of adapters that the operator has named. While no copy lists the adapters, the
     /// hints count too.
     pub named: Vec<String>,
@@ -50,6 +53,7 @@ impl Default for Survey {
             serving: None,
             adapters: BTreeMap::new(),
             expected: BTreeMap::new(),
+            members: BTreeMap::new(),
             named: Vec::new(),
             stores: Vec::new(),
             logs: Vec::new(),
@@ -230,8 +234,18 @@ impl Survey {
         if self.answers().next().is_none() {
             return self.summaries().any(|(_, it)| !it.members.is_empty());
         }
-        self.answers()
-            .any(|(_, node)| node.kind() == proto::NodeKind::Managed)
+        // A separate node may have voted beside members, and be the only one that is left.
+        self.answers().any(|(_, node)| {
+            let mut listed = node.membership.iter().flat_map(|it| &it.nodes);
+            node.kind() == NodeKind::Managed || listed.any(|it| it.kind() == NodeKind::Managed)
+        })
+    }
+
+    /// The name of the member whose node has this address.
+    pub fn member_at(&self, address: &str) -> Option<&str> {
+        let mut lists = self.summaries().map(|(_, it)| &it.members);
+        let name = lists.find_map(|members| members.get(address));
+        name.or(self.members.get(address)).map(String::as_str)
     }
 
     /// The adapters that have answered, and the given stores and snapshots.

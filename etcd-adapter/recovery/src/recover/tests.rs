@@ -11,7 +11,7 @@ use journal_client::{
     RetiredDirectory,
 };
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
-use proto::{JournalId, Lineage, Mark, Position};
+use proto::{JournalId, Lineage, Mark, NodeKind, Position};
 
 use super::plan::{Orders, Plan, Source, Step, plan};
 use super::read::{SourceError, replay_through};
@@ -645,6 +645,22 @@ fn marks_tell_a_deposed_leaders_entries_from_committed_ones() {
     };
     assert_eq!(confirmed(&[(1, 59, 5)]), Position(60));
     assert_eq!(confirmed(&[(1, 49, 5), (50, 89, 8)]), Position(50));
+}
+
+/// `n3` is a separate node, which has voted beside the members `n1` and `n2`.
+#[test]
+fn a_small_third_node_that_is_left_alone_gets_steps_that_work() {
+    let mut small = survivor();
+    let listed = &mut small.membership.as_mut().unwrap().nodes;
+    listed[0].set_kind(NodeKind::Managed);
+    listed[1].set_kind(NodeKind::Managed);
+    let alone = survey_of([small]).with_log(2, 1, 50);
+    assert_eq!(
+        alone.by_hand(None),
+        Ok(Some((Step::HandOver, log_place(2))))
+    );
+    let steps = super::members::steps(&alone, &alone.clone().report(None).unwrap());
+    assert!(steps.contains("recover DIR --continue DIR"), "{steps}");
 }
 
 #[test]
