@@ -227,13 +227,24 @@ async fn a_fork_is_shown_and_the_chosen_history_continues() {
     let others = &members[1..];
     let data = returned.data_dir().display().to_string();
     let image = members.path("image");
+    let store = honest.data_dir().join("member/adapter/store");
+    let stale_store = members.path("stale-store");
     write(&members).await;
+    honest.stop().await.unwrap();
+    assert!(succeeds(
+        "cp",
+        &["-a", store.to_str().unwrap(), &stale_store]
+    ));
+    honest.restart().await.unwrap();
     members[2].stop().await.unwrap();
     returned.stop().await.unwrap();
     assert!(succeeds("cp", &["-a", &data, &image]));
     returned.restart().await.unwrap();
     let written = write(&members[..1]).await;
     honest.stop().await.unwrap();
+    // A crash leaves the store behind the log.
+    std::fs::remove_dir_all(&store).unwrap();
+    std::fs::rename(&stale_store, &store).unwrap();
     returned.wipe().unwrap();
     assert!(succeeds("cp", &["-a", &image, &data]));
     others.iter().for_each(|other| other.start().unwrap());
