@@ -13,8 +13,9 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::restore::{self, env, members_to_keep, read_adapter, read_store};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::boot::{is_data_directory, read_stopped};
+use etcd_replica::boot::{Directory, is_data_directory, read_stopped};
 use etcd_replica::config::LoadError;
+use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use journal_client::{Description, FillingKind};
 
@@ -251,7 +252,9 @@ impl Args {
             }
             Kind::StoppedAdapter => {
                 println!("Source: the store in {from}.");
-                read_store(read_stopped(path)?, served::read(path), &print)?
+                let mut content = read_store(read_stopped(path)?, served::read(path), &print)?;
+                content.journal_name = Directory::below(path).record()?.map(|it| it.name);
+                content
             }
             Kind::EtcdFiles => {
                 println!("Source: {from}.");

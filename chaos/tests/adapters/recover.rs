@@ -338,6 +338,42 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
     cluster.client().unwrap().admin().list().await.unwrap();
 }
 
+/// Each command gets the addresses of both adapters.
+#[tokio::test]
+async fn no_journal_gets_the_data_of_another() {
+    let mut deployment = start(1).await;
+    let create = ["create", "events", "--policy", "checkpointed"];
+    run(&mut deployment.tool("journal", &create)).unwrap();
+    let events = deployment.add().unwrap();
+    events.set_flag("journal", "events");
+    events.restart().await.unwrap();
+    put(&deployment[0], "pod").await;
+    put(&events, "event").await;
+
+    let url = events.client_url();
+    let snapshot = deployment.path("events.db");
+    let restore = |from: &str, flags: &[&str]| {
+        run(tool(&deployment, &["restore", "--from", from]).args(flags))
+    };
+    restore(&url, &["--file", &snapshot]).unwrap();
+    for from in [url.as_str(), snapshot.as_str(), "journal:events"] {
+        let refused = restore(from, &["--replace"]).unwrap_err();
+        assert!(refused.contains("pass --journal events"), "{refused}");
+    }
+    recover(&deployment, &[&snapshot])
+        .wait_printed("comes from the journal `events`")
+        .await
+        .unwrap();
+
+    lose_disks(&deployment.cluster().nodes()[..2]);
+    for journal in ["--journal=kubernetes", "--journal=events"] {
+        let printed = recover(&deployment, &[journal]).finish().await.unwrap();
+        assert!(printed.contains(NOTHING_LOST), "{printed}");
+    }
+    serves(&deployment[0], &["pod"], &["event"]).await;
+    serves(&events, &["event"], &["pod"]).await;
+}
+
 #[tokio::test]
 async fn a_fork_ends_with_the_history_of_an_adapter() {
     end_a_fork("a1", ["true", "other"]).await;

@@ -1,6 +1,7 @@
 //! Recognises the journal of another program. A replay skips every entry that no adapter wrote, so
 //! an archive, a restore or a recovery of such a journal would seem to succeed, and yield none of
-//! its entries.
+//! its entries. Also recognises the copy of another journal of adapters, which would take the place
+//! of this journal's data.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
 use journal_client::{Description, ReadJournal, TrimPolicy};
+use proto::JournalName;
 
 /// Number of entries among which one must be an adapter's. One entry would not do, because a stray
 /// `journal append` must not keep a cluster from its backups.
@@ -66,5 +68,46 @@ pub async fn check(
     match tokio::time::timeout(READ_MAX, has_only_foreign).await {
         Ok(Some(())) => Err(OtherProgram(description.name.clone())),
         Ok(None) | Err(_) => Ok(()),
+    }
+}
+
+/// The name of the journal that a copy comes from, unless that is the journal `name` or unknown.
+///
+/// `recorded` is the name that the copy itself has; a snapshot has none. `related` are the names of
+/// the published journals that have the copy's lineage.
+pub fn other_journal<'a>(
+    name: &str,
+    recorded: Option<&'a str>,
+    related: &[&'a str],
+) -> Option<&'a str> {
+    if related.contains(&name) {
+        return None;
+    }
+    let Some(listed) = recorded else {
+        return related.first().copied();
+    };
+    // A closed journal is listed with a suffix, before which a long name is cut.
+    let (stem, is_cut) = match listed.rsplit_once(".closed-") {
+        Some((stem, _)) => (stem, listed.len() == JournalName::BYTES_MAX),
+        None => (listed, false),
+    };
+    let is_own = listed == name || stem == name || is_cut && name.starts_with(stem);
+    (!is_own).then_some(stem)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_belongs_to_the_journal_of_its_name_or_lineage() {
+        let other = |recorded, related: &[&'static str]| other_journal("k", recorded, related);
+        assert_eq!(other(Some("k"), &["staging"]), None);
+        assert_eq!(other(Some("k.closed-3"), &[]), None);
+        assert_eq!(other(Some("renamed"), &["k"]), None);
+        assert_eq!(other(None, &[]), None);
+        assert_eq!(other(Some("events"), &[]), Some("events"));
+        assert_eq!(other(Some("events.closed-3"), &[]), Some("events"));
+        assert_eq!(other(None, &["events"]), Some("events"));
     }
 }

@@ -185,6 +185,7 @@ impl Replica {
             .view
             .with_state(|state| (known_adapters(state), reported_ms(state)));
         let Record {
+            name: journal_name,
             cluster_id,
             identity,
             ..
@@ -192,6 +193,7 @@ impl Replica {
         let marks = self.data_directory.marks(identity.key);
         Ok(Summary {
             name: self.config.name.clone(),
+            journal_name,
             cluster_id,
             key: identity.key,
             lineage: identity.lineage.0,

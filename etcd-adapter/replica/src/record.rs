@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The journal's name when the record was written. Only for messages.
+    /// The journal's name when the record was written. By it, a restore or a recovery tells the
+    /// stores of two journals apart.
     pub name: String,
     pub cluster_id: String,
     pub id: JournalId,

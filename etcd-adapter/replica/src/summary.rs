@@ -15,6 +15,8 @@ pub const SUMMARY_METADATA: &str = "adapter-summary";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub name: String,
+    /// The name of the journal that this state comes from. Empty for a snapshot.
+    pub journal_name: String,
     /// The id of the nodes' cluster that holds the journal.
     pub cluster_id: String,
     pub key: u64,

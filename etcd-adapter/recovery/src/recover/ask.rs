@@ -9,7 +9,7 @@ use journal_client::{
     RetiredJournal,
 };
 use proto::Lineage;
-use proto::journal::Fork;
+use proto::journal::{Fork, Stage};
 use tokio::time::{Instant, timeout};
 
 use super::given::Held;
@@ -20,6 +20,7 @@ use super::{LONG, Mode, Recoverer};
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
 use crate::blocked::{Blocked, Cause};
+use crate::foreign::other_journal;
 use crate::restore::choose;
 
 /// Limit on the adapters that are learned from copies, because a member list may name any number.
@@ -109,6 +110,7 @@ impl Recoverer {
             gone: self.gone.clone(),
             ..self.cluster.admin().survey().await
         };
+        self.check_stores(&survey)?;
         let serving = self
             .serving(|cluster| works(&survey, cluster) || self.has_voters(&survey, cluster))
             .await;
@@ -236,8 +238,10 @@ impl Recoverer {
                 .iter()
                 .chain(&self.hints)
                 .chain(seen.expected.values());
-            let unasked =
-                known.filter(|it| check_address(it).is_ok() && !survey.adapters.contains_key(*it));
+            let is_asked = |address: &String| {
+                survey.adapters.contains_key(address) || survey.other_adapters.contains_key(address)
+            };
+            let unasked = known.filter(|it| check_address(it).is_ok() && !is_asked(it));
             let unasked: BTreeSet<String> = unasked.cloned().collect();
             if unasked.is_empty() {
                 break;
@@ -248,11 +252,20 @@ impl Recoverer {
                     .map(|address| self.dialer.summary(address, self.timeout)),
             )
             .await;
-            answers
-                .iter()
-                .flatten()
-                .for_each(|summary| seen.expect(&summary.known));
-            survey.adapters.extend(unasked.into_iter().zip(answers));
+            for (address, answer) in unasked.into_iter().zip(answers) {
+                match answer {
+                    // The adapters of several journals may share a machine, and their names.
+                    Ok(summary) if summary.journal_name != self.name.as_str() => {
+                        survey.other_adapters.insert(address, summary.journal_name);
+                    }
+                    answer => {
+                        if let Ok(summary) = &answer {
+                            seen.expect(&summary.known);
+                        }
+                        survey.adapters.insert(address, answer);
+                    }
+                }
+            }
         }
         survey.expected.clone_from(&seen.expected);
         // A snapshot lists no adapters. Those that this machine's settings name may hold more, and
@@ -260,6 +273,30 @@ impl Recoverer {
         if survey.expected.is_empty() {
             survey.named.extend_from_slice(&self.hints);
         }
+        let others = &survey.other_adapters;
+        survey.named.retain(|address| !others.contains_key(address));
+    }
+
+    /// Fails if the operator has named a store or a snapshot of another journal.
+    fn check_stores(&self, survey: &Survey) -> Result<(), Blocked> {
+        let name = self.name.as_str();
+        for (place, store) in &survey.stores {
+            let groups = survey.answers().flat_map(|(_, node)| &node.groups);
+            let related: Vec<&str> = groups
+                .filter_map(|group| group.journal.as_ref())
+                .filter(|it| it.stage() == Stage::Published && it.parent == 0)
+                .filter(|it| it.lineage == store.lineage)
+                .map(|it| it.name.as_str())
+                .collect();
+            let recorded = Some(store.journal_name.as_str()).filter(|it| !it.is_empty());
+            if let Some(other) = other_journal(name, recorded, &related) {
+                return Err(Cause::OtherJournal.because(format!(
+                    "{place} comes from the journal `{other}`, and not from `{name}`: leave it out, or pass \
+                     --journal {other}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     async fn open_logs(&self, survey: &mut Survey, seen: &mut Seen) -> Result<(), Blocked> {

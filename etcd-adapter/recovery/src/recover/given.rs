@@ -64,6 +64,7 @@ impl Given {
     ) -> anyhow::Result<Given> {
         let summary = Summary {
             fork: record.contradiction(),
+            journal_name: record.name,
             cluster_id: record.cluster_id,
             hash: state.hash(),
             served: served.map(|it| it.0),

@@ -143,7 +143,10 @@ impl Report {
             .map(String::as_str)
             .collect();
         let stays = |name: &&str| {
-            format!("the journal `{name}` is not part of this recovery: see `journal restore`")
+            format!(
+                "the journal `{name}` is not part of this recovery: if adapters use it, run this command with \
+                 --journal {name}, and otherwise see `journal restore`"
+            )
         };
         notes.extend(others.iter().map(stays));
         Report {
@@ -292,6 +295,11 @@ pub fn listing(
         lines.push(format!(
             "the adapter {name} ({address}) is {}, and may have a copy",
             state(&name, &address)
+        ));
+    }
+    for (address, journal) in &survey.other_adapters {
+        lines.push(format!(
+            "the adapter at {address} is left out, because it belongs to the journal `{journal}`"
         ));
     }
     let silent_nodes = survey

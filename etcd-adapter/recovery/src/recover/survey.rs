@@ -19,6 +19,9 @@ pub struct Survey {
     pub serving: Option<Description>,
     /// By address.
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
+    /// The addresses at which the adapter of another journal answers, each with that journal's
+    /// name. They are not among `adapters`.
+    pub other_adapters: BTreeMap<String, String>,
     /// The adapters that are members in some copy, by name, each with its address.
     pub expected: BTreeMap<String, String>,
     /// The names of the members of the program `etcd` in the sources that were read, by the
@@ -52,6 +55,7 @@ impl Default for Survey {
             nodes: Default::default(),
             serving: None,
             adapters: BTreeMap::new(),
+            other_adapters: BTreeMap::new(),
             expected: BTreeMap::new(),
             members: BTreeMap::new(),
             named: Vec::new(),

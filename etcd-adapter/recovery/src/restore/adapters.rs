@@ -3,6 +3,7 @@
 //! store, and then names a later position.
 
 use std::io::{Empty, Read, Seek, Write};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_file::{Reader, Tail};
@@ -17,6 +18,9 @@ use proto::etcd::maintenance_client::MaintenanceClient;
 use super::Print;
 use crate::transfer::remote::{Dialer, call, log_in, request};
 use crate::transfer::{Content, Line};
+
+/// Longest wait for the summary of an adapter that has just sent its snapshot.
+const SUMMARY_MAX: Duration = Duration::from_secs(60);
 
 /// Reads the snapshot of the adapter at `address`, and prints what it may lack. The snapshot passes
 /// through `file`, which must be empty, into the store of `env`.
@@ -53,7 +57,7 @@ pub async fn read_adapter(
         .context("there is no place for a store")?
         .open()?;
     let mut show = |rows, bytes| line.show(rows, bytes);
-    let content = Content::read(
+    let mut content = Content::read(
         &mut Reader::new(file)?,
         None::<Tail<Empty>>,
         store,
@@ -65,6 +69,9 @@ pub async fn read_adapter(
         content.state().revision() >= revision,
         "{address} sent an older state than it reported: try again"
     );
+    // Stock etcd has no summary.
+    let summary = dialer.summary(address, SUMMARY_MAX).await;
+    content.journal_name = summary.ok().map(|it| it.journal_name);
     if status.raft_index > status.raft_applied_index {
         print_lacking(
             &content,

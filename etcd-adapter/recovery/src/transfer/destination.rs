@@ -4,7 +4,7 @@
 //! So a transfer may be killed at any point, and run again. This module uses no signals, clock,
 //! threads or stdout, because the simulation runs it too.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use journal_client::{
     Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage,
     TrimPolicy,
@@ -79,9 +79,9 @@ impl Destination {
         Ok(Some(described))
     }
 
-    /// Fails if a replacement would replace nothing, while the content's own journal runs on these
-    /// nodes under another name. Its adapters would not follow, so the restore would only seem to
-    /// succeed.
+    /// Fails if a replacement would get the content of a journal with another name. The adapters of
+    /// this name would then serve the other journal's data, and those of the other would not
+    /// follow.
     pub async fn check_name(&self, content: &Content) -> anyhow::Result<()> {
         let Some(source) = content
             .source
@@ -91,16 +91,17 @@ impl Destination {
         };
         let name = &self.name;
         let journals = self.cluster.admin().list().await?;
-        let own = journals.iter().find(|it| {
-            it.stage == Stage::Published
-                && (it.lineage, it.generation)
-                    == (source.journal.lineage, source.journal.generation)
-        });
-        if let Some(own) = own.map(|it| &it.name) {
-            ensure!(
-                journals.iter().any(|it| it.name == name.as_str()),
-                "there is no journal `{name}` to replace, and the source comes from `{own}`: pass --journal {own}, or \
-                 leave out --replace to make a separate cluster"
+        let related: Vec<&str> = journals
+            .iter()
+            .filter(|it| it.stage == Stage::Published && it.parent.is_none())
+            .filter(|it| it.lineage == source.journal.lineage)
+            .map(|it| it.name.as_str())
+            .collect();
+        let recorded = content.journal_name.as_deref();
+        if let Some(other) = foreign::other_journal(name.as_str(), recorded, &related) {
+            bail!(
+                "the source comes from the journal `{other}`, so it cannot replace `{name}`: pass --journal {other}, \
+                 or leave out --replace to make a separate cluster. Nothing was changed"
             );
         }
         Ok(())

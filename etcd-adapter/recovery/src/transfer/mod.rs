@@ -81,6 +81,8 @@ pub struct Content {
     pub log_end: Option<LogEnd>,
     /// `None` for the files of an etcd.
     pub source: Option<Source>,
+    /// The name of the source's journal, if the source has recorded it.
+    pub journal_name: Option<String>,
     /// The highest generation that the reader of the source has seen. A restore gets a higher one.
     pub generation_above: u64,
     /// The members that the new journal begins with. There are none, unless the caller adds them.
@@ -123,6 +125,7 @@ impl Content {
             store,
             log_end: None,
             source: None,
+            journal_name: None,
             generation_above: 0,
             members,
             replaces,
@@ -327,7 +330,10 @@ impl Content {
         history: &Description,
     ) -> anyhow::Result<Content> {
         let (store, state, _) = replay_once(config, env, journal, history).await?;
-        Ok(Content::of_store(history.identity(), store, state))
+        Ok(Content {
+            journal_name: Some(history.name.clone()),
+            ..Content::of_store(history.identity(), store, state)
+        })
     }
 
     pub fn state(&self) -> &State {
