@@ -65,6 +65,10 @@ use crate::transfer::remote::Dialer;
 /// Limit on waits for slow things, in units of [`Recoverer::timeout`]: a minute by default.
 const LONG: u32 = 12;
 
+/// Limit on the rounds in a row that only read a source, or find that the plan has changed. Each
+/// may read or write a whole state. The reads of sources that turn out to be unusable do not count.
+const AGAIN_MAX: usize = 10;
+
 /// What a recovery needs from the machine that it runs on.
 #[async_trait(?Send)]
 pub trait Site {
@@ -177,10 +181,11 @@ impl Recoverer {
     }
 
     /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to
-    /// start.
+    /// start, or if the copies keep changing.
     pub async fn run(&self, mode: Mode) -> Result<Outcome, Blocked> {
         let mut outage = Outage::new(mode);
         let mut blocked_since = None;
+        let mut again = 0;
         if mode.asks_others() {
             self.find_adapters(&mut outage).await;
         }
@@ -194,8 +199,18 @@ impl Recoverer {
             };
             match round {
                 Ok(Round::Done(outcome)) => break Ok(outcome),
-                Ok(Round::Waiting | Round::Acted) => blocked_since = None,
-                Ok(Round::Again) => {}
+                Ok(Round::Waiting) => blocked_since = None,
+                Ok(Round::Acted) => {
+                    blocked_since = None;
+                    again = 0;
+                }
+                Ok(Round::Again) if again >= AGAIN_MAX + outage.sources.failures() => {
+                    break Err(Cause::Failed.because(
+                        "the copies keep changing, so something still writes to them: see `etcd-adapter status`, \
+                         and run this again",
+                    ));
+                }
+                Ok(Round::Again) => again += 1,
                 Err(blocked) => {
                     let patience = self.timeout * if outage.has_acted { LONG } else { 2 };
                     let is_late =

@@ -96,6 +96,11 @@ impl Outage {
 }
 
 impl Sources {
+    /// The number of failed reads. It is bounded, because a source is skipped after a few.
+    pub fn failures(&self) -> usize {
+        self.failed_reads.values().map(|it| *it as usize).sum()
+    }
+
     /// The source that was read, if it has all that the plan's source has.
     pub fn read_for(&self, survey: &Survey, plan: &Plan) -> Option<&Read> {
         let read = self.read.as_ref().filter(|it| {
