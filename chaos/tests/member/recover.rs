@@ -195,6 +195,43 @@ async fn a_deposed_leaders_write_reuses_no_revision() {
     );
 }
 
+/// As with `cp -r`, the journal is copied first, and the adapter's directory after a further write.
+#[tokio::test]
+async fn a_single_member_serves_from_a_copy_of_its_running_directory() {
+    let members = Deployment::members(1).start().await.unwrap();
+    let member = &members[0];
+    let journal = member.data_dir().join("member/journal");
+    let copy = members.path("copy");
+    for store in ["empty", "stale", "further"] {
+        // The stop flushes the store.
+        member.restart().await.unwrap();
+        let copied = format!("copied-{store}");
+        put(member, &copied).await;
+        let node = member.child("node").unwrap();
+        Signal::Stop.send_to(node);
+        assert!(succeeds("cp", &["-r", journal.to_str().unwrap(), &copy]));
+        Signal::Continue.send_to(node);
+        let late = format!("late-{store}");
+        let served = put(member, &late).await;
+        if store == "further" {
+            member.stop().await.unwrap();
+        } else {
+            member.kill9();
+        }
+        if store == "empty" {
+            std::fs::remove_dir_all(member.data_dir().join("member/adapter/store")).unwrap();
+        }
+        std::fs::remove_dir_all(&journal).unwrap();
+        std::fs::rename(&copy, &journal).unwrap();
+
+        member.restart().await.unwrap();
+        assert!(has(member, &copied).await, "{store}");
+        assert!(store != "further" || has(member, &late).await);
+        assert!(put(member, "after").await > served, "{store}");
+    }
+    assert!(!member.log_text().contains("do not wipe"));
+}
+
 /// The only copy is the directory of a node, such as the small third one.
 #[tokio::test]
 async fn members_that_began_anew_continue_from_a_nodes_directory() {

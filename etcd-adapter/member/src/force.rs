@@ -23,7 +23,7 @@ use etcd_recovery::restore::{choose, env};
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::work::WorkDir;
 use futures::future::join_all;
-use journal_client::ReadJournal;
+use journal_client::{Cluster, ReadJournal};
 use journal_log::disk::real::RealFs;
 use journal_server::api::stopped_journal;
 use journal_server::identity::NodeFile;
@@ -208,23 +208,20 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
             continues = Some(config.data_dir.display().to_string());
         }
         // The adapter keeps a damaged store if it may hold more than the new journal.
-        Err(error) => tracing::warn!("forcing a new cluster without the store: {error:#}"),
+        Err(error) => {
+            tracing::warn!("forcing a new cluster without the store: {error:#}");
+            // The verdict can still say how far the adapter has served the log's journal.
+            let served = Given::without_store(&config.data_dir).ok();
+            let served = served.filter(|it| given.iter().any(|log| log.journal() == it.journal()));
+            given.extend(served.map(|it| it.of_adapter(&config.name)));
+        }
     }
     let archive = own_archive(member, &given).await.unwrap_or_else(|error| {
         tracing::warn!("forcing a new cluster without the archive: {error:#}");
         None
     });
-    // No adapter is asked in this mode.
-    let dialer = Dialer {
-        connector: member.peers.clone(),
-        user: None,
-    };
-    let recoverer = Recoverer::new(
-        cluster,
-        name,
-        dialer,
-        Rc::new(Forcing(member.directory.member.clone())),
-    );
+    let log = |line: &str| tracing::warn!("forcing a new cluster: {line}");
+    let recoverer = recoverer(member, cluster, log)?;
     Recoverer {
         given,
         continues,
@@ -234,6 +231,23 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
     .run(Mode::Force)
     .await?;
     Ok(())
+}
+
+/// A recovery for [`Mode::Force`] in the cluster of this member's node. `log` gets its lines.
+pub fn recoverer(member: &Member, cluster: Cluster, log: fn(&str)) -> anyhow::Result<Recoverer> {
+    // No adapter is asked in this mode.
+    let dialer = Dialer {
+        connector: member.peers.clone(),
+        user: None,
+    };
+    let dir = member.directory.member.clone();
+    let site = Rc::new(Alone { dir, log });
+    Ok(Recoverer::new(
+        cluster,
+        member.journal_name()?,
+        dialer,
+        site,
+    ))
 }
 
 /// The member's archive, if it has one. Fails unless it ends in the member's own journal, because a
@@ -257,20 +271,23 @@ async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<
     Ok(Some(archive))
 }
 
-/// The member as the site of a recovery. The temporary copy of the data goes below this directory,
-/// because a pod has no other volume.
-struct Forcing(PathBuf);
+/// The member as the site of a recovery.
+struct Alone {
+    /// The temporary copy of the data goes below this directory, because a pod has no other volume.
+    dir: PathBuf,
+    log: fn(&str),
+}
 
 #[async_trait(?Send)]
-impl Site for Forcing {
-    /// With the flag, the operator has given up all other members.
+impl Site for Alone {
+    /// The operator has given up all other members, or there are none.
     async fn fence(&self, _: Fenced, _: &str, _: &str) -> Result<(), String> {
         Ok(())
     }
 
     fn work(&self) -> anyhow::Result<Work> {
-        let dir = WorkDir::below(&self.0)
-            .with_context(|| format!("cannot write to {}", self.0.display()))?;
+        let dir = WorkDir::below(&self.dir)
+            .with_context(|| format!("cannot write to {}", self.dir.display()))?;
         Ok(Work {
             env: env(dir.path()),
             file: Box::new(tempfile::tempfile_in(dir.path())?),
@@ -290,7 +307,6 @@ impl Site for Forcing {
             // The report has both.
             Event::Copies(_) | Event::Plan(_) => return,
         };
-        text.lines()
-            .for_each(|line| tracing::warn!("forcing a new cluster: {line}"));
+        text.lines().for_each(self.log);
     }
 }

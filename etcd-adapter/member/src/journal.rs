@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::begin::lost_data;
 use super::children::AdapterPlan;
 use super::context::Member;
+use super::copy::continue_from_copy;
 use super::directory::{Origin, Record};
 use super::peers::nodes_in;
 use super::settings::{Engine, address_of};
@@ -53,6 +54,9 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
                     Some(_) => directory.keep_record(&record)?,
                     None => sleep(NODE_FILE_EVERY).await,
                 }
+            }
+            if !member.was_ready.is_cancelled() {
+                Box::pin(continue_from_copy(member)).await;
             }
         }
         let plan = adapter_plan(member, &record)?;

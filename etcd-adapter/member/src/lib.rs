@@ -13,6 +13,7 @@ mod begin;
 mod child;
 mod children;
 mod context;
+mod copy;
 mod directory;
 mod force;
 mod journal;

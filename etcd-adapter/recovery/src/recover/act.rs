@@ -107,6 +107,12 @@ impl Recoverer {
             .sources
             .report(survey, plan)
             .context("the source is not the furthest any more")?;
+        if report.end < self.must_reach {
+            return Err(Cause::MaxLoss.because(format!(
+                "the furthest usable copy is {}, which ends at position {}, below {}",
+                report.source, report.end, self.must_reach
+            )));
+        }
         let began_ms = outage.waits.began_ms.unwrap_or_else(|| self.site.now_ms());
         let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
         if report.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {

@@ -97,9 +97,9 @@ impl Recoverer {
             ..Survey::default()
         };
         for given in &self.given {
-            if let Held::State(state) = &given.held {
-                seen.expect(&state.0.known);
-                survey.stores.push((given.place.clone(), state.0.clone()));
+            if let Some(summary) = given.summary() {
+                seen.expect(&summary.known);
+                survey.stores.push((given.place.clone(), summary.clone()));
             }
         }
         if mode.asks_others() {

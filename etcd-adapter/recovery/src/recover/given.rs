@@ -27,6 +27,8 @@ pub(super) enum Held {
     Log(Box<RetiredJournal>),
     /// The summary names no adapter, except after [`Given::of_adapter`].
     State(Box<(Summary, Content)>),
+    /// An adapter without a store. It shows what the adapter has served, and is never a source.
+    Served(Box<Summary>),
 }
 
 impl Given {
@@ -40,19 +42,57 @@ impl Given {
 
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
     pub fn stopped_adapter(dir: &Path) -> anyhow::Result<Given> {
-        let (journal, store, state) = read_stopped(dir)?;
-        let record = Directory::below(dir)
-            .record()?
-            .context("it has no record")?;
-        let served = served::read(dir)
-            .filter(|(key, _)| *key == journal.key)
-            .map(|(_, position)| position);
-        let mut given = Given::store(&dir.display().to_string(), record, (store, state), served)?;
-        if let Held::State(state) = &mut given.held {
-            let marks = served::marks(dir, journal.key).into_iter();
-            state.0.marks = marks.map(Into::into).collect();
+        let (_, store, state) = read_stopped(dir)?;
+        let record = record_in(dir)?;
+        let given = Given::store(&dir.display().to_string(), record, (store, state), None)?;
+        Ok(given.with_served(dir))
+    }
+
+    /// The data directory of a stopped adapter whose store is empty or cannot be read.
+    pub fn without_store(dir: &Path) -> anyhow::Result<Given> {
+        let record = record_in(dir)?;
+        let summary = Summary {
+            fork: record.contradiction(),
+            journal_name: record.name,
+            cluster_id: record.cluster_id,
+            key: record.identity.key,
+            lineage: record.identity.lineage.0,
+            generation: record.identity.generation,
+            ..Summary::default()
+        };
+        let given = Given {
+            place: Place::Given(dir.display().to_string()),
+            held: Held::Served(Box::new(summary)),
+        };
+        Ok(given.with_served(dir))
+    }
+
+    /// Adds the served position and the marks in an adapter's data directory.
+    fn with_served(mut self, dir: &Path) -> Given {
+        if let Some(summary) = self.summary_mut() {
+            let served = served::read(dir).filter(|(key, _)| *key == summary.key);
+            let marks = served::marks(dir, summary.key).into_iter();
+            summary.served = served.map(|(_, position)| position.0);
+            summary.marks = marks.map(Into::into).collect();
         }
-        Ok(given)
+        self
+    }
+
+    /// `None` for a log.
+    pub(super) fn summary(&self) -> Option<&Summary> {
+        match &self.held {
+            Held::Log(_) => None,
+            Held::State(state) => Some(&state.0),
+            Held::Served(summary) => Some(summary.as_ref()),
+        }
+    }
+
+    fn summary_mut(&mut self) -> Option<&mut Summary> {
+        match &mut self.held {
+            Held::Log(_) => None,
+            Held::State(state) => Some(&mut state.0),
+            Held::Served(summary) => Some(summary.as_mut()),
+        }
     }
 
     /// `served` is the served position in the store's data directory.
@@ -84,8 +124,8 @@ impl Given {
     /// adapter counts as heard.
     #[must_use]
     pub fn of_adapter(mut self, name: &str) -> Given {
-        if let Held::State(state) = &mut self.held {
-            name.clone_into(&mut state.0.name);
+        if let Some(summary) = self.summary_mut() {
+            name.clone_into(&mut summary.name);
         }
         self
     }
@@ -95,6 +135,7 @@ impl Given {
         match &self.held {
             Held::Log(log) => log.description().identity(),
             Held::State(state) => state.0.journal(),
+            Held::Served(summary) => summary.journal(),
         }
     }
 
@@ -122,4 +163,8 @@ impl Given {
             held: Held::State(Box::new((summary, content))),
         })
     }
+}
+
+fn record_in(dir: &Path) -> anyhow::Result<Record> {
+    Directory::below(dir).record()?.context("it has no record")
 }

@@ -1,6 +1,6 @@
 //! Makes a cluster work again from the furthest copy of its journal (disaster recovery). This is
 //! the only code that chooses among copies: for `etcd-adapter recover`, for the archiver, and for
-//! `--force-new-cluster` ([`Mode`]).
+//! a member that continues by itself ([`Mode`]).
 //!
 //! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase
 //! (`round.rs`):
@@ -47,7 +47,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use journal_client::{Cluster, JournalIdentity};
-use proto::JournalName;
+use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::given::Given;
@@ -140,6 +140,8 @@ pub struct Recoverer {
     pub wait: Duration,
     /// If writes may be lost, the source must end at most this long before the outage.
     pub max_loss: Option<Duration>,
+    /// The source must end at this position or later.
+    pub must_reach: Position,
     /// The pause between two rounds during an outage.
     pub poll: Duration,
     /// How long an adapter may take to answer. All other waits are multiples of it.
@@ -174,6 +176,7 @@ impl Recoverer {
             continues,
             wait,
             max_loss,
+            must_reach: Position::NONE,
             poll,
             timeout,
             site,

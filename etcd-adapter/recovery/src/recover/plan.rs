@@ -41,8 +41,8 @@ pub enum Mode {
     Look,
     /// An operator with `--yes`.
     Act,
-    /// `--force-new-cluster`: the caller has formed the new cluster. Only the given copies count,
-    /// and need no evidence.
+    /// A member that continues alone: after `--force-new-cluster`, or from a copy of its directory.
+    /// Its node has formed a cluster. No adapter is asked, and no evidence is needed.
     Force,
 }
 
