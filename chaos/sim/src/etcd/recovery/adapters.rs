@@ -35,6 +35,8 @@ const FIRST_ADAPTER: u8 = 31;
 /// The time limit for a call. It is short, so that a client notices soon when its adapter serves
 /// again.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size of a value whose entry an adapter compresses.
+const COMPRESSED_BYTES: usize = 5000;
 
 #[derive(Clone)]
 pub struct Adapter {
@@ -152,9 +154,15 @@ impl Adapter {
     /// Writes a new key. Returns whether the write was acknowledged.
     pub async fn put(&self) -> bool {
         let key = self.ledger.new_key();
+        // Keys end in their number, so this is every tenth write.
+        let bytes = if key.ends_with(b"3") {
+            COMPRESSED_BYTES
+        } else {
+            self.value_bytes
+        };
         let request = PutRequest {
             key: key.clone(),
-            value: vec![b'v'; self.value_bytes].into(),
+            value: vec![b'v'; bytes].into(),
             ..Default::default()
         };
         let mut kv = KvClient::new(self.channel.clone());
