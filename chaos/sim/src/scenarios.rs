@@ -146,6 +146,7 @@ impl Scenario {
         ("healing", Scenario::Recovery(Story::Healing)),
         ("mixed", Scenario::Recovery(Story::Mixed)),
         ("images", Scenario::Recovery(Story::Images)),
+        ("copies", Scenario::Recovery(Story::Copies)),
         ("voter-killed", Scenario::Recovery(Story::VoterKilled)),
         ("rolling-reboot", Scenario::Recovery(Story::RollingReboot)),
         ("partitions", Scenario::Recovery(Story::Partitions)),

@@ -1,7 +1,8 @@
 //! The simulation of lost disks. The environment variable `SIM_DISASTER_SEEDS` sets the number of
 //! random worlds with an operator, of which a quarter are mixed. `SIM_HEALING_SEEDS` sets the
 //! number of those without, `SIM_STORY_SEEDS` the number of worlds for each story,
-//! `SIM_IMAGE_SEEDS` that of worlds with old disk images, and `SIM_FIRST` the first seed.
+//! `SIM_IMAGE_SEEDS` that of worlds with old disk images and of those with copies, and `SIM_FIRST`
+//! the first seed.
 
 use super::{assert_found, number, share_of, sim, text, trace_of};
 
@@ -74,6 +75,15 @@ fn no_revision_has_two_meanings_unless_a_fork_is_reported() {
             &output_text,
             &["healed-by-itself", "trimmed-fork", "mistyped-address"],
         );
+    }
+}
+
+#[test]
+fn two_journals_continue_from_copies_of_running_directories() {
+    let count = number("SIM_IMAGE_SEEDS", share_of(20));
+    let output_text = run("copies", count);
+    if count >= 20 {
+        assert_happened(&output_text, &["ended-copy", "second-journal"]);
     }
 }
 

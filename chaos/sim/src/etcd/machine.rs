@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::apply::SharedApplyStatus;
-use etcd_replica::config::{Config, OwnNode, Url};
+use etcd_replica::config::{Config, OwnNode, Source, Url};
 use etcd_replica::end::End as AdapterEnd;
 use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
 use etcd_replica::store::Store;
@@ -20,6 +20,7 @@ use journal_client::Journal;
 use journal_client::transport::Io;
 use journal_server::process::env::Net;
 use parking_lot::Mutex;
+use proto::JournalName;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use tokio::sync::{Notify, mpsc};
@@ -152,6 +153,20 @@ impl Machine {
             joins_existing,
             ..config(&self.name, self.host, endpoints)
         };
+    }
+
+    /// Sets `--journal` for the next start, until [`Machine::configure`] is called.
+    pub fn set_journal(&self, name: JournalName) {
+        if let Source::Cluster(journal) = &mut self.state.lock().config.source {
+            journal.name = name;
+        }
+    }
+
+    /// Replaces the data directory, which counts as losing it. No process may run.
+    pub fn put_directory(&self, directory: InMemory) {
+        let mut state = self.state.lock();
+        state.store = Arc::new(directory);
+        state.wipes += 1;
     }
 
     /// The data directory, and how often the machine has lost it.

@@ -87,7 +87,7 @@ pub fn all(
     let value_bytes = if rng.random_bool(0.3) { 4000 } else { 10 };
     let (pause_ms, value_bytes) = match story {
         Story::Disasters => (10..150, 2000),
-        Story::Images => (50..400, value_bytes),
+        Story::Images | Story::Copies => (50..400, value_bytes),
         Story::Mixed => (50..600, value_bytes),
         _ => (100..1900, value_bytes),
     };

@@ -84,7 +84,7 @@ impl Recovery {
         }
     }
 
-    fn put_image(&self, slot: usize, image: FaultDisk) {
+    pub(super) fn put_image(&self, slot: usize, image: FaultDisk) {
         self.world
             .trace
             .counted("old-image", &self.slots[slot].name);

@@ -2,7 +2,7 @@
 //!
 //! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep
 //! calling every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A
-//! [`Story`] says what happens. Four stories are random, and differ in who repairs the cluster:
+//! [`Story`] says what happens. Five stories are random, and differ in who repairs the cluster:
 //!
 //! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation
 //!   ([`procedure`]).
@@ -12,6 +12,8 @@
 //! - **`mixed`**: both, so that the operator's restore races the recovery ([`race`]).
 //! - **`images`**: an operator who restarts nodes by readiness, returns them to old [`images`], and
 //!   ends the fork.
+//! - **`copies`**: an operator who has two journals, and puts back [`copies`] of running
+//!   directories.
 //!
 //! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of
 //! CPU time. That also makes the cluster react to faults that it would otherwise sit out.
@@ -19,6 +21,7 @@
 mod adapters;
 mod archive;
 mod archiver;
+mod copies;
 mod disks;
 mod faults;
 mod images;
@@ -199,7 +202,7 @@ impl Recovery {
             archive: Archive::open_with("memory:///archive", [])?,
             // Under the load of `disasters`, the journal is trimmed every few seconds.
             copy_every: Duration::from_millis(
-                if matches!(story, Story::Disasters | Story::Images) {
+                if matches!(story, Story::Disasters | Story::Images | Story::Copies) {
                     300
                 } else {
                     2000

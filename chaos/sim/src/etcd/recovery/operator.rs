@@ -10,6 +10,7 @@ use etcd_recovery::blocked::{Blocked, Cause};
 use etcd_recovery::recover::{Event, Fenced, Given, Mode, Outcome, Recoverer, Site, Work};
 use etcd_replica::env::DataDirectory;
 use journal_server::api::stopped_journal;
+use proto::JournalName;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
@@ -29,6 +30,10 @@ pub struct Flags {
     pub places: f64,
     pub gone: Vec<String>,
     pub continues: Option<String>,
+    /// `--journal`, if it is not the default.
+    pub journal: Option<JournalName>,
+    /// The addresses of the adapters in this machine's settings.
+    pub hints: Vec<String>,
 }
 
 impl Recovery {
@@ -47,6 +52,7 @@ impl Recovery {
                 .map(|adapter| adapter.machine.host.address())
                 .collect(),
             archive: Some(self.surroundings.archive.clone()),
+            hints: flags.hints.clone(),
             given,
             gone: flags.gone.clone(),
             continues: flags.continues.clone(),
@@ -55,7 +61,7 @@ impl Recovery {
             timeout: Duration::from_secs(1),
             ..Recoverer::new(
                 cluster,
-                name(),
+                flags.journal.clone().unwrap_or_else(name),
                 dialer,
                 Rc::new(Shell(self.surroundings.clone())),
             )
@@ -144,6 +150,7 @@ impl Recovery {
             places: 0.5,
             gone,
             continues: self.draw_copy(false),
+            ..Flags::default()
         };
         loop {
             let kill = match self.rng.random_range(0..10) {

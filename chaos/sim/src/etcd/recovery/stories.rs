@@ -26,6 +26,9 @@ pub enum Story {
     Mixed,
     /// An operator returns one node, a majority or all nodes to old images of their disks.
     Images,
+    /// An operator has two journals, and starts everything from copies of running directories, or
+    /// loses a majority.
+    Copies,
     /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This
     /// story alone runs with the default of `replace-after`.
     VoterKilled,
@@ -71,12 +74,15 @@ impl Story {
     pub fn is_random(self) -> bool {
         matches!(
             self,
-            Story::Disasters | Story::Healing | Story::Mixed | Story::Images
+            Story::Disasters | Story::Healing | Story::Mixed | Story::Images | Story::Copies
         )
     }
 
     pub(super) fn has_operator(self) -> bool {
-        matches!(self, Story::Disasters | Story::Mixed | Story::Images)
+        matches!(
+            self,
+            Story::Disasters | Story::Mixed | Story::Images | Story::Copies
+        )
     }
 
     pub fn set(self, profile: &mut Profile, rng: &mut StdRng) {
@@ -102,7 +108,7 @@ impl Story {
             | Story::BrokenExchange
             | Story::AlwaysEmpty => Some(vec![0, 1, 2, 3]),
             Story::ZoneFails => Some(vec![0, 1, 2, 1]),
-            Story::Disasters | Story::Images => Some(vec![0, 1, 2]),
+            Story::Disasters | Story::Images | Story::Copies => Some(vec![0, 1, 2]),
             _ => None,
         }
     }
@@ -137,6 +143,10 @@ impl Recovery {
             }
             Story::Images => {
                 self.images().await?;
+                &["lost-write"]
+            }
+            Story::Copies => {
+                self.copies().await?;
                 &["lost-write"]
             }
             Story::Healing => {
