@@ -6,7 +6,6 @@
 mod commands;
 mod interpose;
 
-use chaos_bench::journal::ping;
 use clap::{Parser, Subcommand};
 
 #[cfg(feature = "jemalloc")]
@@ -34,8 +33,6 @@ enum Command {
     Sim(commands::sim::Args),
     /// Before go-live: test whether this machine and the journal's nodes hold a tier.
     TierCheck(commands::tier_check::Args),
-    #[command(name = ping::SERVE, hide = true)]
-    PingServer,
 }
 
 fn main() -> std::process::ExitCode {
@@ -45,7 +42,6 @@ fn main() -> std::process::ExitCode {
         Command::Load(args) => commands::load::run(args),
         Command::Sim(args) => commands::sim::run(args),
         Command::TierCheck(args) => commands::tier_check::run(args),
-        Command::PingServer => ping::serve(),
     };
     match done {
         Ok(()) => std::process::ExitCode::SUCCESS,

@@ -17,6 +17,6 @@ mod report;
 mod run;
 
 pub use plan::{Commits, LoadPlan};
-pub use profile::{API_SERVERS, Profile, sample_values, stamp_of, value};
+pub use profile::{API_SERVERS, Profile, value};
 pub use report::{Latency, Outcome, cpu_seconds, histogram, latency};
 pub use run::run;

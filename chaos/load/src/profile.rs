@@ -460,12 +460,6 @@ impl Work {
     }
 }
 
-/// Values as the loads write them, concatenated.
-pub fn sample_values(count: usize, bytes: usize) -> Vec<u8> {
-    let mut work = Work::new(Profile::Put, 1, 1, bytes, 1);
-    (0..count).flat_map(|_| work.value(bytes)).collect()
-}
-
 /// Encodes the transaction that kube-apiserver uses for every write: if the key has the expected
 /// revision, put or delete the key; otherwise read the key.
 fn compare_and(key: Vec<u8>, revision: i64, value: Option<Vec<u8>>, request: &mut Vec<u8>) {
@@ -642,7 +636,10 @@ mod tests {
     #[test]
     fn values_compress_three_to_four_times() {
         for bytes in [256, 1024, 16 << 10] {
-            let values = sample_values((1 << 20) / bytes, bytes);
+            let mut rng = SmallRng::seed_from_u64(1);
+            let values: Vec<u8> = (0..(1 << 20) / bytes)
+                .flat_map(|_| value(&mut rng, bytes))
+                .collect();
             for block in [4 << 10, values.len()] {
                 let compressed = values
                     .chunks(block)

@@ -27,12 +27,9 @@ pub struct Args {
     /// Pairs of runs per comparison; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3)]
     pairs: usize,
-    /// Number of leaders to kill, and number of leadership transfers
+    /// Number of faults in each failover figure
     #[arg(long, value_name = "N", default_value_t = 20)]
     kills: usize,
-    /// Seconds to observe an idle cluster
-    #[arg(long, value_name = "S", default_value_t = 60)]
-    idle: u64,
     /// Minutes of puts at full speed, to measure disk usage while checkpoints are written
     #[arg(long, value_name = "MIN", default_value_t = 30)]
     write_minutes: u64,
@@ -63,8 +60,6 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         adapter_duration_s: args.adapter_duration,
         pairs: args.pairs,
         kills: args.kills,
-        idle_s: args.idle,
-        restart_bytes: 1 << 30,
         write_minutes: args.write_minutes,
         large_percent: args.large_percent,
     };

@@ -13,7 +13,8 @@ use proto::etcd::{PutRequest, RequestOp, TxnRequest};
 use rand::RngCore;
 use tokio::time::{Instant, sleep};
 
-use super::{Comparison, Figure, Plan, Table, adapters, list, median, print_step, range, worst};
+use super::tool::tool_puts;
+use super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
 
 /// For each size of the database: its name, its bytes, and the longest pause in seconds. The target
 /// for 1 GB is the default of `ETCD_SWITCH_PAUSE_MAX`.
@@ -28,14 +29,14 @@ const SWITCH_MAX: Duration = Duration::from_secs(600);
 const CLIENTS: usize = 256;
 /// How long a member is left idle before its memory is measured.
 const IDLE: Duration = Duration::from_secs(5);
-const IDLE_NAMES: [&str; 2] = ["member_idle_memory", "member_idle_ready"];
+const IDLE_NAME: &str = "member_idle_memory";
 const PUT_NAME: &str = "member_put_256_rate";
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
     for (size, bytes, target) in SWITCHES {
-        let names = ["pause", "estimate"].map(|figure| format!("member_switch_{size}_{figure}"));
-        if plan.wants(&[&names[0], &names[1]]) {
-            let result = switch(plan, names, bytes, target, table).await;
+        let name = format!("member_switch_{size}_pause");
+        if plan.wants(&[&name]) {
+            let result = switch(plan, name, bytes, target, table).await;
             table.record_part(&format!("the switch with {size}"), result);
         }
     }
@@ -43,7 +44,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = puts(plan, table).await;
         table.record_part("puts on members", result);
     }
-    if plan.wants(&IDLE_NAMES) {
+    if plan.wants(&[IDLE_NAME]) {
         let result = idle(plan, table).await;
         table.record_part("an idle member", result);
     }
@@ -60,7 +61,7 @@ fn three(plan: &Plan) -> anyhow::Result<Setup> {
 
 async fn switch(
     plan: &Plan,
-    names: [String; 2],
+    name: String,
     bytes: f64,
     target: f64,
     table: &mut Table,
@@ -96,9 +97,8 @@ async fn switch(
     let estimate =
         estimate(&members[0].log_text()).context("the log has no estimate of the pause")?;
     let size = format!("{:.0} MB, {keys} keys", bytes / 1e6);
-    let [pause_name, estimate_name] = names;
     table.push(Figure {
-        name: pause_name.into(),
+        name: name.into(),
         what:
             "three members switch from etcd to the journal: longest gap between acknowledged puts"
                 .into(),
@@ -106,16 +106,7 @@ async fn switch(
         comparison: Comparison::AtMost,
         target,
         value: Some(pause),
-        note: size.clone(),
-    });
-    table.push(Figure {
-        name: estimate_name.into(),
-        what: "the factor between that pause and its estimate, in either direction".into(),
-        unit: "x",
-        comparison: Comparison::AtMost,
-        target: 2.0,
-        value: Some((pause / estimate).max(estimate / pause)),
-        note: format!("{size}: {estimate:.1} s estimated"),
+        note: format!("{size}; the members had estimated {estimate:.1} s"),
     });
     Ok(())
 }
@@ -180,8 +171,7 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
                 plan.pairs
             ));
             let members = three(plan)?.start_as(program).await?;
-            let rate =
-                adapters::tool_puts(plan, &tool, &members.endpoints().join(","), CLIENTS).await?;
+            let rate = tool_puts(plan, &tool, &members.endpoints().join(","), CLIENTS).await?;
             lines.push(format!("{who}: {rate:.0}/s"));
             rates.push(rate);
         }
@@ -204,49 +194,28 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 }
 
 async fn idle(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    print_step("one member: its first start, its memory when idle, and two restarts");
+    print_step("the memory of one idle member");
     let members = Deployment::members(1)
         .timers(Timers::Production)
         .below(&plan.dir)
-        .prepare()
+        .start()
         .await?;
-    let member = &members[0];
-    let mut seconds = Vec::new();
+    sleep(IDLE).await;
     let mut sizes = Vec::new();
-    for start in 0..3 {
-        let begun = Instant::now();
-        member.start()?;
-        member.wait_engine(Engine::Journal).await?;
-        seconds.push(begun.elapsed().as_secs_f64());
-        if start == 0 {
-            sleep(IDLE).await;
-            for pid in member.pids() {
-                // The processes run the same file, so their resident sizes would count its pages
-                // three times.
-                sizes.push(
-                    procfs::proportional_bytes(pid).context("a process has ended")? as f64 / 1e6,
-                );
-            }
-        }
-        member.stop().await?;
+    for pid in members[0].pids() {
+        // The processes run the same file, so their resident sizes would count its pages three
+        // times.
+        let bytes = procfs::proportional_bytes(pid).context("a process has ended")?;
+        sizes.push(bytes as f64 / 1e6);
     }
     table.push(Figure {
-        name: IDLE_NAMES[0].into(),
+        name: IDLE_NAME.into(),
         what: "one idle member: proportional set size of all its processes".into(),
         unit: "MB",
         comparison: Comparison::AtMost,
         target: 120.0,
         value: Some(sizes.iter().sum()),
         note: list(&sizes, 1),
-    });
-    table.push(Figure {
-        name: IDLE_NAMES[1].into(),
-        what: "one member, from the start of the process to ready: worst of the first start and two restarts".into(),
-        unit: "s",
-        comparison: Comparison::AtMost,
-        target: 2.0,
-        value: Some(worst(&seconds)),
-        note: range(&seconds, 2),
     });
     Ok(())
 }

@@ -23,14 +23,11 @@ pub struct Plan {
     /// How often each comparison is repeated. A repetition is a pair of runs, one for each side.
     /// The median is reported.
     pub pairs: usize,
-    /// Number of leaders to kill, and number of leadership transfers.
+    /// Number of faults in each failover figure.
     pub kills: usize,
-    pub idle_s: u64,
     /// The duration of each load on adapters. There are many such loads, so they have their own
     /// setting, which can be shorter than `duration_s`.
     pub adapter_duration_s: u64,
-    /// Size of the journal for the restart figures.
-    pub restart_bytes: u64,
     /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
     /// Size and length of the figures `large_*` and `undelete`, in percent. Less than 100 is for a

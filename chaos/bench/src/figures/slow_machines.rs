@@ -40,15 +40,37 @@ enum Fault {
     Far,
 }
 
+/// What clients notice of a fault.
+#[derive(Debug, Clone, Copy)]
+enum Count {
+    Writes,
+    Elections,
+    Watches,
+}
+
 impl Fault {
-    fn names(self) -> [String; 3] {
+    fn name(self, count: Count) -> String {
         let fault = match self {
             Fault::Cpu => "cpu",
             Fault::Syncs => "syncs",
             Fault::Stall => "stall",
             Fault::Far => "far",
         };
-        ["writes", "elections", "watches"].map(|figure| format!("all_slow_{fault}_{figure}"))
+        let count = match count {
+            Count::Writes => "writes",
+            Count::Elections => "elections",
+            Count::Watches => "watches",
+        };
+        format!("all_slow_{fault}_{count}")
+    }
+
+    /// The counts that have a target under this fault. Each is a figure.
+    fn counts(self) -> &'static [Count] {
+        match self {
+            Fault::Cpu => &[Count::Writes, Count::Elections],
+            Fault::Syncs => &[Count::Writes, Count::Elections, Count::Watches],
+            Fault::Stall | Fault::Far => &[Count::Elections, Count::Watches],
+        }
     }
 
     fn describe(self) -> &'static str {
@@ -89,7 +111,8 @@ struct Run {
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
     for fault in [Fault::Cpu, Fault::Syncs, Fault::Stall, Fault::Far] {
-        if plan.wants(&fault.names().each_ref().map(String::as_str)) {
+        let is_wanted = |count: &Count| plan.wants(&[&fault.name(*count)]);
+        if fault.counts().iter().any(is_wanted) {
             let result = compare(plan, fault, table).await;
             table.record_part(fault.describe(), result);
         }
@@ -117,36 +140,50 @@ async fn compare(plan: &Plan, fault: Fault, table: &mut Table) -> anyhow::Result
         ours.push(our_run);
         etcd.push(etcd_run);
     }
-    for figure in figures(fault, &ours, &etcd) {
-        table.push(figure);
+    for count in fault.counts() {
+        table.push(figure(fault, *count, &ours, &etcd));
     }
     Ok(())
 }
 
-fn figures(fault: Fault, ours: &[Run], etcd: &[Run]) -> [Figure; 3] {
+fn figure(fault: Fault, count: Count, ours: &[Run], etcd: &[Run]) -> Figure {
     let both = |value: fn(&Run) -> f64| {
         [ours, etcd].map(|runs| runs.iter().map(value).collect::<Vec<_>>())
     };
-    let count =
-        |name: String, what: &'static str, comparison, [ours, etcd]: [Vec<f64>; 2]| Figure {
-            name: name.into(),
-            what: what.into(),
-            unit: "",
-            comparison,
-            target: 0.0,
-            value: Some(worst(&ours)),
-            note: format!("{}; etcd {}", range(&ours, 0), range(&etcd, 0)),
-        };
-    let [writes_name, elections_name, watches_name] = fault.names();
-    let [our_writes, etcd_writes] = both(|run| run.writes);
-    let [our_gaps, etcd_gaps] = both(|run| run.gap);
-    let (comparison, target) = match fault {
-        Fault::Cpu => (Comparison::AtLeast, 99.0),
-        Fault::Syncs => (Comparison::AtLeast, median(etcd_writes.clone())),
-        Fault::Stall | Fault::Far => (Comparison::NoTarget, 0.0),
+    let never = |what: &str, [ours, etcd]: [Vec<f64>; 2]| Figure {
+        name: fault.name(count).into(),
+        what: format!("{}: {what}, worst", fault.describe()).into(),
+        unit: "",
+        comparison: Comparison::AtMost,
+        target: 0.0,
+        value: Some(worst(&ours)),
+        note: format!("{}; etcd {}", range(&ours, 0), range(&etcd, 0)),
     };
-    let writes = Figure {
-        name: writes_name.into(),
+    match count {
+        Count::Writes => writes_figure(fault, both(|run| run.writes), both(|run| run.gap)),
+        Count::Elections => never(
+            "elections in the journal and in the catalogue",
+            both(|run| run.elections),
+        ),
+        Count::Watches => never(
+            "ends of one watch on each member that requires a leader",
+            both(|run| run.watches_ended),
+        ),
+    }
+}
+
+fn writes_figure(
+    fault: Fault,
+    [our_writes, etcd_writes]: [Vec<f64>; 2],
+    [our_gaps, etcd_gaps]: [Vec<f64>; 2],
+) -> Figure {
+    let target = if fault == Fault::Cpu {
+        99.0
+    } else {
+        median(etcd_writes.clone())
+    };
+    Figure {
+        name: fault.name(Count::Writes).into(),
         what: format!(
             "{}, {} puts and as many gets a second on each: puts acknowledged within 5 s",
             fault.describe(),
@@ -154,7 +191,7 @@ fn figures(fault: Fault, ours: &[Run], etcd: &[Run]) -> [Figure; 3] {
         )
         .into(),
         unit: "%",
-        comparison,
+        comparison: Comparison::AtLeast,
         target,
         value: Some(median(our_writes.clone())),
         note: format!(
@@ -164,24 +201,7 @@ fn figures(fault: Fault, ours: &[Run], etcd: &[Run]) -> [Figure; 3] {
             range(&etcd_writes, 1),
             range(&etcd_gaps, 1)
         ),
-    };
-    let elections = count(
-        elections_name,
-        "the same: elections in the journal and in the catalogue, worst",
-        Comparison::AtMost,
-        both(|run| run.elections),
-    );
-    let watches = count(
-        watches_name,
-        "the same: ends of one watch on each member that requires a leader, worst",
-        if fault == Fault::Cpu {
-            Comparison::NoTarget
-        } else {
-            Comparison::AtMost
-        },
-        both(|run| run.watches_ended),
-    );
-    [writes, elections, watches]
+    }
 }
 
 /// Three members that are ready for a fault.

@@ -1,19 +1,16 @@
-//! Generates load for any target, in a closed or an open loop.
+//! Generates load for any target, in a closed loop.
 //!
 //! The generator shares the machine with what it measures, so it must be cheap. It uses
-//! single-threaded runtimes and one histogram per load. A closed loop has one task per appender,
-//! and an open loop has one task per entry.
+//! a single-threaded runtime, one histogram per load, and one task per appender.
 
 use std::future::Future;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use etcd_load::{Latency, histogram, latency};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 
 /// A system that stores values and acknowledges each.
 pub trait Target: Send + Sync + 'static {
@@ -65,14 +62,6 @@ impl Load {
 /// How long to wait for outstanding answers after the measurement has ended. Entries without an
 /// answer by then count as failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and
-/// their latency still counts from when they were due.
-const IN_FLIGHT_MAX: usize = 100_000;
-/// The shortest sleep of the pacer, the thread that announces which entries are due. Entries that
-/// become due meanwhile are sent together, and their latency counts from when they were due.
-/// Without this minimum, the pacer would wake up once per entry, tens of thousands of times a
-/// second, and take much of a core from the system under test.
-const PACER_SLEEP_MIN: Duration = Duration::from_micros(200);
 /// How long an appender waits after a failure, because its loop would otherwise spin while the
 /// target refuses every call at once.
 const AFTER_FAILURE: Duration = Duration::from_millis(5);
@@ -107,92 +96,6 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
         counters.fail("no answer within the timeout".into());
     }
     counters.load(window)
-}
-
-/// Open loop: `rate` entries are due per second, whether or not earlier ones were answered. Latency
-/// counts from the time at which an entry was due, so that a stall counts for all entries due
-/// during it (no coordinated omission).
-pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
-    let counters = Arc::new(Counters::default());
-    // The pacer thread sends the numbers of due entries through this queue. A full queue delays the
-    // pacer, but does not hide the delay, because latency counts from the due time. So a short
-    // queue suffices.
-    let (due, mut due_numbers) = mpsc::channel::<Range<u64>>(64);
-    let pace = Pace {
-        begun: Instant::now(),
-        every: Duration::from_nanos(1_000_000_000 / rate.max(1)),
-    };
-    let pacer = {
-        let counters = counters.clone();
-        std::thread::spawn(move || pace.run(&counters.over, &due))
-    };
-    let sending = {
-        let counters = counters.clone();
-        tokio::spawn(async move {
-            let in_flight = Arc::new(AtomicUsize::new(0));
-            while let Some(numbers) = due_numbers.recv().await {
-                for number in numbers {
-                    while in_flight.load(Ordering::Relaxed) >= IN_FLIGHT_MAX {
-                        tokio::time::sleep(Duration::from_millis(1)).await;
-                    }
-                    in_flight.fetch_add(1, Ordering::Relaxed);
-                    let due = pace.due(number);
-                    let target = target.clone();
-                    let counters = counters.clone();
-                    let in_flight = in_flight.clone();
-                    tokio::spawn(async move {
-                        let outcome = target.put(number as usize).await;
-                        counters.count(due.elapsed(), outcome);
-                        in_flight.fetch_sub(1, Ordering::Relaxed);
-                    });
-                }
-            }
-            let deadline = Instant::now() + ANSWER_TIMEOUT;
-            while in_flight.load(Ordering::Relaxed) > 0 && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            in_flight.load(Ordering::Relaxed)
-        })
-    };
-    let window = counters.watch(plan).await;
-    let unanswered = sending.await.unwrap_or(0);
-    for _ in 0..unanswered {
-        counters.fail("no answer within the timeout".into());
-    }
-    let _ = pacer.join();
-    counters.load(window)
-}
-
-/// The schedule of an open loop.
-#[derive(Debug, Clone, Copy)]
-struct Pace {
-    begun: Instant,
-    every: Duration,
-}
-
-impl Pace {
-    fn due(&self, number: u64) -> Instant {
-        self.begun + Duration::from_nanos((self.every.as_nanos() as u64).saturating_mul(number))
-    }
-
-    /// Sends the numbers of due entries. It runs on its own thread, because timers of the runtime
-    /// round to milliseconds.
-    fn run(&self, over: &AtomicBool, due: &mpsc::Sender<Range<u64>>) {
-        let mut next = 0;
-        while !over.load(Ordering::Relaxed) {
-            let intervals = self.begun.elapsed().as_nanos() / self.every.as_nanos().max(1);
-            let upto = u64::try_from(intervals).unwrap_or(u64::MAX) + 1;
-            if upto <= next {
-                let rest = self.due(next).saturating_duration_since(Instant::now());
-                std::thread::sleep(rest.max(PACER_SLEEP_MIN));
-                continue;
-            }
-            if due.blocking_send(next..upto).is_err() {
-                return;
-            }
-            next = upto;
-        }
-    }
 }
 
 /// Counts outcomes between the end of the warm-up and the end of the measurement.

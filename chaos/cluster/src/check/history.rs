@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proto::Position;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 /// Identifies an entry: its appender, and its number among the entries of that appender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -99,24 +99,6 @@ impl History {
         }
         counts
     }
-
-    /// The longest time in `[from, to)` in which no append was acknowledged.
-    pub fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
-        let mut times: Vec<Instant> = self
-            .appends
-            .iter()
-            .filter(|append| matches!(append.outcome, Outcome::Committed(_)))
-            .map(|append| append.answered)
-            .filter(|at| (from..to).contains(at))
-            .collect();
-        times.extend([from, to]);
-        times.sort();
-        times
-            .windows(2)
-            .map(|pair| pair[1] - pair[0])
-            .max()
-            .unwrap_or_default()
-    }
 }
 
 #[cfg(test)]
@@ -139,36 +121,5 @@ mod tests {
         }
         assert_eq!(EntryId::of(b"mar"), None);
         assert_eq!(EntryId::of(b""), None);
-    }
-
-    #[test]
-    fn gaps_at_the_edges_count_too() {
-        let begun = Instant::now();
-        let at = |ms| begun + Duration::from_millis(ms);
-        let append = |ms| Append {
-            id: EntryId {
-                appender: 0,
-                number: ms,
-            },
-            called: begun,
-            answered: at(ms),
-            outcome: Outcome::Committed(Position(ms)),
-        };
-        let history = History {
-            appends: vec![append(10), append(30), append(90)],
-            ..History::default()
-        };
-        assert_eq!(
-            history.longest_gap(begun, at(100)),
-            Duration::from_millis(60)
-        );
-        assert_eq!(
-            history.longest_gap(begun, at(300)),
-            Duration::from_millis(210)
-        );
-        assert_eq!(
-            history.longest_gap(at(50), at(60)),
-            Duration::from_millis(10)
-        );
     }
 }

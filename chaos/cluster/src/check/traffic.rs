@@ -8,7 +8,7 @@ use futures::{FutureExt, StreamExt};
 use journal_client::{AppendError, Entry, Journal, TailEntry};
 use proto::Position;
 use tokio::task::JoinSet;
-use tokio::time::{Duration, Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Duration, Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::check::history::{Append, EntryId, History, Outcome, TailCheck};
@@ -89,76 +89,6 @@ impl Traffic {
         }
         history
     }
-}
-
-/// Open-loop traffic: it sends entries at fixed times, whether or not earlier ones were answered.
-pub struct OpenLoop {
-    stop: CancellationToken,
-    pacer: tokio::task::JoinHandle<History>,
-}
-
-impl OpenLoop {
-    /// Sends `rate` entries per second. Each entry has its own appender id, because concurrent
-    /// appends may commit in any order, whereas the checker requires the entries of one appender to
-    /// be in order.
-    pub fn start(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize) -> OpenLoop {
-        let stop = CancellationToken::new();
-        let pacer = tokio::spawn(pace(journal, rate, entry_bytes, stop.clone()));
-        OpenLoop { stop, pacer }
-    }
-
-    /// Stops sending, waits for the remaining answers, and returns the history.
-    pub async fn stop(self) -> History {
-        self.stop.cancel();
-        self.pacer
-            .await
-            .expect("the pacer does not panic, and is not aborted")
-    }
-}
-
-async fn pace(
-    journal: Arc<dyn Journal>,
-    rate: u64,
-    entry_bytes: usize,
-    stop: CancellationToken,
-) -> History {
-    let mut ticks = interval(Duration::from_millis(1));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let begun = Instant::now();
-    let mut in_flight = JoinSet::new();
-    let mut history = History::default();
-    let mut number = 0;
-    while !stop.is_cancelled() {
-        ticks.tick().await;
-        while let Some(done) = in_flight.try_join_next() {
-            history.appends.extend(done);
-        }
-        let due = (begun.elapsed().as_secs_f64() * rate as f64) as u64;
-        while number < due {
-            // Use a new appender id for each entry, so that the checker expects no order among
-            // these concurrent calls.
-            let id = EntryId {
-                appender: number as u32,
-                number: 0,
-            };
-            number += 1;
-            let journal = journal.clone();
-            in_flight.spawn(async move {
-                let called = Instant::now();
-                let outcome = outcome_of(journal.append(Entry::new(id.payload(entry_bytes))).await);
-                Append {
-                    id,
-                    called,
-                    answered: Instant::now(),
-                    outcome,
-                }
-            });
-        }
-    }
-    while let Some(done) = in_flight.join_next().await {
-        history.appends.extend(done);
-    }
-    history
 }
 
 /// Reads the whole journal, from its start to its linearizable tail.

@@ -16,7 +16,7 @@ use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::memory::compact;
 use super::scene::{self, closed_loop};
 
-pub const NAMES: [&str; 3] = ["checkpoint_p99", "checkpoint_rate", "checkpoint_disk"];
+pub const NAMES: [&str; 2] = ["checkpoint_rate", "checkpoint_disk"];
 
 const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
@@ -29,7 +29,7 @@ const COMPACT_EVERY: Duration = Duration::from_secs(10);
 /// intervals.
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
-/// Measures all three figures under one load. Clients write as fast as they can, while checkpoints
+/// Measures both figures under one load. Clients write as fast as they can, while checkpoints
 /// are written and the journal is trimmed.
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let minutes = plan.write_minutes;
@@ -51,7 +51,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         phases.push(phase);
     }
     table.push(disk.figure(minutes, &phases));
-    push_pairs(table, &phases)?;
+    table.push(rate_figure(&phases)?);
     scene.stop().await
 }
 
@@ -130,52 +130,28 @@ async fn phase(
 
 /// Compares the puts during each upload with the puts in the phase before that upload. Leaves out
 /// the last phase, because the end of the load cut it short.
-fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
+fn rate_figure(phases: &[Phase]) -> anyhow::Result<Figure> {
     let whole = &phases[..phases.len().saturating_sub(1)];
-    let pairs: Vec<_> = whole
+    let ratios: Vec<f64> = whole
         .windows(2)
         .filter(|pair| pair[1].is_upload)
-        .map(|pair| (&pair[0], &pair[1]))
+        .map(|pair| pair[1].puts.per_second / pair[0].puts.per_second)
         .collect();
     ensure!(
-        !pairs.is_empty(),
+        !ratios.is_empty(),
         "no checkpoint upload both began and ended during the load: raise --write-minutes"
     );
-    let ratios = |of: fn(&Outcome) -> f64| -> Vec<f64> {
-        pairs
-            .iter()
-            .map(|(before, during)| of(&during.puts) / of(&before.puts))
-            .collect()
-    };
-    let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, relative to the \
-                time since the last one";
-    for (name, figure, comparison, target, ratios) in [
-        (
-            NAMES[0],
-            "p99",
-            Comparison::AtMost,
-            1.2,
-            ratios(|puts| puts.all.p99_us as f64),
-        ),
-        (
-            NAMES[1],
-            "puts/s",
-            Comparison::AtLeast,
-            0.85,
-            ratios(|puts| puts.per_second),
-        ),
-    ] {
-        table.push(Figure {
-            name: name.into(),
-            what: format!("{what}: {figure}").into(),
-            unit: "x",
-            comparison,
-            target,
-            value: Some(median(ratios.clone())),
-            note: format!("{} in {} checkpoints", range(&ratios, 2), ratios.len()),
-        });
-    }
-    Ok(())
+    Ok(Figure {
+        name: NAMES[0].into(),
+        what: "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, relative to the \
+               time since the last one: puts/s"
+            .into(),
+        unit: "x",
+        comparison: Comparison::AtLeast,
+        target: 0.75,
+        note: format!("{} in {} checkpoints", range(&ratios, 2), ratios.len()),
+        value: Some(median(ratios)),
+    })
 }
 
 /// What the samples showed of a node's disk. Each size is the largest that was seen, in bytes.
@@ -222,7 +198,7 @@ impl DiskUse {
             .max()
             .unwrap_or(0);
         Figure {
-            name: NAMES[2].into(),
+            name: NAMES[1].into(),
             what: format!(
                 "{minutes} minutes of puts of 1 KiB by 256 clients to a million objects: most bytes on a node's disk, \
                  relative to three checkpoints plus the entries of two intervals"

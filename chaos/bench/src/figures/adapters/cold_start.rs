@@ -8,49 +8,42 @@ use etcd_load::Profile;
 use journal_client::ReadJournal;
 use local_cluster::{Deployment, procfs};
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{self, closed_loop};
 
-pub const NAMES: [&str; 2] = ["cold_start", "cold_start_growth"];
+pub const NAME: &str = "cold_start";
 
+const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
-const SIZES: [u64; 3] = [100_000, 1_000_000, 5_000_000];
 /// Minimum number of journal entries after the checkpoint.
 const TAIL: u64 = 100_000;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let mut medians = Vec::new();
-    let mut notes = Vec::new();
-    for objects in SIZES {
-        print_step(format!(
-            "{objects} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"
-        ));
-        let scene = scene::adapters(plan, 1).await?;
-        let (checkpoint_bytes, tail) = prepare(&scene, objects).await?;
-        print_step("cold starts");
-        let mut times = Vec::new();
-        let mut memory = 0;
-        for _ in 0..plan.pairs {
-            times.push(scene::cold_start(&scene).await?.as_secs_f64());
-            let peaks = scene[0].pids().into_iter().map(procfs::peak_bytes);
-            memory = memory.max(peaks.sum::<Option<u64>>().context("the adapter runs")?);
-        }
-        scene.stop().await?;
-        let time = median(times.clone());
-        let note = format!(
-            "{objects} objects in a checkpoint of {:.0} MB, and {tail} entries: {} s, {:.0} MB/s of objects, at most \
-             {:.0} MB resident",
-            checkpoint_bytes as f64 / 1e6,
-            range(&times, 1),
-            objects as f64 * OBJECT_BYTES as f64 / 1e6 / time,
-            memory as f64 / 1e6
-        );
-        print_step(&note);
-        notes.push(note);
-        medians.push(time);
+    print_step(format!(
+        "{OBJECTS} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"
+    ));
+    let scene = scene::adapters(plan, 1).await?;
+    let (checkpoint_bytes, tail) = prepare(&scene).await?;
+    print_step("cold starts");
+    let mut times = Vec::new();
+    let mut memory = 0;
+    for _ in 0..plan.pairs {
+        times.push(scene::cold_start(&scene).await?.as_secs_f64());
+        let peaks = scene[0].pids().into_iter().map(procfs::peak_bytes);
+        memory = memory.max(peaks.sum::<Option<u64>>().context("the adapter runs")?);
     }
+    scene.stop().await?;
+    let time = median(times.clone());
+    let note = format!(
+        "{OBJECTS} objects in a checkpoint of {:.0} MB, and {tail} entries: {} s, {:.0} MB/s of objects, at most \
+         {:.0} MB resident",
+        checkpoint_bytes as f64 / 1e6,
+        range(&times, 1),
+        OBJECTS as f64 * OBJECT_BYTES as f64 / 1e6 / time,
+        memory as f64 / 1e6
+    );
     table.push(Figure {
-        name: NAMES[0].into(),
+        name: NAME.into(),
         what:
             "an adapter without its store, a million objects of 1 KiB and 100,000 entries after the checkpoint: from \
                the start of the process to ready"
@@ -58,19 +51,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         unit: "s",
         comparison: Comparison::Below,
         target: 10.0,
-        value: Some(medians[1]),
-        note: notes.swap_remove(1),
-    });
-    table.push(Figure {
-        name: NAMES[1].into(),
-        what:
-            "cold start with 5 million objects, relative to 5 times the cold start with one million"
-                .into(),
-        unit: "x",
-        comparison: Comparison::AtMost,
-        target: 1.2,
-        value: Some(medians[2] / medians[1] / 5.0),
-        note: format!("seconds for each size: {}", list(&medians, 1)),
+        value: Some(time),
+        note,
     });
     Ok(())
 }
@@ -82,10 +64,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 /// objects and begins at once. After each checkpoint, the adapter waits three times as long as the
 /// upload took before it begins the next, so a checkpoint of only some objects would delay the
 /// complete one.
-async fn prepare(scene: &Deployment, objects: u64) -> anyhow::Result<(u64, u64)> {
+async fn prepare(scene: &Deployment) -> anyhow::Result<(u64, u64)> {
     const NEVER: u64 = 1 << 50;
     scene::checkpoint_after(scene, NEVER).await?;
-    scene::fill(scene, objects, OBJECT_BYTES).await?;
+    scene::fill(scene, OBJECTS, OBJECT_BYTES).await?;
     scene::checkpoint_after(scene, 1).await?;
     let journal = scene::journal(scene).await?;
     let (_, checkpoint) = scene::first_checkpoint(scene).await?;

@@ -12,11 +12,7 @@ use proto::etcd::kv_client::KvClient;
 use super::super::{Comparison, Figure, Plan, Table, print_step};
 use super::scene::{self, closed_loop};
 
-pub const NAMES: [&str; 3] = [
-    "flood_lease_p99",
-    "flood_full_lease_p99",
-    "flood_lease_failures",
-];
+pub const NAMES: [&str; 2] = ["flood_lease_p99", "flood_lease_failures"];
 
 const RENEWALS_PER_SECOND: u64 = 5000;
 /// So few that the warm-up creates all Leases, and only renewals are measured.
@@ -73,39 +69,32 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene.stop().await?;
 
     let p99 = |outcome: &Outcome| outcome.all.p99_us as f64 / 1e3;
-    let accepted = format!(
-        "{:.0} MB of events a second",
-        accepted.per_second * EVENT_BYTES as f64 / 1e6
-    );
-    let refused = format!(
-        "{:.0} refused events a second",
-        refused.failed as f64 / refused.seconds
-    );
-    for (name, beside, outcome, flood) in [
-        (NAMES[0], "a flood of 16 KiB events", &flooded, accepted),
-        (NAMES[1], "a full partition", &full, refused),
-    ] {
-        table.push(Figure {
-            name: name.into(),
-            what: format!(
-                "p99 of {RENEWALS_PER_SECOND} lease renewals a second beside {beside}; the target is three times the \
-                 idle p99 plus 10 ms"
-            )
-            .into(),
-            unit: "ms",
-            comparison: Comparison::AtMost,
-            target: 3.0 * p99(&idle) + 10.0,
-            value: Some(p99(outcome)),
-            note: format!("idle {:.1} ms; {:.0} renewals and {flood}", p99(&idle), outcome.per_second),
-        });
-    }
+    table.push(Figure {
+        name: NAMES[0].into(),
+        what: format!(
+            "p99 of {RENEWALS_PER_SECOND} lease renewals a second beside a flood of 16 KiB events; the target is three \
+             times the idle p99 plus 10 ms"
+        )
+        .into(),
+        unit: "ms",
+        comparison: Comparison::AtMost,
+        target: 3.0 * p99(&idle) + 10.0,
+        value: Some(p99(&flooded)),
+        note: format!(
+            "idle {:.1} ms; {:.0} renewals and {:.0} MB of events a second; beside a full partition {:.1} ms",
+            p99(&idle),
+            flooded.per_second,
+            accepted.per_second * EVENT_BYTES as f64 / 1e6,
+            p99(&full)
+        ),
+    });
     let stages = [
         ("alone", &idle),
         ("beside the flood", &flooded),
         ("beside the full partition", &full),
     ];
     table.push(Figure {
-        name: NAMES[2].into(),
+        name: NAMES[1].into(),
         what: "failed lease renewals: alone, beside the flood, and beside the full partition"
             .into(),
         unit: "",

@@ -7,85 +7,50 @@ use local_cluster::Deployment;
 use local_cluster::members::Stock;
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::{self, name, side};
+use super::scene;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
-const NAMES: &[&str] = &["list_other_kind_p99", "list_own_kind_p99"];
+pub const NAME: &str = "adapter1_list_other_kind_p99";
 
-/// The figures for this number of adapters.
-pub fn names(adapters: usize) -> &'static [&'static str] {
-    if adapters == 1 { &NAMES[..1] } else { NAMES }
-}
-
-/// The prefixes of the driver's result lines, in the order of `NAMES`. The driver is the Go program
-/// that sends the writes and the list requests to the API server.
-const PREFIXES: [&str; 2] = [
-    "consistent lists right after a write of another kind:",
-    "consistent lists right after a write of their kind:",
-];
+/// The prefix of the driver's result line. The driver is the Go program that sends the writes and
+/// the list requests to the API server.
+const PREFIX: &str = "consistent lists right after a write of another kind:";
 const COUNT: usize = 400;
 const GRACE: Duration = Duration::from_secs(20);
 
-pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow::Result<()> {
+pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step("lists through kube-apiserver (building it the first time takes about six minutes)");
-    let programs = match Programs::built(&plan.repository) {
-        Ok(programs) => programs,
-        Err(error) => {
-            print_step(format!("SKIPPED: {error:#}"));
-            (0..names(adapters).len())
-                .for_each(|which| table.push(figure(adapters, which, Vec::new())));
-            return Ok(());
-        }
-    };
-    let mut p99s = [Vec::new(), Vec::new()];
-    let mut lines = Vec::new();
+    let programs = Programs::built(&plan.repository)?;
+    let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for number in 1..=plan.pairs {
         print_step(format!(
-            "run {number} of {}: lists over {}",
-            plan.pairs,
-            side(adapters)
+            "pair {number} of {}: lists over an adapter, and over three members of etcd",
+            plan.pairs
         ));
-        let scene = scene::adapters(plan, adapters).await?;
-        let own = scene.endpoints().into_iter().take(1);
-        let output = drive(own, scene, &programs).await?;
-        for (which, prefix) in PREFIXES.iter().enumerate() {
-            let line = output
-                .lines()
-                .find(|line| line.starts_with(prefix))
-                .context("the driver reported no lists")?;
-            p99s[which].push(p99_ms(line).with_context(|| format!("no p99 in {line:?}"))?);
-        }
-        lines.extend(
-            output
-                .lines()
-                .map(|line| format!("{}: {line}", side(adapters))),
-        );
+        ours.push(drive(scene::adapters(plan, 1).await?, &programs).await?);
+        theirs.push(drive(scene::etcd(plan, &stock).await?, &programs).await?);
     }
-    if let Some(program) = Stock::build(&plan.repository, "3.7")? {
-        print_step("lists over three members of etcd");
-        let scene = scene::etcd(plan, &program).await?;
-        let output = drive(scene.endpoints(), scene, &programs).await?;
-        lines.extend(output.lines().map(|line| format!("etcd: {line}")));
-    }
-    table.appendix.push((
-        format!("Lists through kube-apiserver, {}", side(adapters)),
-        lines,
-    ));
-    for (which, values) in p99s.into_iter().enumerate().take(names(adapters).len()) {
-        table.push(figure(adapters, which, values));
-    }
+    table.push(Figure {
+        name: NAME.into(),
+        what: "1 adapter, a consistent list through kube-apiserver right after a write to another resource kind, p99"
+            .into(),
+        unit: "ms",
+        comparison: Comparison::Below,
+        target: 10.0,
+        note: format!("{}; etcd {}", range(&ours, 2), range(&theirs, 2)),
+        value: Some(median(ours)),
+    });
     Ok(())
 }
 
-/// Starts an API server and runs the driver against it. `endpoints` is the API server's storage: a
-/// single adapter, or all members of etcd. Returns the driver's output.
-async fn drive(
-    endpoints: impl IntoIterator<Item = String>,
-    scene: Deployment,
-    programs: &Programs,
-) -> anyhow::Result<String> {
+/// Starts an API server on all servers of the scene, and runs the driver against it. Returns the
+/// p99 in milliseconds.
+async fn drive(scene: Deployment, programs: &Programs) -> anyhow::Result<f64> {
     let plane = ControlPlane::prepare(programs.clone())?;
-    let endpoints = endpoints
+    let endpoints = scene
+        .endpoints()
         .into_iter()
         .map(|at| format!("http://{at}"))
         .collect();
@@ -106,24 +71,9 @@ async fn drive(
         .await?;
     server.stop(GRACE).await;
     scene.stop().await?;
-    Ok(output)
-}
-
-fn figure(adapters: usize, which: usize, values: Vec<f64>) -> Figure {
-    let of = ["another", "the listed"][which];
-    Figure {
-        name: name(adapters, NAMES[which]).into(),
-        what: format!(
-            "{}, a consistent list through kube-apiserver right after a write to {of} resource kind, p99",
-            side(adapters)
-        )
-        .into(),
-        unit: "ms",
-        comparison: Comparison::Below,
-        target: 10.0,
-        value: (!values.is_empty()).then(|| median(values.clone())),
-        note: if values.is_empty() { "Kubernetes could not be built here".into() } else { range(&values, 2) },
-    }
+    let line = output.lines().find(|line| line.starts_with(PREFIX));
+    line.and_then(p99_ms)
+        .with_context(|| format!("no p99 in the driver's output: {output}"))
 }
 
 /// The p99 in a line such as `…: 200, p50 1.2ms, p99 8.31ms, longest 12ms`, with durations as Go

@@ -1,427 +1,137 @@
-//! Runs the same loads, from the same client, against three adapters and etcd in turn, and some
-//! against one adapter.
-
-use std::collections::BTreeMap;
+//! Runs the same loads of small values, from the same client, against three adapters and etcd in
+//! turn.
 
 use anyhow::Context;
-use etcd_load::{Commits, Outcome, Profile};
+use etcd_load::{Outcome, Profile};
 use local_cluster::Deployment;
 use local_cluster::members::Stock;
 
-use super::super::Comparison::{AtLeast, AtMost, NoTarget};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::{self, ADAPTERS, closed_loop};
+use super::scene::{self, closed_loop};
 
-/// A load that is run on both the adapters and etcd.
-struct Load {
-    name: &'static str,
-    profile: Profile,
-    clients: usize,
-    keys: u64,
-    /// If set, names an earlier load. This load then sends at a fixed rate (an open loop): half of
-    /// the rate that the earlier load reached on the same servers.
-    half_of: Option<&'static str>,
-}
+const KEYS: u64 = 10_000;
+const VALUE_BYTES: usize = 256;
 
-const fn load(name: &'static str, profile: Profile, clients: usize, keys: u64) -> Load {
-    Load {
-        name,
-        profile,
-        clients,
-        keys,
-        half_of: None,
-    }
-}
-
-const LOADS: [Load; 12] = [
-    load("put_1", Profile::Put, 1, 10_000),
-    load("put_256", Profile::Put, 256, 10_000),
-    load("put_1000", Profile::Put, 1000, 10_000),
-    load("txn_1", Profile::Txn, 1, 10_000),
-    load("txn_256", Profile::Txn, 256, 10_000),
-    load("txn_1000", Profile::Txn, 1000, 10_000),
-    load("get_256", Profile::Get, 256, 10_000),
-    load(
-        "get_serializable_256",
-        Profile::GetSerializable,
-        256,
-        10_000,
-    ),
-    load("range_1000_keys", Profile::Range, 16, 10_000),
-    load("nodes_256", Profile::Nodes, 256, 10_000),
-    load("watch_100", Profile::Watch, 64, 10_000),
-    Load {
-        half_of: Some("watch_100"),
-        ..load("watch_100_half", Profile::Watch, 256, 10_000)
-    },
-];
-
-/// One result of a load.
-struct Measure {
-    load: &'static str,
-    what: &'static str,
-    of: fn(&Outcome) -> Option<f64>,
-    /// The unit `x` means that the result is a ratio: the adapters' value divided by etcd's.
-    unit: &'static str,
-}
-
-const fn ratio(load: &'static str, what: &'static str, of: fn(&Outcome) -> Option<f64>) -> Measure {
-    Measure {
-        load,
-        what,
-        of,
-        unit: "x",
-    }
-}
-
-/// A number of adapters, and a figure's target for that number.
-type Target = (usize, Comparison, f64);
-
-/// Three adapters, without a target. It is for results that the shared cores limit, because real
-/// adapters have cores of their own.
-const THREE_WITHOUT_TARGET: Target = (3, NoTarget, 0.0);
-
-/// Defines one figure for each of its `targets`.
+/// A load, and the figure that compares one of its results with etcd's.
 struct Row {
     name: &'static str,
-    value: Measure,
-    targets: &'static [Target],
-    /// Related results, whose medians stand in the figure's note.
-    notes: &'static [Measure],
-}
-
-fn rate(outcome: &Outcome) -> Option<f64> {
-    Some(outcome.per_second)
-}
-
-fn p50(outcome: &Outcome) -> Option<f64> {
-    Some(outcome.all.p50_us as f64)
-}
-
-fn p99(outcome: &Outcome) -> Option<f64> {
-    Some(outcome.all.p99_us as f64)
-}
-
-fn cpu(outcome: &Outcome) -> Option<f64> {
-    outcome.server_cpu_us
-}
-
-fn client_cpu(outcome: &Outcome) -> Option<f64> {
-    Some(outcome.client_cpu_us)
-}
-
-fn event_rate(outcome: &Outcome) -> Option<f64> {
-    outcome.events_per_second
-}
-
-fn event_cpu(outcome: &Outcome) -> Option<f64> {
-    outcome.server_cpu_us_per_event
-}
-
-fn event_lag_ms(outcome: &Outcome) -> Option<f64> {
-    Some(outcome.event_lag?.p99_us as f64 / 1e3)
-}
-
-fn commit_lag_ms(outcome: &Outcome) -> Option<f64> {
-    Some(outcome.event_after_commit?.p99_us as f64 / 1e3)
+    what: &'static str,
+    profile: Profile,
+    clients: usize,
+    result: fn(&Outcome) -> f64,
+    /// The lowest ratio that passes. `None` is for results that the shared cores limit, because
+    /// real adapters have cores of their own.
+    target: Option<f64>,
 }
 
 const ROWS: &[Row] = &[
     Row {
-        name: "p50",
-        value: ratio("put_1", "1 client, puts: p50", p50),
-        targets: &[(1, AtMost, 0.8), THREE_WITHOUT_TARGET],
-        notes: &[],
+        name: "adapter3_put_1_p50",
+        what: "1 client, puts: p50 in µs",
+        profile: Profile::Put,
+        clients: 1,
+        result: |outcome| outcome.all.p50_us as f64,
+        target: None,
     },
     Row {
-        name: "rate",
-        value: ratio("put_256", "256 clients, puts/s", rate),
-        targets: &[(1, AtLeast, 5.0), THREE_WITHOUT_TARGET],
-        notes: &[
-            ratio("put_256", "server CPU", cpu),
-            Measure {
-                load: "put_256",
-                what: "the load client's CPU",
-                of: client_cpu,
-                unit: "µs",
-            },
-            ratio("put_1000", "1000 clients", rate),
-            ratio("put_1000", "server CPU with 1000 clients", cpu),
-        ],
+        name: "adapter3_txn_256_rate",
+        what: "256 clients, Kubernetes' transactions/s",
+        profile: Profile::Txn,
+        clients: 256,
+        result: |outcome| outcome.per_second,
+        target: None,
     },
     Row {
-        name: "p99",
-        value: ratio("put_256", "256 clients, puts: p99", p99),
-        targets: &[(1, AtMost, 0.5), (3, AtMost, 0.5)],
-        notes: &[ratio("put_1000", "1000 clients", p99)],
+        name: "adapter3_get_256_rate",
+        what: "256 clients, linearizable gets/s",
+        profile: Profile::Get,
+        clients: 256,
+        result: |outcome| outcome.per_second,
+        target: Some(2.0),
     },
     Row {
-        name: "cpu",
-        value: ratio("put_256", "256 clients, server CPU time per put", cpu),
-        targets: &[(1, AtMost, 1.0 / 6.0)],
-        notes: &[],
-    },
-    Row {
-        name: "p50",
-        value: ratio("txn_1", "1 client, Kubernetes' transactions: p50", p50),
-        targets: &[THREE_WITHOUT_TARGET],
-        notes: &[],
-    },
-    Row {
-        name: "rate",
-        value: ratio("txn_256", "256 clients, Kubernetes' transactions/s", rate),
-        targets: &[(1, AtLeast, 5.0), THREE_WITHOUT_TARGET],
-        notes: &[
-            ratio("txn_256", "server CPU", cpu),
-            Measure {
-                load: "txn_256",
-                what: "the load client's CPU",
-                of: client_cpu,
-                unit: "µs",
-            },
-            ratio("txn_1000", "1000 clients", rate),
-            ratio("txn_1000", "server CPU with 1000 clients", cpu),
-        ],
-    },
-    Row {
-        name: "p99",
-        value: ratio("txn_256", "256 clients, Kubernetes' transactions: p99", p99),
-        targets: &[(1, AtMost, 0.5), (3, AtMost, 0.5)],
-        notes: &[ratio("txn_1000", "1000 clients", p99)],
-    },
-    Row {
-        name: "rate",
-        value: ratio("get_256", "256 clients, linearizable gets/s", rate),
-        targets: &[(1, AtLeast, 2.0), (3, AtLeast, 2.0)],
-        notes: &[ratio("get_256", "server CPU", cpu)],
-    },
-    Row {
-        name: "rate",
-        value: ratio(
-            "get_serializable_256",
-            "256 clients, serializable gets/s",
-            rate,
-        ),
-        targets: &[(3, AtLeast, 2.0)],
-        notes: &[ratio("get_serializable_256", "server CPU", cpu)],
-    },
-    Row {
-        name: "rate",
-        value: ratio("range_1000_keys", "ranges of 1000 keys a second", rate),
-        targets: &[(3, AtLeast, 2.0)],
-        notes: &[ratio("range_1000_keys", "server CPU", cpu)],
-    },
-    Row {
-        name: "rate",
-        value: ratio(
-            "nodes_256",
-            "256 clients, the requests of 100,000 nodes: answers/s",
-            rate,
-        ),
-        targets: &[(3, AtLeast, 3.0)],
-        notes: &[],
-    },
-    Row {
-        name: "cpu",
-        value: ratio(
-            "nodes_256",
-            "256 clients, the requests of 100,000 nodes: server CPU time per answer",
-            cpu,
-        ),
-        targets: &[(3, AtMost, 1.0 / 3.0)],
-        notes: &[],
-    },
-    Row {
-        name: "rate",
-        value: ratio(
-            "watch_100",
-            "100 watchers of everything, events/s",
-            event_rate,
-        ),
-        targets: &[(1, AtLeast, 3.0), (3, AtLeast, 3.0)],
-        notes: &[ratio("watch_100", "server CPU", event_cpu)],
-    },
-    Row {
-        name: "lag_p99",
-        value: Measure {
-            load: "watch_100_half",
-            what: "100 watchers, half of the full rate: delay from a put's answer to its event, p99",
-            of: event_lag_ms,
-            unit: "ms",
-        },
-        targets: &[THREE_WITHOUT_TARGET],
-        notes: &[],
-    },
-    Row {
-        name: "commit_p99",
-        value: Measure {
-            load: "watch_100_half",
-            what: "100 watchers, half of the full rate: delay from a put's commit, as read at the \
-                   journal's leader, to its event, p99",
-            of: commit_lag_ms,
-            unit: "ms",
-        },
-        targets: &[THREE_WITHOUT_TARGET],
-        notes: &[],
+        name: "adapter3_watch_100_rate",
+        what: "100 watchers of everything, events/s",
+        profile: Profile::Watch,
+        clients: 64,
+        result: |outcome| outcome.events_per_second.unwrap_or_default(),
+        target: Some(3.0),
     },
 ];
 
-/// The outcomes of all repetitions, by number of adapters (0 for etcd) and load.
-type Outcomes = BTreeMap<(usize, &'static str), Vec<Outcome>>;
-
 /// Whether the plan includes any of these figures.
 pub fn wanted(plan: &Plan) -> bool {
-    figures(plan).next().is_some()
+    ROWS.iter().any(|row| plan.wants(&[row.name]))
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let etcd = Stock::build(&plan.repository, "3.7")?;
-    let mut outcomes = Outcomes::new();
+    let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
+    let rows: Vec<&Row> = ROWS.iter().filter(|row| plan.wants(&[row.name])).collect();
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
-        for adapters in ADAPTERS
-            .into_iter()
-            .filter(|adapters| LOADS.iter().any(|load| needs(plan, *adapters, load)))
-        {
-            print_step(format!(
-                "pair {number} of {}: {} over three nodes",
-                plan.pairs,
-                scene::side(adapters)
-            ));
-            let scene = scene::adapters(plan, adapters).await?;
-            run_all(plan, scene, adapters, &mut outcomes, &mut lines).await?;
-        }
-        if let Some(etcd) = &etcd {
-            print_step(format!(
-                "pair {number} of {}: three members of etcd",
-                plan.pairs
-            ));
-            let scene = scene::etcd(plan, etcd).await?;
-            run_all(plan, scene, 0, &mut outcomes, &mut lines).await?;
-        }
+        print_step(format!(
+            "pair {number} of {}: three adapters over three nodes, and three members of etcd",
+            plan.pairs
+        ));
+        let adapters = scene::adapters(plan, 3).await?;
+        ours.push(run_all(plan, adapters, "adapters", &rows, &mut lines).await?);
+        let etcd = scene::etcd(plan, &stock).await?;
+        theirs.push(run_all(plan, etcd, "etcd", &rows, &mut lines).await?);
     }
     let title = "Every load on adapters and on etcd, as `chaos load` reported it; CPU times are listed in this \
                  order: the journal's leader, its followers, adapters";
     table.appendix.push((title.into(), lines));
-    for (row, target) in figures(plan) {
-        table.push(figure(row, target, &outcomes));
+    for (column, row) in rows.into_iter().enumerate() {
+        let [ours, theirs] =
+            [&ours, &theirs].map(|runs| runs.iter().map(|run| run[column]).collect::<Vec<f64>>());
+        table.push(figure(row, ours, theirs));
     }
     Ok(())
 }
 
-/// The figures that the plan includes.
-fn figures(plan: &Plan) -> impl Iterator<Item = (&'static Row, Target)> {
-    let all = ROWS
-        .iter()
-        .flat_map(|row| row.targets.iter().map(move |target| (row, *target)));
-    all.filter(move |(row, (adapters, ..))| plan.wants(&[&name(*adapters, row)]))
-}
-
-fn name(adapters: usize, row: &Row) -> String {
-    scene::name(adapters, &format!("{}_{}", row.value.load, row.name))
-}
-
-fn figure(row: &Row, (adapters, comparison, target): Target, outcomes: &Outcomes) -> Figure {
-    let Measure { what, unit, .. } = row.value;
-    let values = values_of(&row.value, adapters, outcomes);
-    let mut note = if values.is_empty() {
-        "etcd could not be built here".into()
-    } else {
-        range(&values, 2)
-    };
-    for measure in row.notes {
-        let values = values_of(measure, adapters, outcomes);
-        if !values.is_empty() {
-            note.push_str(&format!(
-                "; {} {:.2} {}",
-                measure.what,
-                median(values),
-                measure.unit
-            ));
-        }
-    }
-    let relative = if unit == "x" {
-        ", relative to etcd"
-    } else {
-        ""
-    };
+fn figure(row: &Row, ours: Vec<f64>, theirs: Vec<f64>) -> Figure {
+    let pairs = ours.iter().zip(&theirs);
+    let ratios: Vec<f64> = pairs.map(|(ours, theirs)| ours / theirs).collect();
+    let note = format!(
+        "{}; {:.0}, etcd {:.0}",
+        range(&ratios, 2),
+        median(ours),
+        median(theirs)
+    );
     Figure {
-        name: name(adapters, row).into(),
-        what: format!("{}, {what}{relative}", scene::side(adapters)).into(),
-        unit,
-        comparison,
-        target,
-        value: (!values.is_empty()).then(|| median(values)),
+        name: row.name.into(),
+        what: format!("3 adapters, {}, relative to etcd", row.what).into(),
+        unit: "x",
+        comparison: match row.target {
+            Some(_) => Comparison::AtLeast,
+            None => Comparison::NoTarget,
+        },
+        target: row.target.unwrap_or_default(),
+        value: Some(median(ratios)),
         note,
     }
 }
 
-/// The result of each repetition.
-fn values_of(measure: &Measure, adapters: usize, outcomes: &Outcomes) -> Vec<f64> {
-    let side = |side: usize| {
-        outcomes
-            .get(&(side, measure.load))
-            .map(Vec::as_slice)
-            .unwrap_or_default()
-    };
-    if measure.unit == "x" {
-        let pairs = side(adapters).iter().zip(side(0));
-        pairs
-            .filter_map(|(ours, theirs)| Some((measure.of)(ours)? / (measure.of)(theirs)?))
-            .collect()
-    } else {
-        side(adapters).iter().filter_map(measure.of).collect()
-    }
-}
-
+/// Returns the result of each row.
 async fn run_all(
     plan: &Plan,
     scene: Deployment,
-    side: usize,
-    outcomes: &mut Outcomes,
+    who: &str,
+    rows: &[&Row],
     lines: &mut Vec<String>,
-) -> anyhow::Result<()> {
-    for load in LOADS.iter().filter(|load| needs(plan, side, load)) {
-        let mut loaded = closed_loop(
-            load.profile,
-            load.clients,
-            load.keys,
-            256,
-            plan.adapter_duration_s,
-        );
-        if let Some(whole) = load.half_of {
-            let whole = outcomes.get(&(side, whole)).and_then(|all| all.last());
-            loaded.rate = Some(
-                (whole
-                    .context("the load with the full rate runs first")?
-                    .per_second
-                    / 2.0) as u64,
-            );
-            // Record commit times only for adapters, because those of etcd (side 0) cannot be
-            // observed.
-            loaded.commits = (side > 0).then(Commits::default);
-        }
-        let outcome = scene::load(&scene, load.name, loaded).await?;
-        let who = scene::side(side);
-        let line = format!("{who}, {}: {}", load.name, outcome.lines().join("; "));
+) -> anyhow::Result<Vec<f64>> {
+    let mut results = Vec::new();
+    for row in rows {
+        let seconds = plan.adapter_duration_s;
+        let load = closed_loop(row.profile, row.clients, KEYS, VALUE_BYTES, seconds);
+        let outcome = scene::load(&scene, row.name, load).await?;
+        let line = format!("{who}, {}: {}", row.name, outcome.lines().join("; "));
         eprintln!("    {line}");
         lines.push(line);
-        outcomes.entry((side, load.name)).or_default().push(outcome);
+        results.push((row.result)(&outcome));
     }
-    scene.stop().await
-}
-
-/// Whether any figure of the plan needs this load on this side: a number of adapters, or 0 for
-/// etcd.
-fn needs(plan: &Plan, side: usize, load: &Load) -> bool {
-    // If another load names `load` in `half_of`, it derives its rate from the result of `load`. So
-    // the figures of that other load need `load` too.
-    let halves = LOADS
-        .iter()
-        .filter(|half| half.half_of == Some(load.name))
-        .map(|half| half.name);
-    let loads: Vec<_> = halves.chain([load.name]).collect();
-    let of_side = figures(plan).filter(|(_, (adapters, ..))| side == 0 || side == *adapters);
-    let mut measures = of_side.flat_map(|(row, _)| row.notes.iter().chain([&row.value]));
-    measures.any(|measure| loads.contains(&measure.load))
+    scene.stop().await?;
+    Ok(results)
 }

@@ -1,10 +1,7 @@
 //! Memory use with a million objects. Compares one adapter, including its files on tmpfs, with one
-//! etcd member, including its database. The adapter is measured twice: as the only adapter of its
-//! journal, and as one of three.
+//! etcd member, including its database.
 
-use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -14,12 +11,14 @@ use proto::etcd::CompactionRequest;
 use proto::etcd::kv_client::KvClient;
 
 use super::super::{Comparison, Figure, Plan, Table, print_step};
-use super::scene::{self, ADAPTERS, name, side, wanted};
+use super::scene;
 
-pub const NAMES: [&str; 1] = ["memory"];
+pub const NAME: &str = "adapter1_memory";
 
 const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
+/// How long the servers are left idle after the compaction, so that they finish its work.
+const IDLE: Duration = Duration::from_secs(60);
 
 struct Used {
     files: f64,
@@ -30,17 +29,11 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let Some(program) = Stock::build(&plan.repository, "3.7")? else {
         anyhow::bail!("etcd cannot be built here")
     };
-    let into = |side: String| {
-        print_step(format!(
-            "{OBJECTS} objects of {OBJECT_BYTES} bytes into {side}"
-        ))
-    };
     print_step(format!(
-        "`gzip -1` compresses the values to {} of their size",
-        compressed()?
+        "{OBJECTS} objects of {OBJECT_BYTES} bytes into etcd, and into an adapter"
     ));
-    into(side(0));
-    let theirs = used(plan, scene::etcd(plan, &program).await?).await?;
+    let theirs = used(scene::etcd(plan, &program).await?).await?;
+    let ours = used(scene::adapters(plan, 1).await?).await?;
     let describe = |used: &Used| {
         format!(
             "{:.0} MB of files + {:.0} MB PSS",
@@ -48,34 +41,24 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             used.process / 1e6
         )
     };
-    for adapters in ADAPTERS
-        .into_iter()
-        .filter(|adapters| wanted(plan, *adapters, &NAMES))
-    {
-        into(side(adapters));
-        let ours = used(plan, scene::adapters(plan, adapters).await?).await?;
-        table.push(Figure {
-            name: name(adapters, NAMES[0]).into(),
-            what: format!(
-                "{}, a million objects of 1 KiB, one compaction, idle: tmpfs + PSS of one adapter, relative to an \
-                 etcd member's database + PSS",
-                side(adapters)
-            )
+    table.push(Figure {
+        name: NAME.into(),
+        what: "1 adapter, a million objects of 1 KiB, one compaction, idle: tmpfs + PSS of one adapter, relative to an \
+               etcd member's database + PSS"
             .into(),
-            unit: "x",
-            comparison: Comparison::Below,
-            target: 1.0,
-            value: Some((ours.files + ours.process) / (theirs.files + theirs.process)),
-            note: format!("{}; etcd {}", describe(&ours), describe(&theirs)),
-        });
-    }
+        unit: "x",
+        comparison: Comparison::Below,
+        target: 1.0,
+        value: Some((ours.files + ours.process) / (theirs.files + theirs.process)),
+        note: format!("{}; etcd {}", describe(&ours), describe(&theirs)),
+    });
     Ok(())
 }
 
-async fn used(plan: &Plan, scene: Deployment) -> anyhow::Result<Used> {
+async fn used(scene: Deployment) -> anyhow::Result<Used> {
     scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
     compact(&scene.endpoints()[0]).await?;
-    tokio::time::sleep(Duration::from_secs(plan.idle_s)).await;
+    tokio::time::sleep(IDLE).await;
     let files = bytes_of(&scene::replica_files(&scene))? as f64;
     let processes = scene[0].pids().into_iter().map(procfs::proportional_bytes);
     let process = processes.sum::<Option<u64>>().context("the replica runs")? as f64;
@@ -100,26 +83,6 @@ pub async fn compact(endpoint: &str) -> anyhow::Result<i64> {
         })
         .await?;
     Ok(revision)
-}
-
-/// Measures how well the loads' values compress. Concatenates sample values, and returns their size
-/// after `gzip -1` as a fraction of the original size.
-fn compressed() -> anyhow::Result<String> {
-    let sample = etcd_load::sample_values(256, OBJECT_BYTES);
-    let mut gzip = Command::new("gzip")
-        .args(["-1", "-c"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()?;
-    let mut input = gzip.stdin.take().context("its input is piped")?;
-    let bytes = sample.len();
-    let feeding = std::thread::spawn(move || input.write_all(&sample));
-    let output = gzip.wait_with_output()?;
-    feeding
-        .join()
-        .ok()
-        .context("the writing thread panicked")??;
-    Ok(format!("{:.2}", output.stdout.len() as f64 / bytes as f64))
 }
 
 /// The disk space of a file, or of everything in a directory.

@@ -1,13 +1,11 @@
 //! A scene is the deployment that a benchmark runs against: either adapters on three journal nodes,
 //! or three etcd members. Each scene is one side of a comparison.
 
-use std::future::pending;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use etcd_load::{Commits, LoadPlan, Outcome, Profile};
-use etcd_state::command::{self, Command};
+use etcd_load::{LoadPlan, Outcome, Profile};
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{ReadJournal, Registered, RemoteJournal};
 use local_cluster::members::{Program, Stock};
@@ -21,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::super::plan::{ADAPTER_WARM_UP, Plan};
 
 const COLD_START_MAX: Duration = Duration::from_secs(600);
-/// Timeout for writing a checkpoint. A checkpoint of 5 million objects takes a few minutes.
+/// Timeout for writing a checkpoint.
 const UPLOAD_MAX: Duration = Duration::from_secs(1800);
 /// Puts that [`fill_in_random_order`] has in flight.
 const FILL_PUTS: usize = 1024;
@@ -31,29 +29,6 @@ const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// The default name of the adapters' journal.
 const JOURNAL: &str = "kubernetes";
 
-/// The figures are measured with three adapters that share the same processors, and a few also with
-/// one adapter.
-pub const ADAPTERS: [usize; 2] = [1, 3];
-
-pub fn name(adapters: usize, figure: &str) -> String {
-    format!("adapter{adapters}_{figure}")
-}
-
-/// The label that reports use for a scene with this many adapters. 0 stands for etcd.
-pub fn side(adapters: usize) -> String {
-    match adapters {
-        0 => "etcd".into(),
-        1 => "1 adapter".into(),
-        more => format!("{more} adapters"),
-    }
-}
-
-pub fn wanted(plan: &Plan, adapters: usize, figures: &[&str]) -> bool {
-    figures
-        .iter()
-        .any(|figure| plan.wants(&[&name(adapters, figure)]))
-}
-
 pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
     Deployment::separate(count)
         .timers(Timers::Production)
@@ -62,12 +37,9 @@ pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
         .flags([QUOTA])
 }
 
+/// Three members, each of which can run our program or stock etcd.
 pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
-    members_setup(plan, stock, 3)
-}
-
-pub fn members_setup(plan: &Plan, stock: &Stock, count: usize) -> Setup {
-    Deployment::members(count)
+    Deployment::members(3)
         .timers(Timers::Production)
         .below(&plan.dir)
         .stock(stock.clone())
@@ -133,7 +105,7 @@ pub fn replica_files(scene: &Deployment) -> PathBuf {
     }
 }
 
-/// Runs a load on a separate thread, because the calling task records commit times meanwhile.
+/// Runs a load on a separate thread, because the caller may watch the servers meanwhile.
 pub async fn load(scene: &Deployment, name: &str, plan: LoadPlan) -> anyhow::Result<Outcome> {
     let endpoints = if plan.endpoints.is_empty() {
         scene.endpoints()
@@ -145,12 +117,7 @@ pub async fn load(scene: &Deployment, name: &str, plan: LoadPlan) -> anyhow::Res
         server_pids: pids(scene).await?,
         ..plan
     };
-    let commits = plan.commits.clone();
-    let loading = tokio::task::spawn_blocking(move || etcd_load::run(&plan));
-    let outcome = tokio::select! {
-        outcome = loading => outcome?,
-        Err(error) = record_commits(scene, commits) => return Err(error.context("cannot read the commit times")),
-    };
+    let outcome = tokio::task::spawn_blocking(move || etcd_load::run(&plan)).await?;
     let outcome = outcome.with_context(|| format!("the load {name}"))?;
     ensure!(
         outcome.failed == 0,
@@ -214,28 +181,6 @@ pub async fn fill_in_random_order(
         .try_collect()
         .await
         .context("cannot write the objects")
-}
-
-/// If the load needs commit times, reads the journal at its leader and records the time at which
-/// each put appears there. Returns only on an error.
-async fn record_commits(scene: &Deployment, commits: Option<Commits>) -> anyhow::Result<()> {
-    let Some(commits) = commits else {
-        return pending().await;
-    };
-    let journal = journal(scene).await?;
-    let mut tail = journal.tail(journal.check_tail().await?.tail).await?;
-    loop {
-        let run = tail.next().await.context("the tail has ended")??;
-        let now = Instant::now();
-        for entry in run.entries {
-            let commands = command::decode(entry.payload)?.commands.into_iter();
-            let stamps = commands.filter_map(|command| match command {
-                Command::Put(put) => etcd_load::stamp_of(&put.value),
-                _ => None,
-            });
-            commits.lock().extend(stamps.map(|stamp| (stamp, now)));
-        }
-    }
 }
 
 /// The adapters' journal.

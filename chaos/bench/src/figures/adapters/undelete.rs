@@ -9,7 +9,7 @@ use proto::etcd::{DeleteRangeRequest, RangeRequest};
 use super::super::{Comparison, Figure, Plan, Table, print_step};
 use super::scene;
 
-pub const NAMES: [&str; 2] = ["undelete", "undelete_failed"];
+pub const NAME: &str = "undelete";
 
 const OBJECTS: u64 = 1_000_000;
 const DELETED: i64 = 1000;
@@ -98,9 +98,13 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     };
     let back = client.kv.range(count).await?.into_inner().count;
     anyhow::ensure!(back == DELETED, "only {back} objects are back");
+    anyhow::ensure!(
+        writes.failed() == 0,
+        "puts of other clients failed: {writes}"
+    );
     scene.stop().await?;
     table.push(Figure {
-        name: NAMES[0].into(),
+        name: NAME.into(),
         what: format!(
             "1,000 deleted objects among {objects} of 1 KiB: from --yes until all are written"
         )
@@ -110,15 +114,6 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         target: 30.0,
         value: Some(written_s),
         note: format!("the dry run that proposed the moment took {proposed_s:.1} s"),
-    });
-    table.push(Figure {
-        name: NAMES[1].into(),
-        what: "writes of other clients that fail during that undelete and its dry run".into(),
-        unit: "puts",
-        comparison: Comparison::AtMost,
-        target: 0.0,
-        value: Some(writes.failed() as f64),
-        note: format!("{writes}; the longest took {:.2?}", writes.longest_call()),
     });
     Ok(())
 }

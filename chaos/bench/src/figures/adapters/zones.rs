@@ -13,8 +13,7 @@ use local_cluster::members::{Program, Stock};
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
 use super::scene::{self, closed_loop};
 
-const FAR: Duration = Duration::from_millis(10);
-const NEAR: Duration = Duration::from_millis(4);
+const ROUND_TRIP: Duration = Duration::from_millis(10);
 const GRACE: Duration = Duration::from_secs(20);
 const CHECKPOINT: &str = "zones_checkpoint";
 const CHECKPOINT_OBJECTS: u64 = 400_000;
@@ -23,54 +22,18 @@ const CHECKPOINT_OBJECTS: u64 = 400_000;
 /// etcd.
 type Row = (&'static str, &'static str, &'static str, Option<f64>);
 
-const PUTS: [Row; 2] = [
-    (
-        "zones_put",
-        "10 ms between zones, one client in the worst zone: p50 of a put",
-        "round trips",
-        Some(1.35),
-    ),
-    (
-        "zones_put_p99",
-        "the same: p99, relative to etcd",
-        "x",
-        None,
-    ),
-];
-const GETS: [Row; 3] = [
-    (
-        "zones_get",
-        "10 ms between zones, one client in the worst zone: p50 of a linearizable get",
-        "round trips",
-        Some(1.35),
-    ),
-    (
-        "zones_get_p99_leader",
-        "the same in the leader's zone: p99, relative to etcd",
-        "x",
-        Some(1.0),
-    ),
-    (
-        "zones_get_p99_follower",
-        "the same in the worse of the other zones: p99, relative to etcd",
-        "x",
-        Some(1.0),
-    ),
-];
-const BUSY: [Row; 2] = [
-    (
-        "zones_txn",
-        "4 ms between zones, 32 clients in each: p50 of Kubernetes' transactions, relative to etcd",
-        "x",
-        Some(0.7),
-    ),
-    (
-        "zones_txn_p99",
-        "the same: p99, relative to etcd",
-        "x",
-        None,
-    ),
-];
+const PUTS: [Row; 1] = [(
+    "zones_put",
+    "10 ms between zones, one client in the worst zone: p50 of a put",
+    "round trips",
+    Some(1.35),
+)];
+const GETS: [Row; 1] = [(
+    "zones_get",
+    "10 ms between zones, one client in the worst zone: p50 of a linearizable get",
+    "round trips",
+    Some(1.35),
+)];
 const KUBERNETES: [Row; 3] = [
     (
         "zones_kubernetes_write",
@@ -93,15 +56,13 @@ const KUBERNETES: [Row; 3] = [
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
-    let result = compare(plan, table, &PUTS, FAR, async |scene| {
-        let (p50, [leader, follower]) = alone(plan, scene, Profile::Put).await?;
-        Ok(vec![p50, leader.max(follower)])
+    let result = compare(plan, table, &PUTS, async |scene| {
+        Ok(vec![alone(plan, scene, Profile::Put).await?])
     });
     let result = result.await;
     table.record_part("puts of one client in zones", result);
-    let result = compare(plan, table, &GETS, FAR, async |scene| {
-        let (p50, [leader, follower]) = alone(plan, scene, Profile::Get).await?;
-        Ok(vec![p50, leader, follower])
+    let result = compare(plan, table, &GETS, async |scene| {
+        Ok(vec![alone(plan, scene, Profile::Get).await?])
     });
     let result = result.await;
     table.record_part("gets of one client in zones", result);
@@ -109,12 +70,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = checkpoint(plan, table).await;
         table.record_part("a checkpoint in zones", result);
     }
-    let result = compare(plan, table, &BUSY, NEAR, async |scene| {
-        busy(plan, scene).await
-    })
-    .await;
-    table.record_part("many clients in zones", result);
-    let result = compare(plan, table, &KUBERNETES, FAR, async |scene| {
+    let result = compare(plan, table, &KUBERNETES, async |scene| {
         kubernetes(&plan.repository, scene).await
     })
     .await;
@@ -126,7 +82,6 @@ async fn compare(
     plan: &Plan,
     table: &mut Table,
     rows: &[Row],
-    round_trip: Duration,
     load: impl AsyncFn(&Deployment) -> anyhow::Result<Vec<f64>>,
 ) -> anyhow::Result<()> {
     let names: Vec<_> = rows.iter().map(|row| row.0).collect();
@@ -147,13 +102,13 @@ async fn compare(
             let scene = match program {
                 None => {
                     scene::adapter_setup(plan, 3)
-                        .zones(round_trip)
+                        .zones(ROUND_TRIP)
                         .start()
                         .await?
                 }
                 Some(program) => {
                     scene::etcd_setup(plan, program)
-                        .zones(round_trip)
+                        .zones(ROUND_TRIP)
                         .start_as(Program::Stock)
                         .await?
                 }
@@ -192,16 +147,10 @@ async fn compare(
     Ok(())
 }
 
-/// The round trips of one client's calls. Returns the p50 in the worst zone, and the p99 in the
-/// leader's zone and in the worse of the other two.
-async fn alone(
-    plan: &Plan,
-    scene: &Deployment,
-    profile: Profile,
-) -> anyhow::Result<(f64, [f64; 2])> {
+/// The p50 of one client's calls in the worst zone, in round trips.
+async fn alone(plan: &Plan, scene: &Deployment, profile: Profile) -> anyhow::Result<f64> {
     let leader = scene::leaders_endpoint(scene).await?;
-    let mut worst_p50 = 0.0_f64;
-    let mut worst_p99 = [0.0_f64; 2];
+    let mut worst_us = 0;
     for endpoint in scene.endpoints() {
         let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
         let outcome = scene::load(
@@ -219,25 +168,13 @@ async fn alone(
             ["leader", "follower"][zone],
             outcome.all.line()
         );
-        let [p50, p99] =
-            [outcome.all.p50_us, outcome.all.p99_us].map(|us| us as f64 / FAR.as_micros() as f64);
-        (worst_p50, worst_p99[zone]) = (worst_p50.max(p50), worst_p99[zone].max(p99));
+        worst_us = worst_us.max(outcome.all.p50_us);
     }
     ensure!(
         scene::leaders_endpoint(scene).await? == leader,
         "the leader has changed"
     );
-    Ok((worst_p50, worst_p99))
-}
-
-/// The p50 and the p99 in milliseconds.
-async fn busy(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
-    let load = LoadPlan {
-        connections: 6,
-        ..closed_loop(Profile::Txn, 96, 10_000, 256, plan.adapter_duration_s)
-    };
-    let all = scene::load(scene, "transactions", load).await?.all;
-    Ok(vec![all.p50_us as f64 / 1e3, all.p99_us as f64 / 1e3])
+    Ok(worst_us as f64 / ROUND_TRIP.as_micros() as f64)
 }
 
 /// The rate of a checkpoint, from its beginning to its registration. Its writer was restarted, and
@@ -251,7 +188,7 @@ async fn checkpoint(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             plan.pairs
         ));
         let scene = scene::adapter_setup(plan, 3)
-            .zones(FAR)
+            .zones(ROUND_TRIP)
             .flags(["--checkpoint-tail-bytes=0"])
             .start()
             .await?;

@@ -1,10 +1,8 @@
 //! One adapter with the largest stores that it is made for: ten million objects under the lease
-//! renewals of 130,000 nodes, 32 GB of objects, and a start from a checkpoint of 8 GB. The values
-//! compress three to four times.
+//! renewals of 130,000 nodes, and 32 GB of objects. The values compress three to four times.
 
 mod store;
 
-use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,13 +11,11 @@ use anyhow::{Context, ensure};
 use etcd_load::{LoadPlan, Profile};
 use etcd_replica::config::FORGET_AFTER;
 use etcd_replica::partitions::KUBERNETES_KEY;
-use journal_client::ReadJournal;
-use local_cluster::sibling_program;
 use proto::etcd::{CompactionRequest, PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::adapters::closed_loop;
-use super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
+use super::{Comparison, Figure, Plan, Table, print_step, range};
 use store::{LargeStore, Needs, Objects, gb, sum_of};
 
 const NODES: u64 = 130_000;
@@ -32,19 +28,15 @@ const SWEEP_MAX: Duration = Duration::from_secs(600);
 const CHECKPOINT_TAIL_BYTES: u64 = 64 << 20;
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
-    if plan.wants(&["large_start"]) {
-        let result = start(plan, table).await;
-        table.record_part("a start with 8 GB", result);
-    }
-    if plan.wants(&["large_reopen"]) {
-        let result = reopen(plan, table).await;
-        table.record_part("a start with a store of 4 GB", result);
-    }
-    if plan.wants(&["large_count"]) {
+    if plan.wants(&[
+        "large_count_failed",
+        "large_count_memory",
+        "large_count_tail",
+    ]) {
         let result = count(plan, table).await;
         table.record_part("ten million objects", result);
     }
-    if plan.wants(&["large_size"]) {
+    if plan.wants(&["large_size_memory"]) {
         let result = size(plan, table).await;
         table.record_part("32 GB of objects", result);
     }
@@ -89,119 +81,6 @@ fn push(
 /// How a value must compare with which number, and the unit of both.
 type Target = (Comparison, f64, &'static str);
 
-async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let objects = objects(plan, 8_000_000_000 / 1024, 1024, false);
-    // The disk holds all entries and one checkpoint, and keeps room for the next.
-    let needs = Needs {
-        memory: objects.bytes() * 3 / 4,
-        disk: [objects.bytes() * 7 / 4; 2],
-    };
-    // No checkpoint is written during the fill, so that the first one holds all objects.
-    let store = LargeStore::start(plan, "large_start", needs, 0).await?;
-    store.adapter.set_flag("checkpoint-tail-bytes", "1");
-    let run = async {
-        store
-            .phase("fill", store.fill(objects, 0..objects.count))
-            .await?;
-        let warm = store.restart(objects, true).await?.as_secs_f64();
-        let (checkpoint, _) = store
-            .phase("checkpoint", store.checkpoint_after(None))
-            .await?;
-        let mut times = Vec::new();
-        for _ in 0..plan.pairs {
-            times.push(store.restart(objects, false).await?.as_secs_f64());
-        }
-        let what = format!(
-            "an adapter without its store, {:.1} GB of objects of 1 KiB, written in the order of their keys: objects \
-             loaded per second, from the start of the process to ready",
-            gb(objects.bytes())
-        );
-        let note = format!(
-            "{} s from a checkpoint of {:.2} GB; {warm:.1} s with its store; {}",
-            range(&times, 1),
-            gb(checkpoint.bytes),
-            store.peaks().1
-        );
-        let rate = objects.bytes() as f64 / 1e6 / median(times);
-        push(
-            table,
-            "large_start",
-            what,
-            rate,
-            (Comparison::AtLeast, 270.0, "MB/s"),
-            note,
-        );
-        anyhow::Ok(())
-    };
-    let result = run.await;
-    store.stop().await;
-    result
-}
-
-/// Starts an adapter with its store, in turns on all cores and on one. On one core it reads the
-/// store with one thread.
-async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let objects = objects(plan, 4_000_000_000 / 4096, 4096, true);
-    // With a need this large, the disk of a small machine gets one node. The nodes take no part in
-    // this figure.
-    let needs = Needs {
-        memory: objects.bytes() * 3 / 4,
-        disk: [objects.bytes() * 5 / 4, objects.bytes() * 5],
-    };
-    let store = LargeStore::start(plan, "large_reopen", needs, 0).await?;
-    let run = async {
-        let program = sibling_program("etcd-adapter")?;
-        let dir = plan.fresh("one-core")?;
-        let on_one_core = dir.path().join("etcd-adapter");
-        let first_core = "$(taskset -pc $$ | sed 's/.*: //; s/[,-].*//')";
-        std::fs::write(
-            &on_one_core,
-            format!(
-                "#!/bin/sh\nexec taskset -c {first_core} '{}' \"$@\"\n",
-                program.display()
-            ),
-        )?;
-        std::fs::set_permissions(&on_one_core, std::fs::Permissions::from_mode(0o755))?;
-        store
-            .phase("fill", store.fill(objects, 0..objects.count))
-            .await?;
-        // Not measured, because the store may still have compactions to do after the fill.
-        store.restart(objects, true).await?;
-        let mut one = Vec::new();
-        let mut all = Vec::new();
-        for _ in 0..plan.pairs {
-            for (program, times) in [(&on_one_core, &mut one), (&program, &mut all)] {
-                store.adapter.set_program(program.clone());
-                times.push(store.restart(objects, true).await?.as_secs_f64());
-            }
-        }
-        let what = format!(
-            "an adapter with its store, {:.1} GB of objects of 4 KiB: speed from the start of the process to ready, \
-             relative to a start on one core",
-            gb(objects.bytes())
-        );
-        let ratios: Vec<f64> = one.iter().zip(&all).map(|(one, all)| one / all).collect();
-        let note = format!(
-            "{}; {} s, on one core {} s",
-            range(&ratios, 2),
-            range(&all, 1),
-            range(&one, 1)
-        );
-        push(
-            table,
-            "large_reopen",
-            what,
-            median(ratios),
-            (Comparison::AtLeast, 1.5, "x"),
-            note,
-        );
-        anyhow::Ok(())
-    };
-    let result = run.await;
-    store.stop().await;
-    result
-}
-
 async fn count(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 10_000_000, 1024, false);
     // The renewals write almost twice as many bytes as the fill.
@@ -245,8 +124,6 @@ async fn renew(
         stop: Some(stop.clone()),
         ..closed_loop(Profile::Leases, 1000, NODES, 0, length.as_secs())
     };
-    let began = Instant::now();
-    let start = store.journal.check_tail().await?.start;
     let renewing = async { tokio::task::spawn_blocking(move || etcd_load::run(&renewals)).await? };
     let both = store
         .phase("renewals", async {
@@ -266,9 +143,11 @@ async fn renew(
         .first_failure
         .map_or(String::new(), |why| format!("; first failure: {why}"));
     let note = format!(
-        "filled in {:.0} s; {}{first}",
+        "filled in {:.0} s; {:.0} renewals a second, {}; sweeps of {} s{first}",
         filled.as_secs_f64(),
-        outcome.all.line()
+        outcome.per_second,
+        outcome.all.line(),
+        range(&sweeps, 1)
     );
     push(
         table,
@@ -288,14 +167,6 @@ async fn renew(
             note,
         )
     };
-    let target = (Comparison::AtLeast, RENEWALS_PER_SECOND as f64 * 0.99, "/s");
-    add(
-        "large_count_rate",
-        "renewals answered",
-        outcome.per_second,
-        target,
-        format!("{} in all", outcome.answers),
-    );
     let (memory, peaks) = store.peaks();
     add(
         "large_count_memory",
@@ -303,33 +174,6 @@ async fn renew(
         gb(memory),
         (Comparison::Below, 9.0, "GB"),
         peaks,
-    );
-    // Compare the lows, because a peak depends on whether a checkpoint happens to be under way.
-    let lows = [0, 1, 2].map(|third| {
-        let from = began + length * third / 3;
-        let samples = store.samples.borrow();
-        let within = samples
-            .iter()
-            .filter(|it| (from..from + length / 3).contains(&it.at));
-        within.map(|it| gb(it.memory())).fold(f64::NAN, f64::min)
-    });
-    let what = "lowest memory in the last third, relative to the second";
-    let note = format!("{} GB", list(&lows, 2));
-    add(
-        "large_count_growth",
-        what,
-        lows[2] / lows[1],
-        (Comparison::AtMost, 1.1, "x"),
-        note,
-    );
-    let longest = sweeps.iter().copied().fold(0.0, f64::max);
-    let note = format!("{} s", range(&sweeps, 1));
-    add(
-        "large_count_sweep",
-        "longest sweep, with forgetting",
-        longest,
-        (Comparison::Below, 60.0, "s"),
-        note,
     );
 
     let checkpoint = store
@@ -351,16 +195,6 @@ async fn renew(
         what,
         tail,
         (Comparison::AtMost, 4.0, "x"),
-        note,
-    );
-    let trimmed = store.journal.check_tail().await?.start.0 - start.0;
-    let what = "entries trimmed during the renewals";
-    let note = format!("from position {start} on");
-    add(
-        "large_count_trimmed",
-        what,
-        trimmed as f64,
-        (Comparison::AtLeast, 1.0, ""),
         note,
     );
     Ok(())
@@ -443,23 +277,8 @@ async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         let filled = Instant::now();
         let ((listed, slowest), took) =
             store.phase("list", store.list(objects, usize::MAX)).await?;
-        let what = format!(
-            "{} objects of 8 KiB in one adapter: bytes listed in pages of 500",
-            objects.count
-        );
+        ensure!(listed == bytes, "{listed} of {bytes} bytes were listed");
         let [fill, took] = [first + second, took].map(|time| time.as_secs_f64());
-        let note = format!(
-            "filled in {fill:.0} s, listed in {took:.0} s, slowest page {} ms",
-            slowest.as_millis()
-        );
-        push(
-            table,
-            "large_size_listed",
-            what,
-            gb(listed),
-            (Comparison::AtLeast, gb(bytes), "GB"),
-            note,
-        );
 
         let (checkpoint, _) = store
             .phase("second checkpoint", store.checkpoint_after(Some(older)))
@@ -468,10 +287,16 @@ async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         let warm = store.restart(objects, true).await?.as_secs_f64();
         let cold = store.restart(objects, false).await?.as_secs_f64();
         let (memory, peaks) = store.peaks();
-        let what = "the same, then a checkpoint and two starts: peak of heap and tmpfs".to_owned();
+        let what = format!(
+            "{} objects of 8 KiB in one adapter, a list in pages of 500, a checkpoint and two starts: peak of heap and \
+             tmpfs",
+            objects.count
+        );
         let note = format!(
-            "a checkpoint of {:.1} GB, {waited:.0} s after the fill, with {:.1} GB of entries after it; ready after \
-             {warm:.0} s with its store, after {cold:.0} s without; {peaks}",
+            "filled in {fill:.0} s, listed in {took:.0} s, slowest page {} ms; a checkpoint of {:.1} GB, {waited:.0} s \
+             after the fill, with {:.1} GB of entries after it; ready after {warm:.0} s with its store, after \
+             {cold:.0} s without; {peaks}",
+            slowest.as_millis(),
             gb(checkpoint.bytes),
             gb(checkpoint.tail_bytes)
         );

@@ -84,8 +84,7 @@ pub struct Needs {
 
 /// What was in use at one moment, in bytes.
 #[derive(Clone, Copy)]
-pub struct Sample {
-    pub at: Instant,
+struct Sample {
     heap: u64,
     tmpfs: u64,
     disk: u64,
@@ -93,7 +92,7 @@ pub struct Sample {
 
 impl Sample {
     /// The adapter's memory, with its store.
-    pub fn memory(&self) -> u64 {
+    fn memory(&self) -> u64 {
         self.heap + self.tmpfs
     }
 }
@@ -102,8 +101,8 @@ impl Sample {
 pub struct LargeStore {
     pub adapter: Adapter,
     deployment: Deployment,
-    pub journal: RemoteJournal,
-    pub samples: RefCell<Vec<Sample>>,
+    journal: RemoteJournal,
+    samples: RefCell<Vec<Sample>>,
     /// Where the logs are kept after the run, without the ending of their names.
     logs: PathBuf,
 }
@@ -254,12 +253,7 @@ impl LargeStore {
             .sum();
         let tmpfs = bytes_in(&self.adapter.data_dir());
         let disk = bytes_in(self.deployment.dir());
-        let sample = Sample {
-            at: Instant::now(),
-            heap,
-            tmpfs,
-            disk,
-        };
+        let sample = Sample { heap, tmpfs, disk };
         self.samples.borrow_mut().push(sample);
         sample
     }
