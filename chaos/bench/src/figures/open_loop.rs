@@ -1,6 +1,7 @@
 //! An open loop of puts and gets on one server of etcd's API, for the figures about faults.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -54,12 +55,14 @@ impl Load {
         let client = server.client();
         let sent = requests.clone();
         let stopped = stop.clone();
+        let has_failed = Arc::new(AtomicBool::new(false));
         let sender = tokio::spawn(async move {
             let mut ticks = interval(Duration::from_secs(1) / (2 * rate));
             let mut calls = JoinSet::new();
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             while stopped.run_until_cancelled(ticks.tick()).await.is_some() {
                 let sent = sent.clone();
+                let has_failed = has_failed.clone();
                 let mut client = client.clone();
                 let number = calls.len();
                 let is_put = number.is_multiple_of(2);
@@ -76,7 +79,11 @@ impl Load {
                     };
                     match answer {
                         Ok(()) => sent.lock()[number].succeeded = Some(Instant::now()),
-                        Err(error) => eprintln!("    a request failed: {error}"),
+                        // One fault can fail thousands of requests, so the others are only counted.
+                        Err(error) if !has_failed.swap(true, Ordering::Relaxed) => {
+                            eprintln!("    the first failed request of a load: {error}");
+                        }
+                        Err(_) => {}
                     }
                 });
             }
