@@ -67,7 +67,7 @@ pub enum Profile {
     Kubernetes,
     /// Renewals of node leases, one Lease for each key
     Leases,
-    /// Creations of Kubernetes events
+    /// Creations of Kubernetes events that do not compress, as in the worst flood
     Events,
 }
 
@@ -438,7 +438,8 @@ impl Work {
         let run = self.run;
         let event = self.clients[client].object;
         let key = format!("/registry/events/run-{run:x}/event-{event:016}").into_bytes();
-        let value = self.value(self.value_bytes);
+        let mut value = vec![0; self.value_bytes];
+        self.rng.fill(&mut value[..]);
         compare_and(key, 0, Some(value), request);
         Kind::Create
     }
@@ -651,6 +652,19 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn the_events_of_a_flood_do_not_compress() {
+        const BYTES: usize = 16 << 10;
+        let mut work = Work::new(Profile::Events, 1, 1, BYTES, 1);
+        let mut request = Vec::new();
+        let mut two = Vec::new();
+        for _ in 0..2 {
+            work.next(0, 0, &mut request);
+            two.extend_from_slice(&request);
+        }
+        assert!(zstd::bulk::compress(&two, 1).unwrap().len() >= 2 * BYTES);
     }
 
     #[test]

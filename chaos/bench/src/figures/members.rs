@@ -183,7 +183,7 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     ));
     table.push(Figure {
         name: PUT_NAME.into(),
-        what: "3 members, stores on disk, 256 clients of etcd's own benchmark, puts/s relative to etcd".into(),
+        what: "3 members, stores on disk, 256 clients of etcd's own benchmark, puts/s of 256 random bytes, relative to etcd".into(),
         unit: "x",
         comparison: Comparison::AtLeast,
         target: 1.7,

@@ -72,8 +72,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     table.push(Figure {
         name: NAMES[0].into(),
         what: format!(
-            "p99 of {RENEWALS_PER_SECOND} lease renewals a second beside a flood of 16 KiB events; the target is three \
-             times the idle p99 plus 10 ms"
+            "p99 of {RENEWALS_PER_SECOND} lease renewals a second beside a flood of 16 KiB events that do not \
+             compress; the target is three times the idle p99 plus 10 ms"
         )
         .into(),
         unit: "ms",
