@@ -24,6 +24,7 @@
 //! This crate sends no Raft messages. It touches the files of a running node only if a test
 //! explicitly asks for that.
 
+mod cgroup;
 pub mod check;
 mod client;
 mod cluster;
