@@ -6,6 +6,7 @@
 #include <linux/filter.h>
 #include <linux/seccomp.h>
 #include <poll.h>
+#include <sched.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
@@ -22,13 +23,14 @@
 
 /* The number of syncs that can be held at once. Further ones wait in the kernel. */
 #define HELD_MAX 256
-/* How often FILE is read while a sync is held, in milliseconds. */
-#define CHECK_EVERY 10
+/* All times are in microseconds, because a delay may be a single millisecond. This is how often FILE is read while a
+ * sync is held. */
+#define CHECK_EVERY 10000
 
 static long now(void) {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC, &time);
-    return time.tv_sec * 1000 + time.tv_nsec / 1000000;
+    return time.tv_sec * 1000000 + time.tv_nsec / 1000;
 }
 
 static long delay(const char *path) {
@@ -37,7 +39,7 @@ static long delay(const char *path) {
     if (!file) return 0;
     if (fscanf(file, "%ld", &millis) != 1) millis = 0;
     fclose(file);
-    return millis;
+    return millis * 1000;
 }
 
 /* Returns a descriptor that reports each sync of this process and of its descendants, or -1. */
@@ -59,10 +61,13 @@ static _Noreturn void hold_syncs(int listener, const char *path) {
     struct { __u64 id; long since; } held[HELD_MAX];
     unsigned received = 0;
     unsigned released = 0;
+    struct timespec wait = {0};
+    /* A disk does not wait for a processor. Without the right to this priority, a busy machine lengthens the delay. */
+    sched_setscheduler(0, SCHED_FIFO, &(struct sched_param){.sched_priority = 1});
     for (;;) {
         struct pollfd next = {listener, received - released < HELD_MAX ? POLLIN : 0, 0};
         struct seccomp_notif call = {0};
-        int has_call = poll(&next, 1, received == released ? -1 : CHECK_EVERY) > 0;
+        int has_call = ppoll(&next, 1, received == released ? NULL : &wait, NULL) > 0;
         if (has_call && !ioctl(listener, SECCOMP_IOCTL_NOTIF_RECV, &call)) {
             held[received % HELD_MAX].id = call.id;
             held[received % HELD_MAX].since = now();
@@ -74,6 +79,10 @@ static _Noreturn void hold_syncs(int listener, const char *path) {
             answer.flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE;
             ioctl(listener, SECCOMP_IOCTL_NOTIF_SEND, &answer);
             released++;
+        }
+        if (released != received) {
+            long left = held[released % HELD_MAX].since - due;
+            wait.tv_nsec = 1000 * (left < CHECK_EVERY ? left : CHECK_EVERY);
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::http::{Page, get};
 use crate::ports::local;
 use crate::process::{ProcessSlot, Signal, remove_variables, sibling_program};
 use crate::procfs;
+use crate::slow_syncs::holds_syncs;
 use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files};
 
@@ -404,9 +405,12 @@ impl Server {
         self.0.process.pid()
     }
 
-    /// The pids of the spawned process and of its children.
+    /// The pids of the spawned process and of its children. The child that delays their syncs is
+    /// left out, because it stands for the disk.
     pub fn pids(&self) -> Vec<u32> {
-        self.pid().into_iter().chain(self.children()).collect()
+        let mut children = self.children();
+        children.retain(|child| !holds_syncs(*child));
+        self.pid().into_iter().chain(children).collect()
     }
 
     /// Whether the process is alive. A paused process counts as alive.

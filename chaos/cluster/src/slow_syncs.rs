@@ -12,6 +12,8 @@ use anyhow::ensure;
 use crate::server::Server;
 
 const SOURCE: &str = include_str!("../shim/slow_syncs.c");
+/// The name of the compiled launcher.
+const LAUNCHER: &str = "slow_syncs";
 
 /// Controls the syncs of all servers that were [attached](SlowSyncs::attach).
 #[derive(Debug)]
@@ -58,10 +60,16 @@ impl SlowSyncs {
     }
 
     fn launcher(&self) -> PathBuf {
-        self.0.path().join("slow_syncs")
+        self.0.path().join(LAUNCHER)
     }
 
     fn control_file(&self) -> PathBuf {
         self.0.path().join("delay")
     }
+}
+
+/// Whether this is the child that the launcher leaves below a server, to hold its syncs.
+pub(crate) fn holds_syncs(pid: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/comm"))
+        .is_ok_and(|name| name.trim_end() == LAUNCHER)
 }
