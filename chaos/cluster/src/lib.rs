@@ -13,10 +13,11 @@
 //! [`eventually()`].
 //!
 //! [`proxy`] injects network faults, and [`SlowDiskLibrary`] the disk faults of one node.
-//! [`SlowSyncs`] and [`CpuQuota`] slow down whole servers, also those of stock etcd. [`kubernetes`]
-//! starts a control plane beside a deployment, and [`procfs`] measures processes. [`installed`] has
-//! machines, on which a test installs the product from the package's files, with the commands of
-//! the documentation. [`Deployment::cut_power`] takes the power from a real file system.
+//! [`SlowSyncs`], [`DiskLimit`] and [`CpuQuota`] slow down whole servers, also those of stock etcd.
+//! [`kubernetes`] starts a control plane beside a deployment. [`procfs`] and [`SentBytes`] measure
+//! processes. [`installed`] has machines, on which a test installs the product from the package's
+//! files, with the commands of the documentation. [`Deployment::cut_power`] takes the power from a
+//! real file system.
 //!
 //! This crate owns the processes and their faults, and may not know the servers' code: it runs
 //! their programs.
@@ -30,6 +31,7 @@ mod client;
 mod cluster;
 mod cpu_quota;
 mod deployment;
+mod disk_limit;
 mod eventually;
 mod freezer;
 mod http;
@@ -45,6 +47,7 @@ mod process;
 pub mod procfs;
 pub mod proxy;
 mod recorder;
+mod sent_bytes;
 mod server;
 mod skipped;
 mod slow_disk;
@@ -57,6 +60,7 @@ mod zones;
 pub use cluster::{Cluster, Options};
 pub use cpu_quota::CpuQuota;
 pub use deployment::{Deployment, Setup, tempdir_in_memory};
+pub use disk_limit::DiskLimit;
 pub use eventually::{Attempt, PATIENCE, eventually, let_pass};
 pub use http::{Page, get};
 pub use journal_client::transport::Channel;
@@ -66,6 +70,7 @@ pub use ports::{Ports, is_free};
 pub use power::Unsynced;
 pub use process::{Process, Signal, sibling_program};
 pub use recorder::{Recorder, Workload, Written};
+pub use sent_bytes::SentBytes;
 pub use server::{Adapter, Client, Server};
 pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;

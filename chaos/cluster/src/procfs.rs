@@ -1,6 +1,9 @@
 //! Reads information about processes and this machine from /proc.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
 
 /// The running child processes of a process.
 pub fn children(pid: u32) -> Vec<u32> {
@@ -19,6 +22,17 @@ pub fn children(pid: u32) -> Vec<u32> {
 /// Resident memory of a process, in bytes.
 pub fn resident_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "VmRSS:")
+}
+
+/// The processor time that a process has used, in steps of 10 ms. It includes threads that have
+/// ended.
+pub fn processor_time(pid: u32) -> Option<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let (_, rest) = stat.rsplit_once(')')?;
+    let mut fields = rest.split_ascii_whitespace().skip(11);
+    let in_user_mode: u64 = fields.next()?.parse().ok()?;
+    let in_kernel: u64 = fields.next()?.parse().ok()?;
+    Some(Duration::from_millis(10 * (in_user_mode + in_kernel)))
 }
 
 /// Peak resident memory of a process, in bytes.
@@ -43,9 +57,24 @@ pub fn available_bytes() -> Option<u64> {
 }
 
 /// The free space of the file system at `path`, in bytes.
-pub fn free_bytes(path: &std::path::Path) -> std::io::Result<u64> {
+pub fn free_bytes(path: &Path) -> std::io::Result<u64> {
     let space = rustix::fs::statvfs(path)?;
     Ok(space.f_bavail * space.f_frsize)
+}
+
+/// The space of everything in a directory. Ignores errors, because files come and go meanwhile.
+pub fn bytes_in(dir: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    };
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(bytes)
+        .sum()
 }
 
 fn memory(pid: u32, file: &str, field: &str) -> Option<u64> {
@@ -82,6 +111,19 @@ pub fn machine() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn processor_time_includes_threads_that_have_ended() {
+        let used = || processor_time(std::process::id()).unwrap();
+        let goal = used() + Duration::from_millis(50);
+        let work = std::thread::spawn(move || {
+            while used() < goal {
+                std::hint::spin_loop();
+            }
+        });
+        work.join().unwrap();
+        assert!(used() >= goal);
+    }
 
     #[test]
     fn only_running_processes_have_memory() {

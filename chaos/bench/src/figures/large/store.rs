@@ -2,8 +2,7 @@
 //! meanwhile.
 
 use std::cell::RefCell;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -109,21 +108,6 @@ pub struct LargeStore {
 
 pub fn gb(bytes: u64) -> f64 {
     bytes as f64 / 1e9
-}
-
-/// The space of everything in a directory. Ignores errors, because files come and go meanwhile.
-fn bytes_in(dir: &Path) -> u64 {
-    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
-        Err(_) => 0,
-    };
-    std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(bytes)
-        .sum()
 }
 
 impl LargeStore {
@@ -251,8 +235,8 @@ impl LargeStore {
             .into_iter()
             .filter_map(procfs::anonymous_bytes)
             .sum();
-        let tmpfs = bytes_in(&self.adapter.data_dir());
-        let disk = bytes_in(self.deployment.dir());
+        let tmpfs = procfs::bytes_in(&self.adapter.data_dir());
+        let disk = procfs::bytes_in(self.deployment.dir());
         let sample = Sample { heap, tmpfs, disk };
         self.samples.borrow_mut().push(sample);
         sample
