@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::ensure;
-use chaos_bench::figures::{self, Plan};
+use anyhow::{bail, ensure};
+use chaos_bench::figures::{self, Plan, Table};
 use local_cluster::procfs;
+use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -66,7 +67,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let table = runtime.block_on(figures::measure(&plan));
+    let table = runtime.block_on(measure_until_signal(&plan));
+    // After a signal, a load may still run on another thread.
+    runtime.shutdown_background();
+    let table = table?;
     eprintln!("{}", table.runs());
     if !args.dry && !table.figures.is_empty() {
         let commit = git(&args.repository, &["rev-parse", "--short=12", "HEAD"]);
@@ -91,6 +95,19 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         document.display()
     );
     Ok(())
+}
+
+/// A signal drops the measurement instead of ending the process, so that its cgroups and
+/// directories are removed.
+async fn measure_until_signal(plan: &Plan) -> anyhow::Result<Table> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        table = Box::pin(figures::measure(plan)) => return Ok(table),
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    bail!("stopped by a signal; no figure was recorded")
 }
 
 fn git(repository: &std::path::Path, args: &[&str]) -> String {
