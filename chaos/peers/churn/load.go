@@ -1,0 +1,241 @@
+package main
+
+// The command `load`.
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// A kubelet renews its node's lease once in this many seconds.
+const renewalSeconds = 10
+
+type loadReport struct {
+	// The length of the measured time, and what was acknowledged in it.
+	Seconds   float64 `json:"seconds"`
+	Writes    int64   `json:"writes"`
+	PodWrites int64   `json:"pod_writes"`
+	Bytes     int64   `json:"bytes"`
+	// The latency of the writes of all kinds that began in that time.
+	P99  float64 `json:"p99_ms"`
+	P999 float64 `json:"p999_ms"`
+	// What went wrong, and how often. This includes the warm-up.
+	Problems map[string]int `json:"problems"`
+}
+
+// load prints the lines `begin` and `end` around the measured time, so that its caller can read the servers' counters.
+func load() func() {
+	podKB := flag.Int("pod-kb", 30, "the size of a pod: 10, 30 or 100")
+	podClients := flag.Int("pod-clients", 0, "closed loop: the writes of pods in flight")
+	podRate := flag.Int("pod-rate", 0, "open loop: the writes of pods a second, nine in the life of each")
+	leaseRate := flag.Int("lease-rate", 0, "the renewals of node leases a second")
+	eventRate := flag.Int("event-rate", 0, "the new events a second; they expire after two intervals of --compact-every")
+	isEncrypted := flag.Bool("encrypt", false, "encrypt all values")
+	usesOneServer := flag.Bool("one-server", false, "write all pods through one API server, as a scheduler or a controller does")
+	isWatched := flag.Bool("watch", false, "each API server watches each kind, with prev_kv")
+	compactEvery := flag.Duration("compact-every", 0, "the interval of compactions; 0 means none")
+	warmUp := flag.Duration("warm-up", 2*time.Second, "the time of load before the measured time")
+	duration := flag.Duration("duration", 10*time.Second, "the measured time")
+	return func() {
+		if *podClients <= 0 && *podRate <= 0 {
+			check(errors.New("give --pod-clients or --pod-rate"))
+		}
+		if *eventRate > 0 && *compactEvery < time.Second {
+			check(errors.New("--event-rate needs --compact-every of a second or more"))
+		}
+		recorded := readRecording()
+		clients := connect()
+		markAsKubernetes(clients)
+		r := &run{}
+
+		servers := len(clients)
+		if *usesOneServer {
+			servers = 1
+		}
+		// There are so many pods that a write seldom has to wait for the previous write of its pod.
+		podCount := max(*podRate, 4**podClients)
+		r.pods = newPods(recorded.podsOf(*podKB), podCount, servers, *isEncrypted, &r.problems)
+		rates := map[*kind]int{r.pods: *podRate}
+		if *leaseRate > 0 {
+			rates[newLeases(recorded.Lease, *leaseRate*renewalSeconds, *isEncrypted)] = *leaseRate
+		}
+		if *eventRate > 0 {
+			rates[newEvents(recorded.Event, 2**compactEvery, *isEncrypted)] = *eventRate
+		}
+		r.kinds = slices.Collect(maps.Keys(rates))
+		var watches []*watch
+		if *isWatched {
+			watches = r.startWatches()
+		}
+
+		for range *podClients {
+			r.writers.Go(func() { r.closedLoop(r.pods) })
+		}
+		for k, rate := range rates {
+			r.writers.Go(func() { r.openLoop(k, rate) })
+		}
+		if *compactEvery > 0 {
+			go r.compact(clients[0], *compactEvery)
+		}
+		time.Sleep(*warmUp)
+		report := r.measure(*duration)
+		awaitWatches(watches, &r.problems)
+		report.Problems = r.problems.counts()
+		printReport(report)
+	}
+}
+
+type run struct {
+	pods     *kind
+	kinds    []*kind
+	writers  sync.WaitGroup
+	problems problems
+
+	isMeasured, hasEnded atomic.Bool
+	writes, podWrites    atomic.Int64
+
+	latenciesLock sync.Mutex
+	latencies     []time.Duration
+}
+
+func (r *run) startWatches() []*watch {
+	var watches []*watch
+	for _, k := range r.kinds {
+		for _, client := range k.clients {
+			watches = append(watches, startWatch(k, client, &r.problems))
+		}
+	}
+	return watches
+}
+
+// closedLoop begins each write when the previous one is answered.
+func (r *run) closedLoop(k *kind) {
+	for !r.hasEnded.Load() {
+		r.write(k, time.Now())
+	}
+}
+
+// openLoop begins writes at random times, whether or not earlier ones are answered. All runs have the same times.
+func (r *run) openLoop(k *kind, rate int) {
+	random := rand.New(rand.NewPCG(uint64(rate), 1))
+	due := time.Now()
+	for rate > 0 && !r.hasEnded.Load() {
+		thisDue := due
+		r.writers.Go(func() { r.write(k, thisDue) })
+		due = due.Add(time.Duration(random.ExpFloat64() / float64(rate) * float64(time.Second)))
+		time.Sleep(time.Until(due))
+	}
+}
+
+// write counts its latency from the time at which it was due, so that a stall counts for every write that it delays.
+func (r *run) write(k *kind, due time.Time) {
+	isTimed := r.isMeasured.Load()
+	if err := k.writeNext(); err != nil {
+		r.problems.add("a write failed: "+err.Error(), 1)
+		// A closed loop would otherwise spin while a server refuses every write.
+		time.Sleep(10 * time.Millisecond)
+		return
+	}
+	latency := time.Since(due)
+	if r.isMeasured.Load() {
+		r.writes.Add(1)
+		if k == r.pods {
+			r.podWrites.Add(1)
+		}
+	}
+	if isTimed {
+		r.latenciesLock.Lock()
+		r.latencies = append(r.latencies, latency)
+		r.latenciesLock.Unlock()
+	}
+}
+
+// compact compacts as an API server does: each time to the revision of the time before.
+func (r *run) compact(client *clientv3.Client, every time.Duration) {
+	var previous int64
+	for ; !r.hasEnded.Load(); time.Sleep(every) {
+		ctx, cancel := callContext()
+		response, err := client.Put(ctx, "compact_rev_key", fmt.Sprint(previous))
+		if err == nil && previous > 0 {
+			_, err = client.Compact(ctx, previous)
+		}
+		cancel()
+		if err != nil {
+			r.problems.add("a compaction failed: "+err.Error(), 1)
+			continue
+		}
+		previous = response.Header.Revision
+	}
+}
+
+// measure counts the writes for a time, and then ends the load.
+func (r *run) measure(duration time.Duration) loadReport {
+	fmt.Println("begin")
+	began := time.Now()
+	bytesBefore := r.bytes()
+	r.isMeasured.Store(true)
+	time.Sleep(duration)
+	r.isMeasured.Store(false)
+	report := loadReport{
+		Seconds:   time.Since(began).Seconds(),
+		Writes:    r.writes.Load(),
+		PodWrites: r.podWrites.Load(),
+		Bytes:     r.bytes() - bytesBefore,
+	}
+	fmt.Println("end")
+
+	r.hasEnded.Store(true)
+	r.writers.Wait()
+	if report.PodWrites == 0 || len(r.latencies) == 0 {
+		check(fmt.Errorf("no pod was written in the measured time; problems: %v", r.problems.counts()))
+	}
+	slices.Sort(r.latencies)
+	report.P99 = percentile(r.latencies, 0.99)
+	report.P999 = percentile(r.latencies, 0.999)
+	return report
+}
+
+func (r *run) bytes() int64 {
+	var bytes int64
+	for _, k := range r.kinds {
+		bytes += k.bytes.Load()
+	}
+	return bytes
+}
+
+// percentile returns milliseconds.
+func percentile(sorted []time.Duration, share float64) float64 {
+	return sorted[int(share*float64(len(sorted)-1))].Seconds() * 1000
+}
+
+// problems counts what goes wrong. The caller of the program decides what that means for its measurement.
+type problems struct {
+	sync.Mutex
+	byText map[string]int
+}
+
+func (p *problems) add(text string, count int) {
+	p.Lock()
+	defer p.Unlock()
+	if p.byText == nil {
+		p.byText = map[string]int{}
+	}
+	p.byText[text] += count
+}
+
+func (p *problems) counts() map[string]int {
+	p.Lock()
+	defer p.Unlock()
+	counts := map[string]int{}
+	maps.Copy(counts, p.byText)
+	return counts
+}

@@ -1,0 +1,100 @@
+// Package main sends what the API servers of a busy cluster send to their storage: pods through their whole lives, node
+// leases, events, watches and compactions. It uses etcd's own client, as the API servers do. It starts no server.
+//
+//	churn record   has a real kube-apiserver encode the objects, and keeps them in a file
+//	churn load     replays that file as a load, and reports its rate and latency
+//	churn stream   measures the list with which a watch cache starts
+//
+// The last line of the output of `load` and `stream` is a report in JSON.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"os"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/transport"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+// A call that has no answer after this time has failed. The servers give up after seven seconds.
+const callTimeout = 20 * time.Second
+
+// The flags of all commands.
+var (
+	endpoints     = flag.String("endpoints", "", "the `URL`s of the storage, separated by commas; each has one API server")
+	authorityFile = flag.String("cacert", "", "the `FILE` with the authority of the storage")
+	certFile      = flag.String("cert", "", "the `FILE` with the client's certificate")
+	keyFile       = flag.String("key", "", "the `FILE` with the client's key")
+	recordingFile = flag.String("recording", "", "the `FILE` that the command record writes, and that the other commands read")
+)
+
+// Each command defines its own flags, and returns the function that runs it.
+var commands = map[string]func() func(){"record": record, "load": load, "stream": stream}
+
+func main() {
+	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
+		fmt.Fprintln(os.Stderr, "usage: churn record|load|stream FLAGS; --help after a command lists its flags")
+		os.Exit(2)
+	}
+	run := commands[os.Args[1]]()
+	check(flag.CommandLine.Parse(os.Args[2:]))
+	// The load shares the processors with the servers, so it trades memory for fewer garbage collections.
+	debug.SetGCPercent(400)
+	run()
+}
+
+// check ends the program at an error after which no measurement is possible.
+func check(err error) {
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "churn:", err)
+		os.Exit(1)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func printReport(report any) {
+	check(json.NewEncoder(os.Stdout).Encode(report))
+}
+
+func callContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.Background(), callTimeout)
+}
+
+// connect opens one connection to each endpoint. An API server has a connection for each kind.
+func connect() []*clientv3.Client {
+	var clients []*clientv3.Client
+	for endpoint := range strings.SplitSeq(*endpoints, ",") {
+		config := clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()}
+		if *authorityFile != "" {
+			files := transport.TLSInfo{TrustedCAFile: *authorityFile, CertFile: *certFile, KeyFile: *keyFile}
+			config.TLS = must(files.ClientConfig())
+		}
+		clients = append(clients, must(clientv3.New(config)))
+	}
+	return clients
+}
+
+// forEach calls work(0) to work(count-1), with `width` calls at once.
+func forEach(count, width int, work func(int)) {
+	var workers sync.WaitGroup
+	for first := range width {
+		workers.Go(func() {
+			for number := first; number < count; number += width {
+				work(number)
+			}
+		})
+	}
+	workers.Wait()
+}
