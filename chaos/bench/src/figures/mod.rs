@@ -12,6 +12,7 @@ mod large;
 mod members;
 mod open_loop;
 mod plan;
+mod pods;
 mod samples;
 mod slow_machines;
 mod table;
@@ -27,6 +28,8 @@ pub use table::{Comparison, Figure, Table};
 /// Measures everything that the plan includes.
 pub async fn measure(plan: &Plan) -> Table {
     let mut table = Table::default();
+    let result = pods::measure(plan, &mut table).await;
+    table.record_part("pods", result);
     if plan.wants(&jetstream::NAMES) {
         let result = jetstream::measure(plan, &mut table).await;
         table.record_part("JetStream", result);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-/// Each load on adapters begins with this much warm-up time. The warm-up is not measured.
+/// Each load on adapters or of pods begins with this much warm-up time. The warm-up is not measured.
 pub(super) const ADAPTER_WARM_UP: Duration = Duration::from_secs(2);
 
 /// What to measure, and how long.
@@ -26,12 +26,12 @@ pub struct Plan {
     /// Number of faults in each failover figure.
     pub kills: usize,
     /// The duration of each load on adapters. There are many such loads, so they have their own
-    /// setting, which can be shorter than `duration_s`.
+    /// setting, which can be shorter than `duration_s`. It also scales the loads of pods.
     pub adapter_duration_s: u64,
     /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
-    /// Size and length of the figures `large_*` and `undelete`, in percent. Less than 100 is for a
-    /// rehearsal.
+    /// Size and length of the figures `large_*`, `undelete`, `pods_stream` and `journal_growth`, in
+    /// percent. Less than 100 is for a rehearsal.
     pub large_percent: u32,
 }
 

@@ -9,7 +9,7 @@ use anyhow::ensure;
 use etcd_load::{Outcome, Profile};
 use futures::FutureExt;
 use journal_client::{Description, ReadJournal, Registered, RemoteJournal};
-use local_cluster::Deployment;
+use local_cluster::{Deployment, Options};
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
@@ -36,7 +36,12 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!(
         "{OBJECTS} objects of {OBJECT_BYTES} bytes, then {minutes} minutes of puts"
     ));
-    let scene = scene::adapters(plan, 1).await?;
+    // History would keep the trimmed entries for as long as the disk has room.
+    let nodes = Options {
+        flags: vec!["--history=0".into()],
+        ..Options::default()
+    };
+    let scene = scene::adapter_setup(plan, 1).nodes(nodes).start().await?;
     scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
     let journal = scene::journal(&scene).await?;
     let end = Instant::now() + Duration::from_secs(60 * minutes);
