@@ -1,6 +1,7 @@
 //! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. The
 //! result understates our advantage over etcd, because the program itself limits the rate: it
-//! shares the cores with our servers, and needs more CPU time than they do.
+//! shares the cores with our servers, and needs more CPU time than they do. Our build of it
+//! gives each put a value of its own (`chaos/peers/benchmark/main.go`).
 
 use std::path::Path;
 

@@ -251,7 +251,6 @@ async fn the_log_names_failed_logins_and_who_changed_users() {
     assert!(!log.contains("guessed"), "{log}");
 }
 
-/// The figure `ephemeral_ready` measures how soon that is.
 #[tokio::test]
 async fn an_ephemeral_adapter_is_ready_once_its_log_says_so() {
     let (_process, address) = tokio::task::spawn_blocking(|| start(&[])).await.unwrap();
