@@ -16,8 +16,7 @@ use bytes::Buf;
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
-use tonic_prost::ProstEncoder;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::etcd::TxnRequest;
 use crate::schema::{self, Kind};
@@ -50,6 +49,21 @@ const PINNED_BYTES_MAX: usize = 1 << 10;
 /// The gRPC path of a Txn.
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
 
+/// Reserves a message's bytes before it encodes the message. A buffer that grows with each value
+/// would copy a long message once more, and take up to twice its memory.
+pub struct SizedEncoder<T>(PhantomData<T>);
+
+impl<T: Message> Encoder for SizedEncoder<T> {
+    type Item = T;
+    type Error = Status;
+
+    fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(message.encoded_len());
+        let encoded = message.encode(buffer);
+        encoded.map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
 /// The codec that the generated journal services use.
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
@@ -64,11 +78,11 @@ impl<T: Message + Send + 'static, U: Message + Default + Send + 'static> Codec
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = ProstEncoder<T>;
+    type Encoder = SizedEncoder<T>;
     type Decoder = BoundedDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::default())
+        SizedEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -117,11 +131,11 @@ impl<T, U> Default for EtcdCodec<T, U> {
 impl<T: Message + Send + 'static, U: Message + Default + Send + 'static> Codec for EtcdCodec<T, U> {
     type Encode = T;
     type Decode = U;
-    type Encoder = ProstEncoder<T>;
+    type Encoder = SizedEncoder<T>;
     type Decoder = Self;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::default())
+        SizedEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self {
