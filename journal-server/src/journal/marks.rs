@@ -80,6 +80,11 @@ impl Group {
         }
     }
 
+    /// The mark of a position that this node knows to be committed.
+    pub fn mark_at(&self, position: u64) -> Option<Mark> {
+        self.progress.terms.mark(position)
+    }
+
     /// The mark of the last position below `end` in each term of this node's log.
     pub fn marks_below(&self, end: u64) -> Vec<Mark> {
         self.progress.terms.marks_below(end)
