@@ -116,7 +116,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 74] = [
+    pub const ALL: [(&'static str, Scenario); 75] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
