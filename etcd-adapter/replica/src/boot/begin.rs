@@ -172,6 +172,10 @@ impl Sources<'_> {
                     {
                         continue;
                     }
+                    // An earlier start may have set a store aside.
+                    if self.store_space.is_some_and(StoreSpace::delete_redundant) {
+                        continue;
+                    }
                     let kept = self.data_directory.kept().join(", ");
                     let advice = if kept.is_empty() {
                         kept

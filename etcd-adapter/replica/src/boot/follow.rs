@@ -58,6 +58,9 @@ impl Sources<'_> {
             last,
         };
         if self.replacement_holds(&old) {
+            if let Some(space) = self.store_space {
+                space.mark_redundant(&old.place);
+            }
             tracing::info!(
                 place = old.place,
                 "the old store is kept: delete it once you have checked the new journal"

@@ -15,6 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proto::Trouble;
 
+use crate::boot::Directory;
+use crate::env::DataDirectory;
+
 /// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction
 /// needs more.
 const RESERVE_PERCENT: u64 = 15;
@@ -28,6 +31,8 @@ const BALLAST_PERCENT: u64 = 5;
 /// unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
 pub(crate) const BALLAST: &str = "ballast";
+/// An empty file in a kept store whose replacement has all its positions.
+const REDUNDANT: &str = "redundant";
 /// The size in bytes up to which RocksDB merges the store's files.
 const FILE_BYTES: u64 = 64 << 20;
 
@@ -138,9 +143,35 @@ impl StoreSpace {
         }
     }
 
-    /// Measures the free space. Returns whether it is below the reserve now.
+    /// Allows this process and later ones to delete the kept store in `place` once space is short.
+    pub(crate) fn mark_redundant(&self, place: &str) {
+        // Without the file the store only stays, which an alert reports.
+        let _ = fs::write(Path::new(place).join(REDUNDANT), "");
+    }
+
+    /// Deletes one kept store that is marked as redundant. Call this only if space is short.
+    /// Returns whether a store was deleted.
+    pub(crate) fn delete_redundant(&self) -> bool {
+        let directory = Directory::below(&self.dir);
+        // The mark goes first, so that a store that cannot be deleted is tried only once.
+        let take_mark = |place: &String| fs::remove_file(Path::new(place).join(REDUNDANT)).is_ok();
+        let Some(place) = directory.kept().into_iter().find(take_mark) else {
+            return false;
+        };
+        tracing::warn!(
+            place = place.as_str(),
+            "deleting the old store to make room: the new or the closed journal holds all of it"
+        );
+        directory.delete_kept(&place).is_ok()
+    }
+
+    /// Measures the free space, and deletes redundant kept stores while it is below the reserve.
+    /// Returns whether it is still below.
     pub fn refresh(&self) -> io::Result<bool> {
-        let below_reserve = self.falls_short(1)?;
+        let mut below_reserve = self.falls_short(1)?;
+        while below_reserve && self.delete_redundant() {
+            below_reserve = self.falls_short(1)?;
+        }
         self.below_half_reserve
             .store(below_reserve && self.falls_short(2)?, Ordering::Relaxed);
         self.below_reserve.store(below_reserve, Ordering::Relaxed);

@@ -261,6 +261,12 @@ async fn a_kept_store_gives_room_only_if_a_journal_holds_it() {
             usize::from(is_kept),
             "{entries} entries, closed: {is_closed}, claimed: {claimed}"
         );
+        // A later process finds that the new store has grown. The closed journal may be gone.
+        store_space.refresh().unwrap();
+        assert_eq!(directory.kept().len(), usize::from(is_kept));
+        let later = StoreSpace::begin(dir.path(), full).unwrap();
+        later.refresh().unwrap();
+        assert_eq!(directory.kept().len(), usize::from(is_kept && claimed < 10));
     }
 }
 
