@@ -25,6 +25,8 @@ const ALARMS: [Trouble; 3] = [
     Trouble::NODE_QUARANTINED,
     Trouble::DISAGREES,
 ];
+/// What a single member logs instead of a fork, if its log lacks writes that it has served.
+const FROM_COPY: &str = "from a copy of the data directory";
 
 /// What a node logs before the other nodes have answered, and when it has opened a journal.
 const FORMING: &str = "forming the cluster";
@@ -186,7 +188,8 @@ async fn put_and_compact(client: &mut Client, bytes: usize) -> Result<(), Status
 fn assert_no_alarm(deployment: &Deployment) {
     let is_alarm = |line: &&str| {
         let names = |trouble: &Trouble| line.contains(&trouble.to_string());
-        line.contains("panicked") || (line.contains("trouble") && ALARMS.iter().any(names))
+        let is_trouble = line.contains("trouble") && ALARMS.iter().any(names);
+        is_trouble || line.contains("panicked") || line.contains(FROM_COPY)
     };
     for log in deployment.logs() {
         let text = std::fs::read_to_string(&log).unwrap();
