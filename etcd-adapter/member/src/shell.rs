@@ -23,7 +23,11 @@ use super::{is_named, place};
 
 const NODES: &str = "JOURNAL_ENDPOINTS";
 const ADAPTERS: &str = "ETCDCTL_ENDPOINTS";
+/// The flags that take the place of these two variables.
+const FLAGS: [&str; 3] = ["journal-endpoints", "endpoints", "endpoint"];
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+/// Stands in for a client URL that is not recorded.
+const USUAL_CLIENT_ADDRESS: &str = "127.0.0.1:2379";
 
 /// Variables that are set together or not at all.
 type Group = Vec<(&'static str, String)>;
@@ -103,16 +107,28 @@ impl Access {
         }
     }
 
-    /// The variables that `shell` lacks. There are none if the shell names another cluster, because
-    /// a command must not work on a mixture of two.
-    fn missing_in(&self, shell: &BTreeMap<String, String>) -> Group {
+    /// Whether a list has an address of this member's cluster. The port counts, too, because a
+    /// second cluster may run on the same machines, or be forwarded to this one.
+    fn is_named_by(&self, list: &str, nodes: Option<&str>) -> bool {
+        let client_port = self.client_port.as_ref();
+        let client_url = client_port.map_or(USUAL_CLIENT_ADDRESS, |(url, _)| url.as_str());
+        let own = nodes.into_iter().chain([client_url]);
+        let (hosts, ports): (Vec<&str>, Vec<&str>) = own.flat_map(hosts_and_ports).unzip();
+        hosts_and_ports(list).any(|(host, port)| {
+            (hosts.contains(&host) || LOOPBACK.contains(&host)) && ports.contains(&port)
+        })
+    }
+
+    /// The variables that `shell` lacks. There are none if the shell or the arguments name another
+    /// cluster, because a command must not work on a mixture of two.
+    fn missing_in(&self, shell: &BTreeMap<String, String>, args: &[OsString]) -> Group {
         let nodes = self.nodes();
-        let client_url = self.client_port.as_ref().map(|(url, _)| url);
-        let addresses = nodes.iter().chain(client_url);
-        let own: Vec<&str> = addresses.flat_map(|list| hosts(list)).collect();
-        let is_own = |host: &str| own.contains(&host) || LOOPBACK.contains(&host);
-        let mut named = [NODES, ADAPTERS].into_iter().filter_map(|it| shell.get(it));
-        if named.any(|list| !hosts(list).any(is_own)) {
+        let mut lists = lists_in_flags(args);
+        for name in [NODES, ADAPTERS] {
+            lists.extend(shell.get(name).cloned());
+        }
+        let is_own = |list: &String| self.is_named_by(list, nodes.as_deref());
+        if !lists.iter().all(is_own) {
             return Group::new();
         }
         let is_unset = |group: &Group| group.iter().all(|(name, _)| !shell.contains_key(*name));
@@ -170,7 +186,7 @@ pub fn set_up(args: &[OsString]) {
     let Some(access) = recorded_here() else {
         return;
     };
-    let variables = access.missing_in(&environment());
+    let variables = access.missing_in(&environment(), args);
     if variables.is_empty() {
         return;
     }
@@ -186,10 +202,27 @@ fn recorded_here() -> Option<Access> {
     serde_json::from_slice(&fs::read(file).ok()?).ok()
 }
 
-/// The hosts in a list of addresses or URLs.
-fn hosts(list: &str) -> impl Iterator<Item = &str> {
+/// The values that a command line gives to the [`FLAGS`].
+fn lists_in_flags(args: &[OsString]) -> Vec<String> {
+    let mut lists = Vec::new();
+    let mut words = args.iter().filter_map(|word| word.to_str());
+    while let Some(word) = words.next() {
+        let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+            continue;
+        };
+        match flag.split_once('=') {
+            Some((name, list)) if FLAGS.contains(&name) => lists.push(list.to_owned()),
+            None if FLAGS.contains(&flag) => lists.extend(words.next().map(str::to_owned)),
+            _ => {}
+        }
+    }
+    lists
+}
+
+/// Splits a list of addresses or URLs.
+fn hosts_and_ports(list: &str) -> impl Iterator<Item = (&str, &str)> {
     let addresses = list.split(',').map(address_of);
-    addresses.map(|address| address.rsplit_once(':').map_or(address, |(host, _)| host))
+    addresses.map(|address| address.rsplit_once(':').unwrap_or((address, "")))
 }
 
 fn absolute(path: impl AsRef<Path>) -> String {
@@ -209,6 +242,10 @@ mod tests {
 
     /// The variables that a shell gets from a member with this file as all its peer certificates.
     fn missing(file: &str, shell: &[(&str, &str)]) -> Vec<&'static str> {
+        missing_for("status", file, shell)
+    }
+
+    fn missing_for(line: &str, file: &str, shell: &[(&str, &str)]) -> Vec<&'static str> {
         let flags = format!(
             "--advertise-client-urls=http://10.0.0.11:2379 --initial-advertise-peer-urls=https://10.0.0.11:2380 \
              --peer-trusted-ca-file={file} --peer-cert-file={file} --peer-key-file={file}"
@@ -217,7 +254,8 @@ mod tests {
         let shell = shell
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let missing = Access::of(&settings).missing_in(&shell.collect());
+        let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        let missing = Access::of(&settings).missing_in(&shell.collect(), &args);
         missing.into_iter().map(|(name, _)| name).collect()
     }
 
@@ -240,10 +278,25 @@ mod tests {
     fn a_shell_that_names_another_cluster_gets_nothing() {
         for shell in [
             (ADAPTERS, "https://10.9.9.9:2379"),
+            (ADAPTERS, "https://127.0.0.1:12379"),
             (NODES, "10.9.9.9:7400"),
         ] {
             assert!(missing("/dev/null", &[shell]).is_empty(), "{shell:?}");
         }
         assert!(!missing("/dev/null", &[(NODES, "10.9.9.9:7400,10.0.0.1:7400")]).is_empty());
+    }
+
+    #[test]
+    fn a_flag_that_names_another_cluster_gets_nothing() {
+        for (line, is_own) in [
+            ("recover --journal-endpoints 10.9.9.9:7400", false),
+            ("status --endpoints=https://10.9.9.9:2379", false),
+            ("restore --replace --endpoint 10.9.9.9:2379", false),
+            ("hash --endpoints 10.0.0.11:2379", true),
+            ("restore --from-journal-endpoints 10.9.9.9:7400", true),
+        ] {
+            let gets_nothing = missing_for(line, "/dev/null", &[]).is_empty();
+            assert_eq!(gets_nothing, !is_own, "{line}");
+        }
     }
 }

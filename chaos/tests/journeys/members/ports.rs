@@ -49,8 +49,13 @@ async fn each_port_admits_what_security_md_says() {
     let tool = |port, command| Caller(port, operator.clone(), for_each(command));
     let more_urls = r#"id=$(etcdctl member list | grep ', cp3, ' | cut -d, -f1)
         etcdctl member update $id --peer-urls "https://10.0.0.13:2380,https://${FALSE//,/,https://}""#;
+    // A command takes no certificates from the member for an address of another cluster.
+    let status = format!(
+        "etcd journal --journal-endpoints $ONE --journal-ca-file /etc/kubernetes/pki/etcd/ca.crt \
+         --journal-cert-file {peer}.crt --journal-key-file {peer}.key status"
+    );
     let callers = vec![
-        tool(2380, "etcd journal --journal-endpoints $ONE status"),
+        Caller(2380, operator.clone(), for_each(&status)),
         // The leader calls the new node.
         tool(2380, "etcd journal members add $ONE"),
         tool(2379, "etcd partitions --endpoints $ONE"),
