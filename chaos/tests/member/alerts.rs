@@ -50,6 +50,30 @@ async fn a_member_that_starts_without_a_majority_shows_no_leader() {
     shows(1.0).await;
 }
 
+#[tokio::test]
+async fn a_leader_that_loses_its_majority_is_no_leader() {
+    let members = Deployment::members(2).start().await.unwrap();
+    let shown = async |index: usize| {
+        let metrics = Metrics::of(&members[index]).await?;
+        metrics.value("etcd_server_is_leader")
+    };
+    let find_leader = async || {
+        for index in 0..2 {
+            if shown(index).await == Some(1.0) {
+                return Some(index);
+            }
+        }
+        None
+    };
+    let leader = members[0].wait_until("led", find_leader).await.unwrap();
+    members[1 - leader].kill9();
+    let has_resigned = async || shown(leader).await == Some(0.0);
+    members[leader]
+        .wait_until("showing is_leader 0", has_resigned)
+        .await
+        .unwrap();
+}
+
 /// The other two members are a fast majority.
 #[tokio::test]
 async fn one_slow_disk_shows_in_etcds_metrics_of_its_member() {
