@@ -312,6 +312,10 @@ impl Charges {
         self.0.lock().take()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_none()
+    }
+
     pub(super) fn add(&self, charge: Charge) {
         match &mut *self.0.lock() {
             Some(all) => all.merge(charge),

@@ -31,7 +31,7 @@ use crate::api::caller::Caller;
 use crate::api::clients::{BUDGET_TIMEOUT, Budget, Charge, Charges, Client, Clients, with_charge};
 use crate::api::pages::{Pages, is_grpc};
 use crate::api::rules::Rules;
-use crate::api::stalls::Unsent;
+use crate::api::stalls::{Silence, Unsent};
 use crate::api::{ServiceGate, entries};
 use crate::process::env::{Accepted, BoxedIo, Listener};
 use crate::process::fatal::{self, FatalError};
@@ -279,6 +279,7 @@ impl Front {
             charges,
             held: None,
             waits: None,
+            silence: Silence::default(),
         });
         if is_about_entries {
             let response = Box::pin(entries::answer(gate, has_tls, request)).await;
@@ -385,6 +386,19 @@ struct BudgetedBody<B> {
     /// A frame that was read, but is not charged yet.
     held: Option<Frame<Bytes>>,
     waits: Option<BoxFuture<'static, Option<Charge>>>,
+    silence: Silence,
+}
+
+impl<B> BudgetedBody<B> {
+    /// Ready with a refusal if a message has stopped halfway, and others wait for its memory.
+    fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<BoxError> {
+        if self.charges.is_empty() {
+            return Poll::Pending;
+        }
+        ready!(self.silence.poll_stalled(cx, &self.client));
+        let why = "this request has stopped halfway, and other requests need its memory";
+        Poll::Ready(tonic::Status::resource_exhausted(why).into())
+    }
 }
 
 impl<B> hyper::body::Body for BudgetedBody<B>
@@ -400,10 +414,14 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.held.is_none() {
-            let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            let Poll::Ready(polled) = Pin::new(&mut self.body).poll_frame(cx) else {
+                return self.poll_stalled(cx).map(|refusal| Some(Err(refusal)));
+            };
+            let frame = match polled {
                 Some(Ok(frame)) => frame,
                 end => return Poll::Ready(end.map(|frame| frame.map_err(Into::into))),
             };
+            self.silence.on_received();
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             match self.client.try_charge(Budget::Requests, bytes) {
                 Some(charge) => {
@@ -611,6 +629,7 @@ mod tests {
             charges: charges.clone(),
             held: None,
             waits: None,
+            silence: Silence::default(),
         };
         let all = client.try_charge(Budget::Requests, usize::MAX).unwrap();
         let mut waiting = request();
@@ -630,6 +649,33 @@ mod tests {
             refused.to_string().contains("hold all the memory"),
             "{refused}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_sent_request_is_refused_only_when_another_one_waits() {
+        let client = one_client();
+        let half = Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"half")));
+        let frames = futures::stream::iter([half]);
+        let frames = futures::StreamExt::chain(frames, futures::stream::pending());
+        let mut request = BudgetedBody {
+            body: http_body_util::StreamBody::new(frames),
+            client: client.clone(),
+            charges: Charges::default(),
+            held: None,
+            waits: None,
+            silence: Silence::default(),
+        };
+        request.frame().await.unwrap().unwrap();
+        let alone = tokio::time::timeout(10 * BUDGET_TIMEOUT, request.frame()).await;
+        assert!(alone.is_err());
+
+        let mut waits = std::pin::pin!(client.clone().charge(Budget::Requests, usize::MAX));
+        assert!(futures::poll!(&mut waits).is_pending());
+        let read = tokio::time::timeout(BUDGET_TIMEOUT, request.frame()).await;
+        let refused = read.unwrap().unwrap().unwrap_err();
+        assert!(refused.to_string().contains("halfway"), "{refused}");
+        drop(request);
+        assert!(futures::poll!(&mut waits).is_ready());
     }
 
     #[tokio::test]

@@ -11,6 +11,8 @@
 //! One moving reader keeps its whole connection open, with the stalled readers beside it. That
 //! cannot block others for ever. A budget serves its waiters in order, so the moving reader soon
 //! waits, too. The lines that an idle HTTP reader gets need no budget, but are too short to count.
+//!
+//! A request that stops halfway holds memory, too. [`Silence`] finds it, and only that call ends.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,6 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::time::Sleep;
 
 use super::clients::{Budget, Client};
 
@@ -32,6 +35,37 @@ const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// Checks without movement after which a connection has stalled. Half a minute is long, because
 /// socket buffers and flow control hide a reader's progress until it has read about a megabyte.
 const STALLED_CHECKS: u32 = 10;
+/// Interval between two checks of a half-received request.
+const SILENCE_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Checks without a new byte after which such a request has stalled. They take half the time for
+/// which other requests wait for its memory.
+const SILENT_CHECKS: u32 = 5;
+
+/// How long a half-received request has got no byte.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    next_check: Option<Pin<Box<Sleep>>>,
+    checks: u32,
+}
+
+impl Silence {
+    pub fn on_received(&mut self) {
+        self.checks = 0;
+    }
+
+    /// Ready once this client's request must be refused, because others wait for its memory.
+    pub fn poll_stalled(&mut self, cx: &mut Context<'_>, client: &Client) -> Poll<()> {
+        loop {
+            let begin = || Box::pin(tokio::time::sleep(SILENCE_CHECK_EVERY));
+            ready!(self.next_check.get_or_insert_with(begin).as_mut().poll(cx));
+            self.next_check = None;
+            self.checks = self.checks.saturating_add(1);
+            if self.checks >= SILENT_CHECKS && client.is_used_up(Budget::Requests) {
+                return Poll::Ready(());
+            }
+        }
+    }
+}
 
 /// The unsent answers of one connection, by their budget. Clones share them.
 #[derive(Debug, Clone, Default)]
