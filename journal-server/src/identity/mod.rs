@@ -66,14 +66,14 @@ pub enum IdentityError {
     #[error("{path}: {error}")]
     NodeFile { path: PathBuf, error: NodeFileError },
     #[error(
-        "{dir} holds journals but no node file: part of it is lost. Restore it whole, or empty it: it is then a new \
-         node, to be put in the old one's place (journal members replace)"
+        "{dir} holds journals but no node file: part of it is lost. Restore it whole. Only if other nodes hold the \
+         data, you may empty it: it is then a new node, to be put in the old one's place (journal members replace)"
     )]
     NoNodeFile { dir: PathBuf },
     #[error(
         "the node file of {dir} lists journal {group}, but {group_dir} holds no segment (*.seg): part of the disk is \
-         lost (a volume that is not mounted?). Bring it back, or empty the whole directory: it is then a new node, to \
-         be put in the old one's place (journal members replace)"
+         lost (a volume that is not mounted?). Bring it back. Only if other nodes hold the data, you may empty the \
+         whole directory: it is then a new node, to be put in the old one's place (journal members replace)"
     )]
     LostGroup {
         dir: PathBuf,
