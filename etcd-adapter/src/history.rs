@@ -12,7 +12,7 @@ use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::undelete::history::{self, Event, Group};
-use etcd_recovery::undelete::{Selection, Source, printable};
+use etcd_recovery::undelete::{Selection, Source, Window, printable};
 use etcd_replica::config::LoadError;
 use proto::Position;
 use tokio::sync::mpsc;
@@ -131,6 +131,17 @@ impl Scope {
         })?;
         Source::of_journal(Arc::new(journal.with_history())).await
     }
+
+    /// Says how far back a replay of this window reads. A day of a busy cluster takes long, so the
+    /// operator must learn of `--since` before the replay begins.
+    pub fn announce(&self, window: Window) -> String {
+        let advice = if self.since.is_none() {
+            " If that takes too long, shorten it with --since, such as `--since 1h`."
+        } else {
+            ""
+        };
+        format!("Reading the changes since {}.{advice}", window.start)
+    }
 }
 
 /// Opens an archive that must exist already.
@@ -181,7 +192,7 @@ pub async fn run(
             .with_context(|| format!("cannot create the new directory {}", dir.display()))?;
     }
     say(source.reach())?;
-    say(format!("These are the changes since {}.", window.start))?;
+    say(scope.announce(window))?;
     if !json {
         say(row([
             "TIME (UTC)",

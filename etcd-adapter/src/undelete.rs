@@ -368,6 +368,7 @@ impl Args {
         let work = self.scope.work.begin()?;
         let env = env(work.path());
         let window = source.window(self.scope.since).await?;
+        println!("{}", self.scope.announce(window));
         let (content, deletions) =
             history::replay(source, window, &selection, &env, |_| ()).await?;
         ensure!(

@@ -81,6 +81,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         1,
         "nothing that can come back was deleted",
     );
+    expect("undelete /app/", 1, "shorten it with --since");
     ctl.stdout(&["del", "--prefix", "/app/"]);
     client.put("/app/7", "new").await.unwrap();
 
