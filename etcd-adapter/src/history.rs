@@ -11,7 +11,7 @@ use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::unless_stopped;
-use etcd_recovery::undelete::history::{self, Event, Group};
+use etcd_recovery::undelete::history::{self, Deletions, Event};
 use etcd_recovery::undelete::{Selection, Source, Window, printable};
 use etcd_replica::config::LoadError;
 use proto::Position;
@@ -226,7 +226,7 @@ pub async fn run(
     if deletions.groups.is_empty() || selection.check_writable().is_err() {
         return Ok(());
     }
-    say(describe(&deletions.groups))?;
+    say(describe(&deletions))?;
     let command = undelete_command(source.timeline());
     say(match deletions.only_group() {
         Some(group) => format!(
@@ -299,7 +299,9 @@ fn show(
 }
 
 /// Lists groups of deletions, each with the flags that choose it.
-pub fn describe(groups: &[Group]) -> String {
+pub fn describe(deletions: &Deletions) -> String {
+    let groups = deletions.notable_groups();
+    let unlisted = deletions.groups.len() - groups.len();
     let mut lines = vec!["Groups of deletions:".to_owned()];
     for group in groups {
         lines.push(format!(
@@ -328,6 +330,13 @@ pub fn describe(groups: &[Group]) -> String {
                     .into(),
             );
         }
+    }
+    if unlisted > 0 {
+        lines.push(format!(
+            "These are the newest and the largest groups, and {unlisted} others are not listed. To find one of those, \
+             select fewer keys. Or look up its first deletion with `history --deleted`, and pass that position alone \
+             as --at."
+        ));
     }
     lines.join("\n")
 }

@@ -379,7 +379,7 @@ impl Args {
             source.reach()
         );
         let Some(at) = deletions.only_group().map(|group| group.began.until) else {
-            println!("{}", describe(&deletions.groups));
+            println!("{}", describe(&deletions));
             println!("{CHOOSE_GROUP} {}", undelete_command(source.timeline()));
             return Ok(None);
         };
@@ -424,7 +424,7 @@ async fn find(source: &Source, moment: Moment) -> anyhow::Result<End> {
 }
 
 fn print_deletions(deletions: &history::Deletions) {
-    println!("{}", describe(&deletions.groups));
+    println!("{}", describe(deletions));
     let younger = deletions.younger();
     if younger > 0 {
         println!(

@@ -13,6 +13,7 @@
 //! Keys that an undelete always skips do not count. Two positions name a group, so a later run
 //! finds the same deletions without these rules.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -37,6 +38,9 @@ const LONGEST_MS: u64 = 5 * 60_000;
 /// How far after a given moment a replay looks for a group, in milliseconds. A replay to the
 /// source's end could take hours.
 const AHEAD_MS: u64 = 2 * LONGEST_MS;
+/// A list of groups has this many of the newest ones, and as many of the largest among the others.
+/// Routine deletions make up to thousands of groups in a day.
+const LISTED: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -204,6 +208,18 @@ impl Deletions {
             [group] if group.earlier.is_none() => Some(group),
             _ => None,
         }
+    }
+
+    /// The groups that most likely hold a mistake: the newest and the largest ones, oldest first.
+    pub fn notable_groups(&self) -> Vec<&Group> {
+        let older_count = self.groups.len().saturating_sub(LISTED);
+        let (older, newest) = self.groups.split_at(older_count);
+        let mut notable: Vec<&Group> = older.iter().collect();
+        notable.sort_by_key(|group| Reverse((group.keys, group.until)));
+        notable.truncate(LISTED);
+        notable.sort_by_key(|group| group.until);
+        notable.extend(newest);
+        notable
     }
 
     /// Whether none of the keys that existed at the moment is deleted.

@@ -634,6 +634,26 @@ fn a_pause_or_five_minutes_end_a_group_of_deletions() {
     assert!(replayed(&initial, WHOLE, &churn).0.groups[0].goes_on);
 }
 
+/// A routine deletion happens every minute, and the mistake in the third minute.
+#[test]
+fn a_long_list_has_the_newest_and_the_largest_groups() {
+    use Did::{Delete, Put};
+    let [routine, mistake] = ["a/shop/routine", "a/shop/mistake"];
+    let mut changes = Vec::new();
+    for minute in 1..=100 {
+        changes.push((60 * minute, Delete(routine)));
+        changes.push((60 * minute + 1, Put(plain(routine))));
+        if minute == 3 {
+            changes.push((60 * minute + 2, Delete(mistake)));
+        }
+    }
+    let (deletions, _) = replayed(&[routine, mistake].map(plain), WHOLE, &changes);
+    let notable = deletions.notable_groups();
+    let minutes: Vec<u64> = notable.iter().map(|it| it.began.until.0 / 60).collect();
+    let expected: Vec<u64> = std::iter::once(3).chain(82..=100).collect();
+    assert_eq!(minutes, expected);
+}
+
 #[test]
 fn what_was_deleted_later_stays_deleted() {
     use Did::Delete;
