@@ -13,6 +13,7 @@
 //! Keys that an undelete always skips do not count. Two positions name a group, so a later run
 //! finds the same deletions without these rules.
 
+use std::borrow::Borrow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,6 +42,9 @@ const AHEAD_MS: u64 = 2 * LONGEST_MS;
 /// A list of groups has this many of the newest ones, and as many of the largest among the others.
 /// Routine deletions make up to thousands of groups in a day.
 const LISTED: usize = 10;
+/// A replay remembers the keys and the UIDs of at least this many of the latest deletions, and of at
+/// most twice as many.
+pub(super) const REMEMBERED: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -124,7 +128,8 @@ pub(super) struct History<F> {
     seen: Mutex<Seen>,
 }
 
-/// The maps hold indexes of `groups`. They take a key and a UID for each deletion, but no value.
+/// The maps hold indexes of `groups`. A group begins at most every `QUIET_MS`, and the traces have
+/// only keys that existed at the moment or exist now. So nothing grows with the number of changes.
 #[derive(Default)]
 struct Seen {
     groups: Vec<Group>,
@@ -135,9 +140,42 @@ struct Seen {
     /// The namespaces and definitions that are still being deleted.
     open: BTreeMap<Bytes, usize>,
     /// The UIDs of the deleted objects.
-    uids: BTreeMap<String, usize>,
+    uids: Recent<String>,
     /// The latest deletion of each key.
-    keys: BTreeMap<Key, usize>,
+    keys: Recent<Key>,
+}
+
+/// The groups of the latest deletions. Forgetting an older one changes only the list of groups: a
+/// late consequence appears as a deletion of its own, or a group lacks its `earlier`. A plan finds
+/// the consequences without these maps.
+#[derive(Default)]
+pub(super) struct Recent<K> {
+    newer: BTreeMap<K, usize>,
+    older: BTreeMap<K, usize>,
+}
+
+impl<K: Ord> Recent<K> {
+    pub fn get(&self, key: &K) -> Option<usize> {
+        self.newer.get(key).or_else(|| self.older.get(key)).copied()
+    }
+
+    /// Returns the group that the key had before.
+    pub fn insert(&mut self, key: K, group: usize) -> Option<usize> {
+        let before = self.get(&key);
+        if self.newer.len() >= REMEMBERED {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(key, group);
+        before
+    }
+
+    fn remove<Q: Ord + ?Sized>(&mut self, key: &Q)
+    where
+        K: Borrow<Q>,
+    {
+        self.newer.remove(key);
+        self.older.remove(key);
+    }
 }
 
 /// Replays a window, and passes each change of the selection to `on_event`. Returns the state at
@@ -318,7 +356,7 @@ impl<F: Fn(Event<'_>)> History<F> {
                 Some(group) => group,
                 None => {
                     let group = seen.join_or_begin(change, self.start);
-                    seen.note_younger(change, previous);
+                    seen.note_younger(change, previous, self.start);
                     group
                 }
             };
@@ -367,7 +405,7 @@ impl Seen {
         let owners: Option<Vec<usize>> = item
             .owners()
             .iter()
-            .map(|owner| self.uids.get(&owner.uid).copied())
+            .map(|owner| self.uids.get(&owner.uid))
             .collect();
         container.or(owners.and_then(|groups| groups.into_iter().max()))
     }
@@ -410,7 +448,14 @@ impl Seen {
         count
     }
 
-    fn note_younger(&mut self, change: &Change<'_>, previous: Option<&Item>) {
+    fn note_younger(&mut self, change: &Change<'_>, previous: Option<&Item>, start: Start) {
+        // A window has a plan only for its first group.
+        if let Start::Window(since) = start
+            && let [.., earlier, _] = &self.groups[..]
+            && earlier.until > since
+        {
+            return;
+        }
         let trace = self.traces.get(&change.row.key);
         let then = trace.and_then(|trace| trace.then.as_ref());
         if then.map(|it| it.modified) != previous.map(|it| it.modified) {

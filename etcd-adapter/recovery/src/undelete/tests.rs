@@ -7,7 +7,7 @@ use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Run};
 use proto::Position;
 use serde_json::{Value, json};
 
-use super::history::{History, Start};
+use super::history::{History, REMEMBERED, Recent, Start};
 use super::*;
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
@@ -652,6 +652,17 @@ fn a_long_list_has_the_newest_and_the_largest_groups() {
     let minutes: Vec<u64> = notable.iter().map(|it| it.began.until.0 / 60).collect();
     let expected: Vec<u64> = std::iter::once(3).chain(82..=100).collect();
     assert_eq!(minutes, expected);
+}
+
+#[test]
+fn a_long_replay_remembers_only_the_latest_deletions() {
+    let mut recent: Recent<usize> = Recent::default();
+    for key in 0..=2 * REMEMBERED {
+        assert_eq!(recent.insert(key, 1), None);
+    }
+    assert_eq!(recent.get(&(REMEMBERED - 1)), None);
+    assert_eq!(recent.insert(REMEMBERED, 2), Some(1));
+    assert_eq!(recent.get(&REMEMBERED), Some(2));
 }
 
 #[test]
