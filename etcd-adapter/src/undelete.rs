@@ -35,6 +35,7 @@ const ONLY_THE_PAST: &str =
 
 const STILL_POSSIBLE: &str = "\
 This source no longer reaches back to that moment, and nothing was changed. These ways remain:
+- If a node is down, start it, because it may hold more history than the others.
 - If an archiver ran at that time, pass its archive as --from.
 - If you have a snapshot file from before the deletion, pass it as --from, and leave out --at and --until.
 - Otherwise, create the objects anew from their manifests.";
@@ -92,7 +93,7 @@ struct Chosen {
     /// The command that plans the same undelete again. All advice names it, because a run without
     /// its moment could find other deletions, such as the operator's own clean-up.
     command: String,
-    /// The command that saves the moment to a file, if the source is a journal, which is trimmed.
+    /// The command that saves the moment to a file, if the source is a journal, whose history ends.
     save: Option<String>,
 }
 
@@ -134,7 +135,10 @@ impl Args {
                 .map(|refusal| format!("\n- {}", printable(refusal)))
                 .collect();
             if let Some(save) = save {
-                println!("The journal keeps this moment only for a while. To save it: {save}");
+                println!(
+                    "The nodes keep this moment for a day by default, and only while their disks have room. To save \
+                     it: {save}"
+                );
             }
             bail!("refused, and nothing was changed:{refusals}\nThen plan again: {command}");
         }

@@ -364,7 +364,7 @@ async fn an_undelete_says_what_has_stopped_it() {
         .unwrap();
     deployment[0].set_flag("max-request-bytes", "1000000");
     deployment[0].restart().await.unwrap();
-    let expired = expect(&format!("undelete app/ --at={at}"), 1, "is trimmed");
+    let expired = expect(&format!("undelete app/ --at={at}"), 1, "is too old");
     assert!(expired.contains("If you have a snapshot file"), "{expired}");
     let undelete =
         format!("undelete app/ --from=journal:{closed} --at={at} --yes --check-after=0s");

@@ -146,7 +146,7 @@ impl Source {
     pub async fn find(&self, moment: Moment) -> anyhow::Result<End> {
         let lacks = || {
             format!(
-                "{moment} is trimmed, in a gap, or not recorded yet. {}",
+                "{moment} is too old, in a gap, or not recorded yet. {}",
                 self.reach()
             )
         };
@@ -317,7 +317,8 @@ impl Source {
                 .is_ok_and(|now| self.bases.first().is_some_and(|it| now.start > it.next()))
         {
             return replayed.context(
-                "the journal was trimmed during the replay: try again, or use an archive",
+                "a part of the nodes' history was deleted during the replay, or is damaged: try again, choose a later \
+                 --since or --at, or use an archive",
             );
         }
         replayed
