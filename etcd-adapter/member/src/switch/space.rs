@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use etcd_replica::process::store_space::{Space, file_sizes};
-use journal_server::process::disk::SpaceThresholds;
+use journal_server::process::disk::{SpaceThresholds, history};
 
 use crate::directory::{Directory, space_low};
 use crate::settings::Settings;
@@ -123,6 +123,17 @@ fn store_bytes(settings: &Settings) -> anyhow::Result<u64> {
         .sum())
 }
 
+/// The bytes of the node's history on this device. They count as free, because the node deletes its
+/// history while the disk fills, and has deleted all of it long before the disk is full.
+fn history_bytes(settings: &Settings, device: u64) -> u64 {
+    let dir = Directory::of(settings).node.join(history::DIR);
+    // Ignore errors, because the node may delete a file at any time.
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries.filter_map(|entry| entry.metadata().ok());
+    let on_device = files.filter(|file| file.dev() == device);
+    on_device.map(|file| file.len()).sum()
+}
+
 impl<'a> Need<'a> {
     /// Needs nothing yet. `dir` need not exist.
     fn at(settings: &Settings, dir: &'a Path) -> anyhow::Result<Need<'a>> {
@@ -133,8 +144,9 @@ impl<'a> Need<'a> {
             ))
         };
         let found = std::path::absolute(dir)?.ancestors().find_map(measure);
-        let (device, space) =
+        let (device, mut space) =
             found.with_context(|| format!("cannot measure the free space of {}", dir.display()))?;
+        space.free = space.free.saturating_add(history_bytes(settings, device));
         Ok(Need {
             dir,
             space,
@@ -211,6 +223,19 @@ mod tests {
             check_way_back(&on_disk::<5120, 400>()).is_err(),
             "the node would refuse the steps of the switch"
         );
+    }
+
+    #[test]
+    fn the_history_never_blocks_the_way_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = load(&format!("--data-dir={}", dir.path().display()), &[]).unwrap();
+        settings.config.space = on_disk::<5120, 400>().config.space;
+        assert!(check_way_back(&settings).is_err());
+        let kept = Directory::of(&settings).node.join(history::DIR);
+        std::fs::create_dir_all(&kept).unwrap();
+        let file = std::fs::File::create(kept.join("1.old")).unwrap();
+        file.set_len(350 << 20).unwrap();
+        check_way_back(&settings).unwrap();
     }
 
     #[test]

@@ -24,6 +24,12 @@ const BYTES_MAX: u64 = 64 << 30;
 /// The history leaves one part in this many of the file system free, because a kubelet on the same
 /// file system evicts pods once less than 15 % are free.
 const FREE_PART: u64 = 6;
+/// It also leaves this percentage free, up to `WARNING_BYTES_MAX`. That is twice the reserve of an
+/// adapter on the same file system, below which the alert `EtcdAdapterDiskFilling` fires.
+const WARNING_PERCENT: u64 = 30;
+const WARNING_BYTES_MAX: u64 = 8 << 30;
+/// The name of the history's directory, in the node's data directory.
+pub const DIR: &str = "history";
 const SUFFIX: &str = ".old";
 
 /// The bytes that the history may take. `space` counts the history as free. `needed_bytes` must
@@ -33,7 +39,9 @@ const SUFFIX: &str = ".old";
 /// The history gets only half of the spare space. The other half takes what is written until the
 /// next sample, and a copy of the history, which kubeadm makes before an upgrade.
 pub fn bytes_max(space: Space, needed_bytes: u64, quota_left: Option<u64>) -> u64 {
-    let left_free = needed_bytes.max(space.total_bytes / FREE_PART);
+    let for_kubelet = space.total_bytes / FREE_PART;
+    let for_adapter = (space.total_bytes / 100 * WARNING_PERCENT).min(WARNING_BYTES_MAX);
+    let left_free = needed_bytes.max(for_kubelet).max(for_adapter);
     let on_disk = space.free_bytes.saturating_sub(left_free);
     let in_quota = quota_left.map_or(u64::MAX, |left| left.saturating_sub(needed_bytes));
     (on_disk.min(in_quota) / 2).min(BYTES_MAX)
@@ -145,7 +153,7 @@ impl HistoryFiles {
         Arc::new(HistoryFiles {
             fs: env.fs.clone(),
             clock: env.wall_clock.clone(),
-            dir: data_dir.join("history"),
+            dir: data_dir.join(DIR),
             node,
             age,
             has_room: AtomicBool::new(!age.is_zero()),
@@ -423,6 +431,8 @@ pub(crate) mod tests {
         let table = [
             (60, 50, 1, None, 20),
             (60, 10, 1, None, 0),
+            (30, 8, 1, None, 0),
+            (30, 12, 1, None, 2),
             (60, 50, 30, None, 10),
             (60, 50, 1, Some(9), 4),
             (60, 50, 1, Some(0), 0),
