@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use etcd_replica::env::Env;
 use futures::StreamExt;
-use journal_client::{Description, ReadJournal};
+use journal_client::{Description, ReadJournal, TailError};
 use proto::Position;
 
 use crate::archive::as_of::AsOf;
@@ -14,6 +14,9 @@ use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
 use crate::archive::store::{Archive, Contents, Timeline};
 use crate::restore::{named_or_chosen, restore};
 use crate::transfer::Content;
+
+/// How often a journal is opened. Each failed try gives up at least one checkpoint of its history.
+const OPEN_TRIES: u32 = 30;
 
 /// One journal's past, as it was when the source was opened.
 pub struct Source {
@@ -43,7 +46,25 @@ pub struct Window {
 }
 
 impl Source {
+    /// The oldest entries may be damaged, or be deleted just now. The journal then begins later, and
+    /// that must not keep the operator from its other moments.
     pub async fn of_journal(journal: Arc<dyn ReadJournal>) -> anyhow::Result<Source> {
+        let is_gap = |error: &anyhow::Error| {
+            matches!(
+                error.downcast_ref::<TailError>(),
+                Some(TailError::Gap { .. })
+            )
+        };
+        let mut tries = 1;
+        loop {
+            match Source::from_present_start(journal.clone()).await {
+                Err(error) if is_gap(&error) && tries < OPEN_TRIES => tries += 1,
+                opened => return opened,
+            }
+        }
+    }
+
+    async fn from_present_start(journal: Arc<dyn ReadJournal>) -> anyhow::Result<Source> {
         let end = end_in_journal(&*journal, Moment::Newest).await?;
         let description = journal.describe().await?;
         let start = bounds(&*journal).await?.start;

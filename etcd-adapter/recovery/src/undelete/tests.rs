@@ -1,10 +1,16 @@
 //! Plans and groups of deletions, without a cluster.
 
+use std::sync::Arc;
+
+use async_trait::async_trait;
 use etcd_replica::env::{Change, Observer};
 use etcd_state::mvcc::{At, Row};
 use futures::StreamExt;
-use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Run};
-use proto::Position;
+use journal_client::{
+    ContentHash, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Registered, Run,
+    Tail, TailStream,
+};
+use proto::{JournalId, Position};
 use serde_json::{Value, json};
 
 use super::history::{History, REMEMBERED, Recent, Start};
@@ -758,6 +764,52 @@ fn the_moment_lies_before_the_whole_first_entry() {
     assert_eq!(deletions.rewind(&mut items), BTreeSet::from([plain(a).0]));
     let values: Vec<_> = items.into_values().map(|it| it.bytes).collect();
     assert_eq!(values, initial.map(|(_, item)| item.bytes));
+}
+
+/// A journal that learns only by a read that its first two entries are gone, as a history does.
+struct Damaged(MemoryJournal);
+
+#[async_trait]
+impl ReadJournal for Damaged {
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        self.0.trim(Position(3)).await?;
+        self.0.tail(from).await
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        self.0.check_tail().await
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        self.0.describe().await
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.0.read_checkpoint(id)
+    }
+}
+
+#[tokio::test]
+async fn damage_in_the_oldest_history_spares_later_moments() {
+    let journal = MemoryJournal::new("damaged");
+    for _ in 0..3 {
+        journal.append(Entry::new("x")).await.unwrap();
+    }
+    let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
+    let piece = journal.checkpoint(id).append(Entry::new("x")).await;
+    let checkpoint = Registered {
+        position: Position(2),
+        end: piece.unwrap().next(),
+        bytes: 1,
+        hash: ContentHash(0),
+        registered_ms: 0,
+        tail_bytes: 0,
+    };
+    journal.finish_checkpoint(id, checkpoint).await.unwrap();
+    let damaged = Arc::new(Damaged(journal));
+    let source = Source::of_journal(damaged).await.unwrap();
+    assert!(source.has_lost(Moment::Position(Position(2))));
+    source.find(Moment::Position(Position(3))).await.unwrap();
 }
 
 #[tokio::test]
