@@ -16,7 +16,7 @@ mod profile;
 mod report;
 mod run;
 
-pub use plan::{Commits, LoadPlan};
+pub use plan::LoadPlan;
 pub use profile::{API_SERVERS, Profile, value};
 pub use report::{Latency, Outcome, cpu_seconds, histogram, latency};
 pub use run::run;

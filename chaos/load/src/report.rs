@@ -23,8 +23,6 @@ pub struct Counters {
     event_latencies: Histogram<u64>,
     /// Time from a put's answer to its event; 0 if the event came first.
     event_lags: Histogram<u64>,
-    /// Time from a put's commit to its event.
-    commit_lags: Histogram<u64>,
     cpu: Option<Cpu>,
     pids: Vec<u32>,
 }
@@ -56,7 +54,6 @@ pub struct Outcome {
     pub server_cpu_us_per_event: Option<f64>,
     pub event_latency: Option<Latency>,
     pub event_lag: Option<Latency>,
-    pub event_after_commit: Option<Latency>,
     pub each_second: Vec<u64>,
 }
 
@@ -126,7 +123,6 @@ impl Counters {
             messages: 0,
             event_latencies: histogram(),
             event_lags: histogram(),
-            commit_lags: histogram(),
             cpu: None,
             pids: plan.server_pids.clone(),
         }
@@ -190,11 +186,6 @@ impl Counters {
             .saturating_record(after_answer.as_micros() as u64);
     }
 
-    /// Records an event's delay since its put was committed.
-    pub fn event_after_commit(&mut self, lag: Duration) {
-        self.commit_lags.saturating_record(lag.as_micros() as u64);
-    }
-
     pub fn watch_ended(&mut self, why: &str) {
         self.failed += 1;
         self.first_failure
@@ -255,8 +246,6 @@ impl Counters {
             server_cpu_us_per_event: (watched && has_servers).then(|| per(servers, self.events)),
             event_latency: is_stamped.then(|| latency(&self.event_latencies)),
             event_lag: is_stamped.then(|| latency(&self.event_lags)),
-            event_after_commit: (watched && plan.commits.is_some())
-                .then(|| latency(&self.commit_lags)),
             each_second,
             all: latency(&all),
         }
@@ -309,15 +298,11 @@ impl Outcome {
             let cpu = self.server_cpu_us_per_event.map_or(String::new(), |us| {
                 format!(", servers {us:.2} µs per event")
             });
-            let commit = self
-                .event_after_commit
-                .map(|lag| format!(", from its commit p99 {}", time(lag.p99_us)));
             lines.push(format!(
-                "  events {rate:.0}/s{cpu}; from put to event p50 {} p99 {}, from its answer p99 {}{}",
+                "  events {rate:.0}/s{cpu}; from put to event p50 {} p99 {}, from its answer p99 {}",
                 time(latency.p50_us),
                 time(latency.p99_us),
-                time(lag.p99_us),
-                commit.unwrap_or_default()
+                time(lag.p99_us)
             ));
         }
         if let Some(why) = &self.first_failure {

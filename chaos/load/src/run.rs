@@ -243,21 +243,11 @@ impl Driver {
                     if sample && is_stamped {
                         each_stamp(message, |stamp| {
                             let sent = origin + Duration::from_nanos(stamp);
-                            let since = |at: Option<&Instant>| {
-                                at.map_or(Duration::ZERO, |at| now.duration_since(*at))
-                            };
-                            let after_answer = since(answers.get(&stamp));
+                            let after_answer = answers
+                                .get(&stamp)
+                                .map_or(Duration::ZERO, |at| now.duration_since(*at));
                             counters
                                 .event_latency(now.saturating_duration_since(sent), after_answer);
-                            if let Some(commits) = &plan.commits {
-                                // A recorded commit time can be too late: the task that reads the
-                                // journal may see the commit only after the put was answered. The
-                                // real commit precedes the answer, so the delay since the commit is
-                                // at least the delay since the answer.
-                                counters.event_after_commit(
-                                    since(commits.lock().get(&stamp)).max(after_answer),
-                                );
-                            }
                         });
                     }
                 }

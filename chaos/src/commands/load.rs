@@ -81,7 +81,6 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         length: Duration::from_secs(args.seconds),
         seed,
         server_pids: server_pids.to_vec(),
-        commits: None,
         stop: None,
     };
     let mut ours = Vec::new();

@@ -252,7 +252,6 @@ impl Trial<'_> {
             length: self.duration + 2 * COMPACT_EVERY + CHECKPOINT_MAX,
             seed: 1,
             server_pids: Vec::new(),
-            commits: None,
             stop: Some(stop),
         }
     }

@@ -260,7 +260,6 @@ pub fn closed_loop(
         length: Duration::from_secs(seconds),
         seed: 1,
         server_pids: Vec::new(),
-        commits: None,
         stop: None,
     }
 }
