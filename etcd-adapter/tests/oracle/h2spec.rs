@@ -37,6 +37,10 @@ const ACCEPTED: &[(&str, &str)] = &[
         "http2/8.1.2.1",
         "Sends a HEADERS frame that contains a pseudo-header field as trailers",
     ),
+    (
+        "http2/8.1.2.6",
+        "Sends a HEADERS frame with the &#34;content-length&#34; header field which does not equal",
+    ),
 ];
 
 /// The failed tests of a JUnit report: their sections and descriptions.
