@@ -434,7 +434,8 @@ async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
     // The leader's stream and answers take over.
     cluster.world.node(f).set_speed(disk(ms(300)));
     count_round_trips(cluster, f, TailFrom::Nearest, 2.35).await?;
-    count_round_trips(cluster, f, own, 2.35).await
+    // A reader stays with its own node while that lags by less than 100 ms, which is a round trip.
+    count_round_trips(cluster, f, own, 3.35).await
 }
 
 /// For a client in the zone of `host`: until it reads its own entry, and for a tail check after
