@@ -123,6 +123,8 @@ pub(super) trait Engine: Send + Sync {
     fn flushed_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
     fn flush(&self) -> Result<(), StoreError>;
     fn unflushed_bytes(&self) -> u64;
+    /// Whether a flush is under way in the background.
+    fn is_flushing(&self) -> bool;
     /// Tells the engine that the index is attached to the store, so the engine may drop rows from
     /// now on.
     fn attached(&self);

@@ -341,6 +341,11 @@ impl Store {
         self.engine.unflushed_bytes()
     }
 
+    /// Whether a flush is under way in the background.
+    pub fn is_flushing(&self) -> bool {
+        self.engine.is_flushing()
+    }
+
     /// Compacts `[from, to)` of `log` now. The engine may do the same by itself at any time.
     pub fn compact(&self, from: At, to: At) -> Result<(), StoreError> {
         self.engine.compact(from, to, &self.sweeps).map(drop)

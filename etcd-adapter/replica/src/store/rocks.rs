@@ -448,6 +448,13 @@ impl Engine for Rocks {
         bytes.ok().flatten().unwrap_or(0)
     }
 
+    fn is_flushing(&self) -> bool {
+        let full = self
+            .db
+            .property_int_value_cf(self.log(), rocksdb::properties::NUM_IMMUTABLE_MEM_TABLE);
+        matches!(full, Ok(Some(1..)))
+    }
+
     fn attached(&self) {
         // If this fails, the store still works, but it is compacted only by sweeps.
         let _ = self
