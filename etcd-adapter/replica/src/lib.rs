@@ -31,6 +31,7 @@ pub mod divergence;
 pub mod end;
 pub mod env;
 pub mod failover;
+pub mod fence;
 pub mod lease_clock;
 pub mod linearizable;
 pub mod metrics;

@@ -18,6 +18,7 @@
 
 pub mod checkpoint;
 pub mod command;
+pub mod kind;
 pub mod mvcc;
 pub mod object;
 

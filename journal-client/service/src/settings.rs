@@ -101,6 +101,13 @@ impl GivenValues {
         self.values.entry(flag.name).or_insert((text, place));
     }
 
+    /// Replaces the text of a flag that has a value. The value still counts as coming from its place.
+    pub fn replace(&mut self, name: &str, text: String) {
+        if let Some((old, _)) = self.values.get_mut(name) {
+            *old = text;
+        }
+    }
+
     /// Gives each flag that has no value its default.
     pub fn set_defaults(&mut self, flags: &[Flag]) {
         for flag in flags.iter().filter(|flag| !flag.default.is_empty()) {

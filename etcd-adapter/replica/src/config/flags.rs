@@ -81,6 +81,14 @@ pub const FLAGS: &[Flag] = &[
     ),
     flag(
         JOURNAL,
+        "kind",
+        "events|leases|pods",
+        "",
+        "Use the journal of this kind, JOURNAL-KIND; an adapter also appends -KIND to its directories, and adds 100, \
+         200 or 300 to its ports",
+    ),
+    flag(
+        JOURNAL,
         "ephemeral",
         "",
         "",

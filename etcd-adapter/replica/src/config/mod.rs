@@ -9,6 +9,7 @@ mod auth;
 mod commands;
 mod file;
 mod flags;
+pub mod kind;
 mod memory;
 mod peers;
 mod tls;
@@ -22,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcd_http2::connection::Transport;
+use etcd_state::kind::Kind;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
@@ -160,7 +162,11 @@ pub enum Source {
 
 #[derive(Debug, Clone)]
 pub struct Journal {
+    /// With `--kind`, this is the name of the kind's journal.
     pub name: JournalName,
+    /// The value of `--journal`. It differs from `name` only with `--kind`.
+    pub main_name: JournalName,
+    pub kind: Option<Kind>,
     pub endpoints: Vec<String>,
     pub tls: Option<journal_client::Tls>,
     pub allow_plaintext: bool,
@@ -220,7 +226,7 @@ pub enum AutoCompaction {
 pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
     flags::FLAGS
         .iter()
-        .filter(|flag| flag.name.starts_with("journal"))
+        .filter(|flag| flag.name.starts_with("journal") || flag.name == "kind")
         .map(flags::arg)
 }
 
@@ -238,12 +244,21 @@ impl Journal {
     ) -> Result<Journal, LoadError> {
         variables.extend(environment());
         let (mut given, _) = flags::collect(matches, &variables);
-        let journal = build_journal(&mut given, "");
+        let kind = kind::parse(&mut given);
+        let journal = build_journal(&mut given, kind, "");
         given.finish(journal)
     }
 }
 
 impl Config {
+    /// The kind whose journal this adapter serves. `None` for the main adapter.
+    pub fn kind(&self) -> Option<Kind> {
+        match &self.source {
+            Source::Cluster(journal) => journal.kind,
+            Source::Ephemeral => None,
+        }
+    }
+
     /// Loads the configuration from a parsed [`command`] and this process's environment.
     pub fn from_matches(matches: &ArgMatches) -> Result<Config, LoadError> {
         build(matches, &environment())
@@ -293,9 +308,15 @@ fn build(
     if name.is_empty() && g.is_given("name") {
         g.problems.push("name: it must not be empty".into());
     }
-    let data_dir = g
-        .text("data-dir")
-        .map_or_else(|| PathBuf::from(format!("{name}.etcd")), PathBuf::from);
+    let kind = kind::parse(g);
+    if let Some(kind) = kind {
+        kind::move_ports(g, kind);
+    }
+    let own_dir = |main: &str| match kind {
+        Some(kind) => PathBuf::from(kind::path_of(main, kind)),
+        None => PathBuf::from(main),
+    };
+    let data_dir = own_dir(g.text("data-dir").unwrap_or(&format!("{name}.etcd")));
     let limits = build_limits(g);
     let transport = build_transport(g);
     let any = |text: &str| Ok(text.to_owned());
@@ -315,7 +336,7 @@ fn build(
             .push("watch-progress-notify-interval: it must be at least 100ms".into());
     }
     let slow = g.get("warning-unary-request-duration", values::duration);
-    let source = build_source(g);
+    let source = build_source(g, kind);
     // Off by default with `--ephemeral`, which serves the tests of Kubernetes. Some of them expect
     // etcd's timing.
     let prompt_progress = g.get("prompt-progress", values::boolean).unwrap_or(true)
@@ -402,7 +423,7 @@ fn build(
         record_dir: g
             .text("record-dir")
             .filter(|dir| !dir.is_empty())
-            .map(PathBuf::from),
+            .map(own_dir),
         shares_disk: false,
         source,
         listen_client,
@@ -490,7 +511,7 @@ pub fn request_bytes_max(entry_bytes_max: u64) -> u64 {
     entry_bytes_max.saturating_sub(ENTRY_OVERHEAD_BYTES)
 }
 
-fn build_source(g: &mut GivenValues) -> Source {
+fn build_source(g: &mut GivenValues, kind: Option<Kind>) -> Source {
     let [ephemeral, no_fsync] =
         ["ephemeral", "unsafe-no-fsync"].map(|name| g.get(name, values::boolean).unwrap_or(false));
     if ephemeral {
@@ -502,6 +523,10 @@ fn build_source(g: &mut GivenValues) -> Source {
                 "ephemeral: cannot be combined with journal-endpoints: drop one of the two".into(),
             );
         }
+        if kind.is_some() {
+            g.problems
+                .push("ephemeral: cannot be combined with kind: drop one of the two".into());
+        }
         return Source::Ephemeral;
     }
     if no_fsync {
@@ -510,11 +535,15 @@ fn build_source(g: &mut GivenValues) -> Source {
                 .into(),
         );
     }
-    Source::Cluster(build_journal(g, ", or use --ephemeral to run without them"))
+    Source::Cluster(build_journal(
+        g,
+        kind,
+        ", or use --ephemeral to run without them",
+    ))
 }
 
 /// `otherwise` completes the advice that is given if no node is named.
-fn build_journal(g: &mut GivenValues, otherwise: &str) -> Journal {
+fn build_journal(g: &mut GivenValues, kind: Option<Kind>, otherwise: &str) -> Journal {
     let endpoints = g.list("journal-endpoints", values::address);
     if endpoints.is_empty() {
         g.problems.push(format!(
@@ -525,7 +554,17 @@ fn build_journal(g: &mut GivenValues, otherwise: &str) -> Journal {
         text.parse::<JournalName>()
             .map_err(|error| error.to_string())
     };
-    let name = g.get("journal", parse);
+    let main_name = g
+        .get("journal", parse)
+        .unwrap_or_else(|| "kubernetes".parse().expect("a valid journal name"));
+    let name = match kind.map(|kind| kind::journal_of(&main_name, kind)) {
+        Some(Ok(name)) => name,
+        Some(Err(why)) => {
+            g.problems.push(format!("kind: {why}"));
+            main_name.clone()
+        }
+        None => main_name.clone(),
+    };
     let [ca, cert, key] = ["journal-ca-file", "journal-cert-file", "journal-key-file"]
         .map(|name| g.text(name).map(PathBuf::from));
     let identity = match (cert, key) {
@@ -543,7 +582,9 @@ fn build_journal(g: &mut GivenValues, otherwise: &str) -> Journal {
     }
     let server_name = g.text("journal-server-name").map(str::to_owned);
     Journal {
-        name: name.unwrap_or_else(|| "kubernetes".parse().expect("a valid journal name")),
+        name,
+        main_name,
+        kind,
         endpoints,
         tls: ca.map(|ca| journal_client::Tls {
             ca,

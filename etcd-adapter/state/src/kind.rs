@@ -1,0 +1,109 @@
+//! The kinds of Kubernetes objects that can have a journal of their own.
+//!
+//! Two ordinary keys say where a kind lives, so checkpoints, snapshots and archives carry them. The
+//! *fence* is in the main store, and says that the kind has left it. The *label* is in the kind's
+//! own store, and says that this store holds nothing else.
+
+use std::fmt;
+use std::str::FromStr;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    Events,
+    Leases,
+    Pods,
+}
+
+impl Kind {
+    pub const ALL: [Kind; 3] = [Kind::Events, Kind::Leases, Kind::Pods];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Events => "events",
+            Kind::Leases => "leases",
+            Kind::Pods => "pods",
+        }
+    }
+
+    /// The keys of all objects of this kind begin with this.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Kind::Events => "/registry/events/",
+            Kind::Leases => "/registry/leases/",
+            Kind::Pods => "/registry/pods/",
+        }
+    }
+
+    /// The first key above all keys with the [`Kind::prefix`].
+    pub fn prefix_end(self) -> &'static str {
+        match self {
+            Kind::Events => "/registry/events0",
+            Kind::Leases => "/registry/leases0",
+            Kind::Pods => "/registry/pods0",
+        }
+    }
+
+    /// The key in the main store that says that this kind has left it.
+    pub fn fence_key(self) -> &'static str {
+        match self {
+            Kind::Events => "/etcd-adapter/moved/events",
+            Kind::Leases => "/etcd-adapter/moved/leases",
+            Kind::Pods => "/etcd-adapter/moved/pods",
+        }
+    }
+
+    /// The key in this kind's own store that says that the store holds only this kind.
+    pub fn label_key(self) -> &'static str {
+        match self {
+            Kind::Events => "/etcd-adapter/kind/events",
+            Kind::Leases => "/etcd-adapter/kind/leases",
+            Kind::Pods => "/etcd-adapter/kind/pods",
+        }
+    }
+
+    /// The group and the resource, as the API server's `--etcd-servers-overrides` names them.
+    pub fn resource(self) -> &'static str {
+        match self {
+            Kind::Events => "/events",
+            Kind::Leases => "coordination.k8s.io/leases",
+            Kind::Pods => "/pods",
+        }
+    }
+
+    /// The ports of this kind's adapter are so much higher than those of the main adapter.
+    pub fn port_offset(self) -> u16 {
+        match self {
+            Kind::Events => 100,
+            Kind::Leases => 200,
+            Kind::Pods => 300,
+        }
+    }
+
+    /// The kind of the object with this key.
+    pub fn of_key(key: &[u8]) -> Option<Kind> {
+        Kind::ALL
+            .into_iter()
+            .find(|kind| key.starts_with(kind.prefix().as_bytes()))
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("only events, leases and pods can be split off")]
+pub struct UnknownKind;
+
+impl FromStr for Kind {
+    type Err = UnknownKind;
+
+    fn from_str(text: &str) -> Result<Kind, UnknownKind> {
+        Kind::ALL
+            .into_iter()
+            .find(|kind| kind.name() == text)
+            .ok_or(UnknownKind)
+    }
+}
