@@ -45,7 +45,7 @@ use crate::recorder::{Recorder, Workload};
 use crate::server::{Client, Server};
 use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files, issue};
-use crate::tool::Running;
+use crate::tool::{Running, run};
 use crate::zones::Border;
 
 /// A directory in memory (tmpfs), for data that need not survive a restart of the machine.
@@ -53,6 +53,9 @@ const MEMORY_DIR: &str = "/dev/shm";
 /// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often
 /// has only 64 MiB, which is too small for a store.
 const MEMORY_MIN: u64 = 1 << 30;
+
+/// The kinds that can have a journal of their own, and how much higher their adapters' ports are.
+const KINDS: [(&str, u16); 3] = [("events", 100), ("leases", 200), ("pods", 300)];
 
 /// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not
 /// enough space. The directory is removed when it is dropped.
@@ -101,9 +104,27 @@ pub struct Setup {
     parent: Option<PathBuf>,
     stores_in_memory: bool,
     timers: Timers,
+    /// The kinds that get adapters of their own.
+    kinds: Vec<String>,
+    kinds_have_nodes: bool,
 }
 
 impl Setup {
+    /// Prepares an adapter for each of these kinds beside each adapter of the separate shape. They
+    /// are not started with the deployment: see [`Deployment::kind`] and [`Deployment::split_all`].
+    pub fn kinds(self, kinds: &[&str]) -> Setup {
+        let kinds = kinds.iter().map(|kind| kind.to_string()).collect();
+        Setup { kinds, ..self }
+    }
+
+    /// Gives each of the [`Setup::kinds`] journal nodes of its own. This does not work with TLS.
+    pub fn kinds_on_own_nodes(self) -> Setup {
+        Setup {
+            kinds_have_nodes: true,
+            ..self
+        }
+    }
+
     /// Configures the journal nodes of the separate shape. Timers other than the default replace
     /// the deployment's.
     pub fn nodes(self, options: Options) -> Setup {
@@ -232,7 +253,14 @@ impl Setup {
         } else {
             (None, None)
         };
+        let blocks = if self.kinds.is_empty() {
+            1
+        } else {
+            1 + KINDS.len() as u16
+        };
         let mut deployment = Deployment {
+            kinds: BTreeMap::new(),
+            main_nodes: Vec::new(),
             servers: Vec::new(),
             cluster,
             disks: Vec::new(),
@@ -241,7 +269,7 @@ impl Setup {
             tls,
             tools: AtomicUsize::new(0),
             free_ports: AtomicUsize::new(1),
-            ports: Ports::claim()?,
+            ports: Ports::claim_blocks(blocks)?,
             memory: memory.transpose()?,
             dir,
         };
@@ -251,6 +279,10 @@ impl Setup {
         for member in deployment.iter().filter(|_| deployment.setup.has_members) {
             member.set_flag("initial-cluster", &deployment.initial_cluster());
             member.set_flag("initial-cluster-state", "new");
+        }
+        for kind in deployment.setup.kinds.clone() {
+            let prepared = deployment.prepare_kind(&kind).await?;
+            deployment.kinds.insert(kind, prepared);
         }
         Ok(deployment)
     }
@@ -269,6 +301,10 @@ impl Setup {
 /// directory.
 #[derive(Debug)]
 pub struct Deployment {
+    /// See [`Deployment::kind`].
+    kinds: BTreeMap<String, Deployment>,
+    /// In a kind without nodes of its own, these are the addresses of the main journal's nodes.
+    main_nodes: Vec<String>,
     servers: Vec<Server>,
     cluster: Option<Cluster>,
     /// See [`Setup::prepare_on_disks`]. They are unmounted after the processes have been killed.
@@ -369,9 +405,9 @@ impl Deployment {
                     .replace(&server.peer_endpoint().to_string(), &inside.to_string());
                 server.set_flag("listen-peer-urls", &url);
             }
-        } else if let Some(cluster) = &self.cluster {
-            let files = cluster.certificate_files(if setup.tls { &name } else { CLIENT });
-            server.set_flags(files.iter().flat_map(CertificateFiles::journal_flags));
+        } else if let Some(dir) = self.tls.as_ref().filter(|_| setup.nodes.is_some()) {
+            let files = certificate_files(dir, if setup.tls { &name } else { CLIENT });
+            server.set_flags(files.journal_flags());
         }
         server.settings().timers = Some(setup.timers);
         server.set_flags(&setup.flags);
@@ -440,6 +476,7 @@ impl Deployment {
             .iter()
             .flat_map(Cluster::endpoints)
             .chain(members)
+            .chain(self.main_nodes.iter().cloned())
             .collect()
     }
 
@@ -547,6 +584,96 @@ impl Deployment {
         self.cluster
             .as_ref()
             .expect("only the separate shape has nodes of its own")
+    }
+}
+
+/// The calls for kinds with journals of their own.
+impl Deployment {
+    /// The adapters of one of the [`Setup::kinds`], and its nodes if it has its own.
+    pub fn kind(&self, kind: &str) -> &Deployment {
+        &self.kinds[kind]
+    }
+
+    /// Starts the processes of a kind. Its adapters wait until the kind is split off.
+    pub async fn start_kind(&self, kind: &str) -> anyhow::Result<()> {
+        let kind = self.kind(kind);
+        if let Some(cluster) = &kind.cluster {
+            cluster.start_initial_members(|_| {}).await?;
+        }
+        kind.iter().try_for_each(Server::start)
+    }
+
+    /// The command `etcd-adapter split KIND`, with more flags. Without `--yes` it is a dry run.
+    pub fn split(&self, kind: &str, flags: &[&str]) -> Command {
+        let mut command = self.tool("etcd-adapter", &["split", kind]);
+        command.arg(format!("--endpoints={}", self.endpoints().join(",")));
+        if let Some(CertificateFiles { ca, cert, key }) = self[0].client_certificate() {
+            command.arg("--cacert").arg(ca);
+            command.arg("--cert").arg(cert);
+            command.arg("--key").arg(key);
+        }
+        if let Some(cluster) = &self.kind(kind).cluster {
+            let nodes = cluster.endpoints().join(",");
+            command.arg(format!("--to-journal-endpoints={nodes}"));
+        }
+        command.args(flags);
+        command
+    }
+
+    /// Starts all [`Setup::kinds`], splits them off, and waits until their adapters are ready.
+    pub async fn split_all(&self) -> anyhow::Result<()> {
+        for kind in self.kinds.keys() {
+            self.start_kind(kind).await?;
+            let mut split = self.split(kind, &["--yes"]);
+            let split = tokio::task::spawn_blocking(move || run(&mut split)).await?;
+            split.map_err(anyhow::Error::msg)?;
+        }
+        for kind in self.kinds.values() {
+            kind.wait_ready().await?;
+        }
+        Ok(())
+    }
+
+    async fn prepare_kind(&self, kind: &str) -> anyhow::Result<Deployment> {
+        let offset = KINDS.iter().find(|(name, _)| *name == kind);
+        let (_, offset) = offset.with_context(|| format!("{kind} is no kind"))?;
+        let mut nodes = self
+            .setup
+            .nodes
+            .clone()
+            .context("only adapters of nodes have kinds")?;
+        let dir = tempfile::Builder::new()
+            .prefix(&format!("{kind}-"))
+            .tempdir_in(self.dir())?;
+        let (cluster, main_nodes) = if self.setup.kinds_have_nodes {
+            ensure!(self.tls.is_none(), "a kind's own nodes have no TLS here");
+            nodes.dir = Some(dir.path().to_owned());
+            nodes.timers = self.setup.timers;
+            (Some(Cluster::prepare(nodes).await?), Vec::new())
+        } else {
+            (None, self.journal_endpoints())
+        };
+        let memory = self.memory.as_ref();
+        let memory = memory.map(|main| tempfile::tempdir_in(main.path()));
+        let mut prepared = Deployment {
+            kinds: BTreeMap::new(),
+            main_nodes,
+            servers: Vec::new(),
+            cluster,
+            disks: Vec::new(),
+            borders: Vec::new(),
+            setup: self.setup.clone(),
+            tls: self.tls.clone(),
+            tools: AtomicUsize::new(0),
+            free_ports: AtomicUsize::new(1),
+            ports: Ports::at(self.ports.first() + offset),
+            memory: memory.transpose()?,
+            dir,
+        };
+        for main in self.iter() {
+            prepared.add()?.serve_kind(kind, main);
+        }
+        Ok(prepared)
     }
 }
 

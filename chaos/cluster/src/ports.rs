@@ -23,31 +23,27 @@ const BLOCKS: u16 = 200;
 #[derive(Debug)]
 pub struct Ports {
     first: u16,
-    /// The reservation: an abstract Unix socket that is named after the block. The kernel releases
-    /// the name when this process ends, even after a crash.
-    _claim: Option<UnixListener>,
+    /// The reservations: abstract Unix sockets that are named after the blocks. The kernel releases
+    /// a name when this process ends, even after a crash.
+    _claims: Vec<UnixListener>,
 }
 
 impl Ports {
     /// Reserves a block that no other cluster on this machine uses, and whose ports are free.
     pub fn claim() -> io::Result<Ports> {
+        Ports::claim_blocks(1)
+    }
+
+    /// Like `claim`, and also reserves the blocks that follow, up to `count` in all.
+    pub(crate) fn claim_blocks(count: u16) -> io::Result<Ports> {
         // Each process begins its search at a different block, so that collisions are rare.
         let begin = (std::process::id() % u32::from(BLOCKS)) as u16;
-        for step in 0..BLOCKS {
-            let block = (begin + step) % BLOCKS;
+        let blocks = (0..BLOCKS).map(|step| (begin + step) % BLOCKS);
+        for block in blocks.filter(|block| block + count <= BLOCKS) {
             let first = FIRST + block * BLOCK;
-            let Ok(name) = SocketAddr::from_abstract_name(format!("journal-chaos-ports-{first}"))
-            else {
-                continue;
-            };
-            let Ok(claim) = UnixListener::bind_addr(&name) else {
-                continue;
-            };
-            if (first..first + BLOCK).all(is_free) {
-                return Ok(Ports {
-                    first,
-                    _claim: Some(claim),
-                });
+            let claims = (0..count).map(|next| claim_block(first + next * BLOCK));
+            if let Some(_claims) = claims.collect() {
+                return Ok(Ports { first, _claims });
             }
         }
         Err(io::Error::new(
@@ -60,7 +56,7 @@ impl Ports {
     pub fn at(first: u16) -> Ports {
         Ports {
             first,
-            _claim: None,
+            _claims: Vec::new(),
         }
     }
 
@@ -77,6 +73,12 @@ impl Ports {
         assert!(which < PER_NODE, "a node has {PER_NODE} ports");
         self.first + node as u16 * PER_NODE + which
     }
+}
+
+fn claim_block(first: u16) -> Option<UnixListener> {
+    let name = SocketAddr::from_abstract_name(format!("journal-chaos-ports-{first}")).ok()?;
+    let claim = UnixListener::bind_addr(&name).ok()?;
+    (first..first + BLOCK).all(is_free).then_some(claim)
 }
 
 /// A port on the loopback address.

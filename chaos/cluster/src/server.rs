@@ -147,6 +147,22 @@ impl Server {
         }
     }
 
+    /// Makes this the adapter of a kind. As on an installed machine, its flags name the ports of the
+    /// main adapter, from which it derives its own.
+    pub(crate) fn serve_kind(&self, kind: &str, main: &Server) {
+        self.set_flag("kind", kind);
+        for flag in [
+            "listen-client-urls",
+            "advertise-client-urls",
+            "listen-peer-urls",
+            "initial-advertise-peer-urls",
+            "listen-metrics-urls",
+        ] {
+            let urls = main.settings().flags.get(flag).cloned();
+            self.set_flag(flag, &urls.unwrap_or_default());
+        }
+    }
+
     fn set_urls(&self) {
         self.set_flag("listen-client-urls", &self.client_url());
         self.set_flag("advertise-client-urls", &self.client_url());
@@ -169,7 +185,12 @@ impl Server {
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        self.home().join(&self.settings().flags["data-dir"])
+        let flags = &self.settings().flags;
+        let main = &flags["data-dir"];
+        match flags.get("kind") {
+            Some(kind) => self.home().join(format!("{main}-{kind}")),
+            None => self.home().join(main),
+        }
     }
 
     pub fn endpoint(&self) -> SocketAddr {
