@@ -4,6 +4,8 @@
 //! the old store exists under the record of its own journal. It is deleted only when space is
 //! short, and only if the replacement or the closed journal has all its positions. Positions do not
 //! prove the same history, so that is no reason to delete it while there is room.
+//!
+//! A store stays redundant only while each later replacement has all of the journal before it.
 
 use anyhow::{Context, anyhow};
 use proto::Position;
@@ -35,6 +37,7 @@ impl Sources<'_> {
         });
         let last = match origin.await {
             Ok(None) => {
+                self.keep_earlier_stores()?;
                 self.data_directory
                     .discard()
                     .with_context(|| format!("cannot delete the store in {place}"))?;
@@ -50,6 +53,10 @@ impl Sources<'_> {
                     .into());
             }
         };
+        let is_redundant = self.replacement_holds(&earlier, last);
+        if !is_redundant {
+            self.keep_earlier_stores()?;
+        }
         let kept = self.data_directory.set_aside(&earlier);
         let place = kept.with_context(|| format!("cannot set aside the store in {place}"))?;
         let old = SetAside {
@@ -57,7 +64,7 @@ impl Sources<'_> {
             record: earlier,
             last,
         };
-        if self.replacement_holds(&old) {
+        if is_redundant {
             if let Some(space) = self.store_space {
                 space.mark_redundant(&old.place);
             }
@@ -76,6 +83,17 @@ impl Sources<'_> {
         Ok(Some(old))
     }
 
+    /// The stores that earlier replacements have made redundant may be the last copies again,
+    /// because this replacement is not known to have all of the journal that held their writes.
+    fn keep_earlier_stores(&self) -> anyhow::Result<()> {
+        let Some(space) = self.store_space else {
+            return Ok(());
+        };
+        space
+            .unmark_redundant()
+            .context("cannot protect the kept stores from deletion")
+    }
+
     fn record_replacement(&self) -> anyhow::Result<()> {
         tracing::info!(
             generation = self.description.generation,
@@ -89,7 +107,7 @@ impl Sources<'_> {
     /// Deletes the old store if a journal holds all of it. Call this only if the new store lacks
     /// space. Returns whether the old store was deleted.
     pub(super) async fn make_room(&self, old: &SetAside) -> anyhow::Result<bool> {
-        if !self.replacement_holds(old) && !self.closed_journal_holds(old).await {
+        if !self.replacement_holds(&old.record, old.last) && !self.closed_journal_holds(old).await {
             return Ok(false);
         }
         tracing::warn!(
@@ -102,14 +120,14 @@ impl Sources<'_> {
         Ok(true)
     }
 
-    fn replacement_holds(&self, old: &SetAside) -> bool {
+    fn replacement_holds(&self, old: &Record, last: Option<Position>) -> bool {
         let source = self
             .description
             .filled_from
             .as_ref()
-            .filter(|source| source.key == old.record.identity.key);
+            .filter(|source| source.key == old.identity.key);
         source
-            .zip(old.last)
+            .zip(last)
             .is_some_and(|(source, last)| last < source.position)
     }
 

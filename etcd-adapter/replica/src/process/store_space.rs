@@ -149,6 +149,17 @@ impl StoreSpace {
         let _ = fs::write(Path::new(place).join(REDUNDANT), "");
     }
 
+    /// Withdraws all marks of [`StoreSpace::mark_redundant`].
+    pub(crate) fn unmark_redundant(&self) -> io::Result<()> {
+        for place in Directory::below(&self.dir).kept() {
+            match fs::remove_file(Path::new(&place).join(REDUNDANT)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes one kept store that is marked as redundant. Call this only if space is short.
     /// Returns whether a store was deleted.
     pub(crate) fn delete_redundant(&self) -> bool {

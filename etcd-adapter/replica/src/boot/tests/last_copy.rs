@@ -6,6 +6,19 @@ use proto::{JournalId, Lineage};
 use super::*;
 use crate::process::store_space::{Measure, Space};
 
+const FULL: Measure = |_| {
+    Ok(Space {
+        total: 1 << 30,
+        free: 0,
+    })
+};
+const ROOMY: Measure = |_| {
+    Ok(Space {
+        total: 1 << 30,
+        free: 1 << 30,
+    })
+};
+
 /// A data directory on disk, with a store of all of `journal` and the record of that journal.
 async fn served(journal: &MemoryJournal) -> (tempfile::TempDir, Arc<Directory>) {
     let dir = tempfile::tempdir().unwrap();
@@ -213,27 +226,44 @@ impl ReadJournal for Beside {
 }
 
 #[tokio::test]
+async fn a_kept_store_stays_once_its_replacement_is_lost() {
+    let space = |dir: &Path, measure| StoreSpace::begin(dir, measure).unwrap();
+    let journal = journal("a", 9).await;
+    let (dir, directory) = served(&journal).await;
+    let whole = replacement(&journal.describe().await.unwrap(), 10);
+    let from_old_backup = Description {
+        id: JournalId(3),
+        generation: 8,
+        filled_from: None,
+        ..whole.clone()
+    };
+    let journal: Arc<dyn ReadJournal> = Arc::new(journal);
+    for description in [&whole, &from_old_backup] {
+        let sources = Sources {
+            journal: &journal,
+            description,
+            data_directory: directory.clone(),
+            drive: Drive::Tasks,
+            progress: &Progress::default(),
+            served: Position::NONE,
+            store_space: Some(&space(dir.path(), ROOMY)),
+        };
+        sources.begin().await.unwrap();
+    }
+    space(dir.path(), FULL).refresh().unwrap();
+    assert_eq!(directory.kept().len(), 1);
+}
+
+#[tokio::test]
 async fn a_kept_store_gives_room_only_if_a_journal_holds_it() {
-    let full: Measure = |_| {
-        Ok(Space {
-            total: 1 << 30,
-            free: 0,
-        })
-    };
-    let roomy: Measure = |_| {
-        Ok(Space {
-            total: 1 << 30,
-            free: 1 << 30,
-        })
-    };
     // Each case has the entries of the old journal, and the position that the replacement claims.
     for (measure, entries, is_closed, claimed, is_kept) in [
-        (full, 9, true, 4, false),
-        (roomy, 9, true, 4, true),
-        (full, 8, true, 4, true),
-        (full, 9, false, 9, true),
-        (full, 9, false, 10, false),
-        (roomy, 9, false, 10, true),
+        (FULL, 9, true, 4, false),
+        (ROOMY, 9, true, 4, true),
+        (FULL, 8, true, 4, true),
+        (FULL, 9, false, 9, true),
+        (FULL, 9, false, 10, false),
+        (ROOMY, 9, false, 10, true),
     ] {
         let (dir, directory) = served(&journal("a", 9).await).await;
         let old = journal("a", entries).await;
@@ -264,7 +294,7 @@ async fn a_kept_store_gives_room_only_if_a_journal_holds_it() {
         // A later process finds that the new store has grown. The closed journal may be gone.
         store_space.refresh().unwrap();
         assert_eq!(directory.kept().len(), usize::from(is_kept));
-        let later = StoreSpace::begin(dir.path(), full).unwrap();
+        let later = StoreSpace::begin(dir.path(), FULL).unwrap();
         later.refresh().unwrap();
         assert_eq!(directory.kept().len(), usize::from(is_kept && claimed < 10));
     }
