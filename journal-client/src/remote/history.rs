@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::{self, FuturesUnordered};
@@ -11,7 +12,7 @@ use futures::{StreamExt, future};
 use parking_lot::Mutex;
 use proto::journal::{self as wire, HeldHistory, tail_reply};
 use proto::{JournalId, Mark, Position, Reach};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::leader::{Leader, answer_of, within};
 use super::{RemoteJournal, RunReader};
@@ -153,20 +154,14 @@ impl Holders {
         let mut addresses = self.leader.nodes.addresses();
         let preferred = self.known.lock().preferred.clone();
         addresses.sort_by_key(|address| Some(address) != preferred.as_ref());
-        let mut outcome = Err(Error::Unavailable("no node is known".into()));
-        for address in addresses {
-            match self.read_at(&address, checkpoint, positions.clone()).await {
-                Ok(Some(run)) => {
-                    self.known.lock().preferred = Some(address);
-                    return Ok(Some(run));
-                }
-                Ok(None) => outcome = Ok(None),
-                Err(error) if error.is_fork() => return Err(error),
-                Err(error) if outcome.is_err() => outcome = Err(error),
-                Err(_) => {}
-            }
-        }
-        outcome
+        let read_at = |address: String| {
+            let positions = positions.clone();
+            async move { self.read_at(&address, checkpoint, positions).await }
+        };
+        let found = from_any(addresses, self.leader.leader_timeout, read_at).await?;
+        let (address, run) = found.unzip();
+        self.known.lock().preferred = address;
+        Ok(run)
     }
 
     async fn read_at(
@@ -206,6 +201,38 @@ impl Holders {
         let mut known = self.known.lock();
         known.lowest = known.lowest.max(lowest);
         known.answers = None;
+    }
+}
+
+/// Asks the nodes in turn, and returns the first thing that one holds, with that node's address.
+///
+/// After a `None`, the reader gives these positions up for good, and a node that fails may be the
+/// only one that holds them. So such a node is asked again for as long as `patience`.
+async fn from_any<T, F: Future<Output = Result<Option<T>, Error>>>(
+    mut addresses: Vec<String>,
+    patience: Duration,
+    ask: impl Fn(String) -> F,
+) -> Result<Option<(String, T)>, Error> {
+    let deadline = Instant::now() + patience;
+    let mut outcome = Err(Error::Unavailable("no node is known".into()));
+    loop {
+        let mut failed = Vec::new();
+        for address in addresses {
+            match ask(address.clone()).await {
+                Ok(Some(held)) => return Ok(Some((address, held))),
+                Ok(None) => outcome = Ok(()),
+                Err(error) if error.is_fork() => return Err(error),
+                Err(error) => {
+                    failed.push(address);
+                    outcome = outcome.or(Err(error));
+                }
+            }
+        }
+        if failed.is_empty() || outcome.is_err() || Instant::now() >= deadline {
+            return outcome.map(|()| None);
+        }
+        sleep(patience / 5).await;
+        addresses = failed;
     }
 }
 
@@ -337,5 +364,36 @@ impl Reader {
         };
         self.next = run.to;
         Ok(Some(run))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(5);
+
+    /// One node lacks the run. The other holds it, but fails during `outage`.
+    async fn read_during(outage: Duration) -> Option<String> {
+        let back_at = Instant::now() + outage;
+        let ask = |address: String| {
+            future::ready(match address.as_str() {
+                "holder" if Instant::now() < back_at => Err(Error::Unavailable("reset".into())),
+                "holder" => Ok(Some(())),
+                _ => Ok(None),
+            })
+        };
+        let found = from_any(vec!["holder".into(), "other".into()], PATIENCE, ask).await;
+        found.unwrap().map(|(address, ())| address)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_passing_failure_of_its_holder_loses_no_history() {
+        assert_eq!(read_during(PATIENCE / 2).await.as_deref(), Some("holder"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_node_does_not_hold_a_reader_for_ever() {
+        assert_eq!(read_during(2 * PATIENCE).await, None);
     }
 }
