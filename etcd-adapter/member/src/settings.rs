@@ -341,6 +341,10 @@ impl Settings {
                 given.list(name, PEER_URL).map(config::url).collect();
             urls.map_err(|why| invalid(name, why))
         };
+        if given.text("kind").is_some() {
+            let why = "members have only one journal: run a second cluster for a kind";
+            return Err(invalid("kind", why.into()));
+        }
         let advertise = "initial-advertise-peer-urls";
         let peer_url = urls(advertise)?
             .into_iter()
@@ -495,6 +499,13 @@ pub mod tests {
                 .to_string()
                 .contains("ETCD_NAME")
         );
+    }
+
+    #[test]
+    fn a_member_refuses_a_kind() {
+        assert!(matches!(load("--kind=pods", &[]), Err(LoadError::Usage(_))));
+        let refused = load("", &[("ETCD_KIND", "pods")]).unwrap_err().to_string();
+        assert!(refused.contains("run a second cluster"), "{refused}");
     }
 
     #[test]

@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{Store, StoreError};
 
+/// A read with this metadata key, whatever its value, passes all fences and labels. A split reads
+/// the old keys in this way.
+pub const PAST_FENCE_METADATA: &str = "adapter-past-fence";
+
 /// Where a kind has gone. The key holds it as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {

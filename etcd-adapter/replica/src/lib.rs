@@ -206,6 +206,7 @@ impl Replica {
                 .map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
             is_ephemeral: matches!(self.config.source, config::Source::Ephemeral),
+            watchers: self.hub.kubernetes_watchers(),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
             marks: marks.into_iter().map(Into::into).collect(),

@@ -107,6 +107,11 @@ impl Replica {
             &background.applying,
         )
         .await?;
+        // This comes before the record, so that the adapter is not bound to a journal that it
+        // refuses.
+        let view = &replayed.applier.view;
+        view.with_state(|state| boot::check_kind(config, state))
+            .map_err(End::CannotContinue)?;
         let partitions = Partitions::default();
         let file_system_bytes = replayed
             .store_space

@@ -31,6 +31,8 @@ pub struct Summary {
     pub has_leader: bool,
     /// Whether writes stay in the adapter's own memory, as with `archive serve`.
     pub is_ephemeral: bool,
+    /// See [`Hub::kubernetes_watchers`](crate::watch::Hub::kubernetes_watchers).
+    pub watchers: BTreeMap<String, Vec<String>>,
     /// Whether the state may be wrong: it differs from that of other adapters, or from their
     /// reports in the journal.
     pub disagrees: bool,

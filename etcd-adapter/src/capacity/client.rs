@@ -5,6 +5,7 @@ use anyhow::{Context, bail};
 use etcd_recovery::undelete::{Target, Write};
 use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY, Table, Tier};
 use etcd_server::front::capacity::Capacity;
+use etcd_state::kind::Kind;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{MemberListRequest, MemberListResponse, RangeRequest};
@@ -123,7 +124,20 @@ impl Client<'_> {
             .kvs
             .pop()
             .unwrap_or_default();
-        let is_kubernetes = call(kv.range(get(KUBERNETES_KEY))).await?.count > 0;
+        let is_kubernetes = match call(kv.range(get(KUBERNETES_KEY))).await {
+            Ok(found) => found.count > 0,
+            // A kind's store refuses that read, and has the built-in table too.
+            Err(error) => {
+                let mut labels = 0;
+                for kind in Kind::ALL {
+                    labels += call(kv.range(get(kind.label_key()))).await?.count;
+                }
+                if labels == 0 {
+                    return Err(error);
+                }
+                true
+            }
+        };
         let text = String::from_utf8_lossy(&table.value).into_owned();
         Ok(Stored {
             text,

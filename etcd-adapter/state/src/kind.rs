@@ -79,11 +79,28 @@ impl Kind {
         }
     }
 
+    /// Whether a request for these keys, given as etcd's requests give them, begins inside the
+    /// [`Kind::prefix`] or reaches into it.
+    pub fn overlaps(self, key: &[u8], range_end: &[u8]) -> bool {
+        let prefix = self.prefix().as_bytes();
+        key.starts_with(prefix) || range_contains(key, range_end, prefix)
+    }
+
     /// The kind of the object with this key.
     pub fn of_key(key: &[u8]) -> Option<Kind> {
         Kind::ALL
             .into_iter()
             .find(|kind| key.starts_with(kind.prefix().as_bytes()))
+    }
+}
+
+/// Whether the range from `start` to `range_end` contains `key`. Unlike a
+/// [`KeyRange`](crate::mvcc::KeyRange), this needs no owned keys.
+pub(crate) fn range_contains(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
+    match range_end {
+        b"" => key == start,
+        b"\0" => key >= start,
+        _ => key >= start && key < range_end,
     }
 }
 

@@ -293,10 +293,19 @@ impl Content {
                 },
             )?;
             // Most refusals are harmless, because etcd refused the same command. But etcd has no
-            // counterpart of the two refusals below. If one of them occurs, etcd has applied the
+            // counterpart of the refusals below. If one of them occurs, etcd has applied the
             // command, and the imported state would differ from etcd's.
-            let differs =
-                |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
+            let differs = |refusal: &&Refusal| {
+                matches!(
+                    refusal,
+                    Refusal::Panicked(_)
+                        | Refusal::TooManyKeys
+                        | Refusal::Moved(_)
+                        | Refusal::Moving(_)
+                        | Refusal::OtherKind(_)
+                        | Refusal::KindKey(_)
+                )
+            };
             let refusal = applied
                 .replies
                 .iter()

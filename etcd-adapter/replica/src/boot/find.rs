@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
@@ -215,11 +216,26 @@ impl Finder {
         }
     }
 
+    fn kind(&self) -> Option<Kind> {
+        match self {
+            Finder::Given(_) => None,
+            Finder::Cluster(nodes) => nodes.1.kind,
+        }
+    }
+
     /// The step in which the adapter waits after the nodes gave this answer.
     fn step_after(&self, past: &Past, error: &Error) -> Step {
         let name = self.name();
         if matches!(error, Error::Refused(refusal) if refusal.reason == Reason::NoSuchJournal) {
             let missing = format!("there is no journal `{name}`");
+            // Only the fence in the main store shows whether the journal has existed. The split
+            // reads it, and never replaces a lost journal by an empty one.
+            if let (Past::Nothing, Some(kind)) = (past, self.kind()) {
+                return Step::Waiting(format!(
+                    "{missing}: run `etcd-adapter split {kind}`; if {kind} were moved before, their \
+                     journal is lost: run `etcd-adapter recover`"
+                ));
+            }
             return match past {
                 Past::Nothing => Step::Waiting(format!(
                     "{missing}: for a new cluster, run `journal create {name} --policy checkpointed`; for one that has \
@@ -355,7 +371,9 @@ impl Past {
                 Some(record) => Past::Recorded(record),
                 None if matches!(config.source, Source::Ephemeral) => Past::Nothing,
                 None if data_directory.has_etcd_files() => Past::Etcd,
-                None if config.joins_existing => Past::Existing,
+                // A kind's adapter shares this flag with the main adapter, and its journal may be
+                // yet to come. It never begins an empty journal anyway.
+                None if config.joins_existing && config.kind().is_none() => Past::Existing,
                 None => Past::Nothing,
             },
         )

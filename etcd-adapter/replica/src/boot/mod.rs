@@ -32,6 +32,7 @@ use crate::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
 pub use directory::{Directory, is_data_directory, read_stopped};
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 pub use find::CannotContinue;
 
@@ -71,6 +72,36 @@ pub fn check_policy(description: &Description) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Checks that a replayed state is the one that this adapter's clients expect: that of its kind, or
+/// else a main store. Any other would lack their objects.
+pub fn check_kind(config: &Config, state: &State) -> Result<(), CannotContinue> {
+    // An ephemeral adapter shows any archived state.
+    let Source::Cluster(journal) = &config.source else {
+        return Ok(());
+    };
+    let name = &journal.name;
+    let fenced = Kind::ALL.into_iter().find(|kind| state.is_fenced(*kind));
+    // The other journals are unknown to members, and stock etcd would ignore a fence.
+    let of_member = state.label().or(fenced).filter(|_| config.node.is_some());
+    let why = match (of_member, journal.kind, state.label()) {
+        (Some(kind), ..) => format!(
+            "this state is only a part of a cluster whose {kind} were split off, and a member needs \
+             all of it: import a snapshot that `etcd-adapter restore --merge --file` has made"
+        ),
+        (None, None, None) => return Ok(()),
+        (None, Some(kind), Some(label)) if kind == label => return Ok(()),
+        (None, Some(kind), None) => format!(
+            "the journal `{name}` was not made by a split: if nothing uses it, delete it with \
+             `journal delete {name}`. Then run `etcd-adapter split {kind}`, or \
+             `etcd-adapter recover` if {kind} were moved before"
+        ),
+        (None, _, Some(label)) => {
+            format!("the journal `{name}` holds only {label}: correct --journal and --kind")
+        }
+    };
+    Err(CannotContinue(why))
 }
 
 /// Opens a store with the state to begin with. Uses `env.data_directory` if it is set, and

@@ -53,7 +53,7 @@ impl Partitions {
 pub enum Source {
     #[default]
     Nothing,
-    /// The table's key is absent, and the store holds a Kubernetes cluster.
+    /// The table's key is absent, and the store holds a Kubernetes cluster, or one of its kinds.
     Kubernetes,
     /// The place of the table's key.
     Key(At),
@@ -69,7 +69,7 @@ impl Source {
         };
         match live(TABLE_KEY) {
             Some(version) => Source::Key(version.at),
-            None if live(KUBERNETES_KEY).is_some() => Source::Kubernetes,
+            None if live(KUBERNETES_KEY).is_some() || state.label().is_some() => Source::Kubernetes,
             None => Source::Nothing,
         }
     }

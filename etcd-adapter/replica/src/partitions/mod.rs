@@ -4,7 +4,7 @@
 //! The [`Table`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never
 //! reads it. Only admission does, before a command is proposed, so the rules can change without
 //! changing a replay (ADR 33). A store without that key has the built-in table if it holds a
-//! Kubernetes cluster, and otherwise no partitions.
+//! Kubernetes cluster or has a kind's label, and otherwise no partitions.
 //!
 //! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota,
 //! size and counters. [`Refresh`] keeps it up to date. [`Quotas`] has the rules, which

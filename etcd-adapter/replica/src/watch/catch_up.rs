@@ -362,14 +362,7 @@ impl Hub {
             .within(&all, At::default(), At::start_of(compacted))
             .collect();
         for (key, _) in late {
-            state.set_sync_state(key, SyncState::Ended);
-            state.end(
-                key,
-                Item::Compacted {
-                    watcher: key.id,
-                    compacted,
-                },
-            );
+            state.end_compacted(key, compacted);
         }
     }
 }

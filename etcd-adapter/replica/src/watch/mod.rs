@@ -15,6 +15,7 @@ mod behind;
 mod catch_up;
 mod event;
 mod intervals;
+mod kinds;
 mod past;
 mod queue;
 mod ring;
@@ -127,7 +128,8 @@ enum SyncState {
     Synced,
     /// The watcher has all events before this place, and gets the rest from the catch-up reader.
     Behind(At),
-    /// A compaction ended the watcher. Its ID stays taken until the client cancels the watcher.
+    /// A compaction or a fence ended the watcher. Its ID stays taken until the client cancels the
+    /// watcher.
     Ended,
 }
 
@@ -173,6 +175,8 @@ struct HubState {
     sessions: BTreeMap<u64, Arc<Queue>>,
     /// The user of each session that has one. The catch-up reader serves users in turn.
     users: BTreeMap<u64, String>,
+    /// The client's address for each session that is a watch stream.
+    addresses: BTreeMap<u64, String>,
     next_session: u64,
     /// Sessions to which a revision is handed in parts, because it is too large for one item.
     unfinished: BTreeMap<u64, UnfinishedRevision>,
@@ -221,6 +225,7 @@ impl Hub {
             reader: reader.clone(),
             sessions: BTreeMap::new(),
             users: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             next_session: 1,
             unfinished: BTreeMap::new(),
             ring,
@@ -239,8 +244,12 @@ impl Hub {
     /// function looks that version up at once, because a compaction may remove it before the event
     /// is sent.
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
+        let fences = kinds::fences_among(&rows);
         let parts = self.parts(rows);
         let mut state = self.state.lock();
+        for (kind, fenced_at) in fences {
+            state.end_fenced(kind, fenced_at);
+        }
         let mut staging = Staging::new(&state.memory);
         for part in parts {
             let rows = match part {
@@ -617,6 +626,13 @@ impl HubState {
                 .flat_map(|one| one.waiting);
             waiting.for_each(|item| self.sessions[&key.session].push(item));
         }
+    }
+
+    /// Ends a watcher that may get no event below the revision `compacted`.
+    fn end_compacted(&mut self, key: WatcherKey, compacted: Revision) {
+        self.set_sync_state(key, SyncState::Ended);
+        let watcher = key.id;
+        self.end(key, Item::Compacted { watcher, compacted });
     }
 
     /// Queues the item that ends a watcher. If the watcher was receiving a revision in parts, the

@@ -53,6 +53,12 @@ impl Session {
         }
     }
 
+    /// Names the address of the session's client, for [`Hub::kubernetes_watchers`].
+    pub fn set_address(&self, address: &str) {
+        let mut state = self.hub.state.lock();
+        state.addresses.insert(self.number, address.to_owned());
+    }
+
     /// Charges the session's events to this pool from now on. Its watchers fall behind while the
     /// pool is full.
     pub fn set_tenant(&self, events: Arc<Pool>) {
@@ -91,6 +97,7 @@ impl Session {
         if options.from == 0 {
             (options.from, progress_from) = (revision + 1, revision);
         }
+        let fenced_below = self.hub.fenced_below(&options);
         let from = At::start_of(options.from);
         let sync_state = if from.main > state.revision {
             SyncState::Synced
@@ -113,6 +120,9 @@ impl Session {
                 progress_from,
             },
         );
+        if let Some(compacted) = fenced_below {
+            state.end_compacted(self.key(id), compacted);
+        }
         CreateResult::Watcher(id)
     }
 
@@ -243,6 +253,7 @@ impl Drop for Session {
                 state.sessions.remove(&self.number);
                 state.unfinished.remove(&self.number);
                 state.users.remove(&self.number);
+                state.addresses.remove(&self.number);
                 return;
             }
             for key in keys {

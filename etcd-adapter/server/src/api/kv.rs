@@ -102,6 +102,7 @@ impl Shared {
             }
         };
         self.check_unchanged(&caller)?;
+        self.check_range_place(client, &range)?;
         let page = &response.message;
         if !serializable
             && self.config.prompt_progress
@@ -131,12 +132,25 @@ impl Shared {
         client: &Credentials,
         range: &command::Range,
     ) -> Result<Caller, Status> {
-        self.permitted(client, |state, caller| {
-            state
-                .auth()
-                .check_read(caller, &range.key, &range.range_end)
+        let caller = self
+            .permitted(client, |state, caller| {
+                state
+                    .auth()
+                    .check_read(caller, &range.key, &range.range_end)
+            })
+            .await?;
+        self.check_range_place(client, range)?;
+        Ok(caller)
+    }
+
+    fn check_range_place(
+        &self,
+        client: &Credentials,
+        range: &command::Range,
+    ) -> Result<(), Status> {
+        self.check_place(client, |state| {
+            state.check_place(&range.key, &range.range_end)
         })
-        .await
     }
 
     fn range_response(&self, page: Page) -> RangeResponse {
@@ -259,6 +273,7 @@ impl Shared {
         let caller = self
             .permitted(client, |state, caller| state.check_txn(caller, txn))
             .await?;
+        self.check_place(client, |state| state.check_txn_place(txn))?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
             let read = self
@@ -272,6 +287,7 @@ impl Shared {
             }
         };
         self.check_unchanged(&caller)?;
+        self.check_place(client, |state| state.check_txn_place(txn))?;
         Ok(response.map(
             |TxnRead {
                  revision,
@@ -500,7 +516,7 @@ impl Kv for KvService {
                 biased;
                 // The client has disconnected, perhaps during the wait for memory.
                 () = sender.closed() => Ok(()),
-                served = stream_range(&shared, &caller, range, &sending, &sender) => served,
+                served = stream_range(&shared, &client, &caller, range, &sending, &sender) => served,
             };
             if let Err(status) = served {
                 let _ = sender.send(Err(status)).await;
@@ -573,6 +589,7 @@ impl Stream for Pieces {
 /// Streams a range piece by piece. All pieces are read at the same revision.
 async fn stream_range(
     shared: &Shared,
+    client: &Credentials,
     caller: &Caller,
     mut range: command::Range,
     sending: &Arc<Sending>,
@@ -588,6 +605,7 @@ async fn stream_range(
                 .map_err(status_of_read)?,
         );
         shared.check_unchanged(caller)?;
+        shared.check_range_place(client, &range)?;
         let _ = pieces
             .send(Ok((
                 RangeStreamResponse {
@@ -599,7 +617,7 @@ async fn stream_range(
         return Ok(());
     }
     let limit = range.limit;
-    let mut total = None;
+    let mut total: Option<(Revision, i64)> = None;
     let mut sent = 0;
     // A request can name a sort target other than the key, as long as it names no sort order. etcd
     // then sorts each piece by that target, and begins the next piece after the key that was sorted
@@ -641,6 +659,10 @@ async fn stream_range(
             response => response?,
         };
         shared.check_unchanged(caller)?;
+        // Later pieces are read at the revision of the first, so one check is enough.
+        if total.is_none() {
+            shared.check_range_place(client, &range)?;
+        }
         let page = response.message;
         let memory = response.claim.finish(usize::MAX);
         if range.revision <= 0 {

@@ -10,6 +10,7 @@ mod cluster;
 mod election;
 mod headers;
 mod health;
+mod kinds;
 mod kv;
 mod leadership;
 mod lease;
@@ -46,7 +47,7 @@ use etcd_replica::partitions::Partition;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
-use etcd_state::mvcc::{Reply, Revision};
+use etcd_state::mvcc::{Refusal, Reply, Revision};
 use refusals::Refusals;
 use status::{answer_of, status_of_invalid, status_of_read, status_of_refusal, unexpected};
 
@@ -159,6 +160,9 @@ impl Shared {
         );
         let user = caller.user.clone();
         let reply = self.submit_in(partition, command, Some(caller)).await?;
+        if let Err(Refusal::Moved(kind)) = &reply.result {
+            return Err(self.moved(*kind));
+        }
         if is_write && reply.result.is_ok() {
             self.metrics.writers.count(client.name(&user), bytes);
             if let Some(partition) = partition {

@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 use etcd_http2::Untouched;
 use etcd_replica::view::ReadError;
 use etcd_state::command;
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Answer, AuthRefusal, Refusal, Reply, Revision};
 
 /// An error of etcd's protocol.
@@ -108,6 +109,13 @@ pub fn too_many_deleted(keys: u64, most: u64) -> Status {
 /// The error for a write of the partition table that admission refuses.
 pub fn invalid_table(why: &str) -> Status {
     Status::invalid_argument(format!("etcdserver: {why}"))
+}
+
+/// The error for a request behind a fence, if the port of the kind's adapter is known.
+pub fn moved_to(kind: Kind, port: u16) -> Status {
+    Status::failed_precondition(format!(
+        "etcdserver: {kind} have moved to port {port}: set --etcd-servers-overrides"
+    ))
 }
 
 /// The error for a `MoveLeader` that the journal's nodes have not carried out. It begins with
@@ -212,6 +220,11 @@ pub(super) fn status_of_refusal(refusal: Refusal) -> Status {
         | Refusal::HelloNotAdded
         | Refusal::Misplaced => {
             return internal(&refusal.to_string());
+        }
+        // etcd's client does not repeat a call that fails with this code, and an API server fails
+        // its own request with the text.
+        Refusal::Moved(_) | Refusal::Moving(_) | Refusal::OtherKind(_) | Refusal::KindKey(_) => {
+            return Status::failed_precondition(format!("etcdserver: {refusal}"));
         }
         Refusal::Panicked(what) => return internal(&what),
     }

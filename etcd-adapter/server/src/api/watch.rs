@@ -87,8 +87,10 @@ impl WatchService {
         let sending = Arc::<Sending>::default();
         let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
         let charges = shared.memory.watch_copies.charges(client.address.clone());
+        let session = Session::open(&shared.replica.hub);
+        session.set_address(client.source());
         let stream = Stream {
-            session: Session::open(&shared.replica.hub),
+            session,
             watchers_memory: [&shared.memory.watchers, &shared.memory.watches]
                 .map(|pool| pool.count(0)),
             user_memory: None,
@@ -470,7 +472,8 @@ impl Stream {
                 .max(root_share)
     }
 
-    /// Checks that the client may read the keys that it wants to watch.
+    /// Checks that the client may read the keys that it wants to watch, and that they belong in
+    /// this store.
     async fn may_watch(&self, request: &WatchCreateRequest) -> Result<Caller, Status> {
         // An empty key stands for the lowest possible key.
         let key = if request.key.is_empty() {
@@ -481,7 +484,10 @@ impl Stream {
         let check = |state: &State, caller: &Caller| {
             state.auth().check_read(caller, key, &request.range_end)
         };
-        self.shared.permitted(&self.client, check).await
+        let caller = self.shared.permitted(&self.client, check).await?;
+        let place = |state: &State| state.check_place(key, &request.range_end);
+        self.shared.check_place(&self.client, place)?;
+        Ok(caller)
     }
 
     /// Sends the items that are queued in the session.

@@ -19,6 +19,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::key_range::{KeyRange, To};
+use super::kinds::KindKeys;
 use super::tree::{Count, Live, Tree};
 use super::types::{At, Key, Revision, Version};
 
@@ -227,6 +228,7 @@ pub struct Index {
     /// Number of keys that the latest garbage collection has not visited yet. They are at the front
     /// of `prunable`.
     unvisited: usize,
+    kind_keys: KindKeys,
 }
 
 impl Index {
@@ -249,6 +251,10 @@ impl Index {
     /// difference between two readings bounds how much any range of keys has grown between them.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes
+    }
+
+    pub(super) fn kind_keys(&self) -> &KindKeys {
+        &self.kind_keys
     }
 
     /// A key's last version, which may be a tombstone.
@@ -460,6 +466,7 @@ impl Index {
             });
         }
         self.newest = self.newest.max(version.at);
+        self.kind_keys.on_version(key, &version);
         replaced
     }
 

@@ -32,6 +32,7 @@ mod heads;
 mod ids;
 mod index;
 mod key_range;
+mod kinds;
 mod lease;
 mod members;
 mod meta;

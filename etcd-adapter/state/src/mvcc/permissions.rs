@@ -5,19 +5,22 @@ use super::{AuthRefusal, Refusal, State, alarms};
 use crate::command::{Caller, Command, DeleteRange, Op, Put, Txn};
 
 impl State {
-    /// Runs the checks that do not depend on the command's result: raised alarms, and the
-    /// permissions of its caller. The state machine calls this for each command. The proposing
-    /// adapter also calls it beforehand, to keep unauthorized clients from filling the journal.
+    /// Runs the checks that do not depend on the command's result: raised alarms, the permissions
+    /// of its caller, and whether its keys belong in this store. The state machine calls this for
+    /// each command. The proposing adapter also calls it beforehand, to keep unauthorized clients
+    /// from filling the journal.
     pub fn check_command(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Refusal> {
         alarms::check(
             &self.alarms,
             command,
             caller.is_some_and(|caller| caller.is_essential),
         )?;
-        match caller {
-            Some(caller) if self.auth.is_enabled() => Ok(self.check_caller(caller, command)?),
-            _ => Ok(()),
+        if let Some(caller) = caller
+            && self.auth.is_enabled()
+        {
+            self.check_caller(caller, command)?;
         }
+        self.check_command_place(command)
     }
 
     fn check_caller(&self, caller: &Caller, command: &Command) -> Result<(), AuthRefusal> {

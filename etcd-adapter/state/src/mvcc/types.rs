@@ -8,6 +8,7 @@ use bytes::Bytes;
 use proto::{NodeId, Position};
 
 use crate::command::{AlarmKind, Range};
+use crate::kind::Kind;
 
 /// etcd's counter: 1 on an empty store, one more for each command that changes a key.
 pub type Revision = i64;
@@ -323,6 +324,25 @@ pub enum Refusal {
     /// The Txn would visit too many keys: see `budget`.
     #[error("too many keys in the ranges of txn request")]
     TooManyKeys,
+    /// The request is for keys of a kind whose fence is in this store.
+    #[error("{0} have moved to a journal of their own: set --etcd-servers-overrides")]
+    Moved(Kind),
+    /// The request's range includes old keys of a fenced kind, which the split has not deleted yet.
+    #[error("the range includes {0}, whose split is unfinished: run `etcd-adapter split {0}`")]
+    Moving(Kind),
+    /// The store has this kind's label, and the request is for another resource.
+    #[error(
+        "this adapter has only the keys below {}: correct --etcd-servers and \
+         --etcd-servers-overrides",
+        .0.prefix()
+    )]
+    OtherKind(Kind),
+    /// The command would change this fence or label, perhaps by accident.
+    #[error(
+        "the key {0} says which journal holds a kind, so it is left to `etcd-adapter split` and \
+         `etcd-adapter restore --merge`"
+    )]
+    KindKey(&'static str),
     /// A `Hello` or `Restored` must be in an entry that belongs to no producer, and a `Hello` must
     /// have a name. The command breaks one of these rules.
     #[error("a `Hello` has no name, or a `Hello` or `Restored` is in an entry that has a producer")]
