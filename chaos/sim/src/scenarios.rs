@@ -116,7 +116,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 75] = [
+    pub const ALL: [(&'static str, Scenario); 76] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -205,6 +205,7 @@ impl Scenario {
             "full-partition",
             Scenario::Adapters(etcd::Scenario::FullPartition),
         ),
+        ("fence", Scenario::Adapters(etcd::Scenario::Fence)),
         ("overload", Scenario::Adapters(etcd::Scenario::Overload)),
         (
             "cold-starts",

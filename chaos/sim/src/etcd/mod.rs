@@ -12,6 +12,7 @@ mod checker;
 mod checkpoints;
 mod client;
 mod faults;
+mod fence;
 mod flood;
 mod history;
 mod keeper;

@@ -460,3 +460,35 @@ pub async fn is_unused(journal: &dyn ReadJournal) -> Result<bool, Error> {
 pub(super) fn is_whole(start: Position) -> bool {
     start <= State::new(0).applied()
 }
+
+#[cfg(test)]
+mod tests {
+    use journal_client::Refusal;
+
+    use super::*;
+    use crate::env::InMemory;
+
+    #[tokio::test]
+    async fn a_kind_without_a_journal_is_never_told_to_create_one() {
+        let flags = [
+            "etcd-adapter",
+            "--journal-endpoints=127.0.0.1:1",
+            "--initial-cluster-state=existing",
+            "--kind=pods",
+        ];
+        let config = Config::load(flags, Default::default()).unwrap();
+        let env = Env {
+            data_directory: Some(Arc::new(InMemory::default())),
+            ..Env::default()
+        };
+        let finder = Finder::new(&config, &env, Arc::default()).unwrap();
+        let missing = Error::Refused(Refusal::new(Reason::NoSuchJournal, "no such journal"));
+        let past = Past::read(&config, &env).unwrap();
+        let Step::Waiting(why) = finder.step_after(&past, &missing) else {
+            panic!("the adapter does not wait for the split");
+        };
+        assert!(why.contains("`etcd-adapter split pods`"), "{why}");
+        assert!(why.contains("`etcd-adapter recover`"), "{why}");
+        assert!(!why.contains("journal create"), "{why}");
+    }
+}

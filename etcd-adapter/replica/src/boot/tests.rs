@@ -566,3 +566,44 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
     })
     .unwrap();
 }
+
+#[test]
+fn a_member_refuses_a_state_with_a_fence_or_a_label() {
+    use etcd_state::mvcc::{At, Imported, Restore};
+
+    let flags = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1"];
+    let adapter = Config::load(flags, Default::default()).unwrap();
+    let node = crate::config::OwnNode {
+        id: proto::NodeId(1),
+        is_retiring: false,
+    };
+    let member = Config {
+        node: Some(node),
+        ..adapter.clone()
+    };
+    let with_key = |key: &str| {
+        let mut restore = Restore::import(Imported {
+            revision: 2,
+            compact_revision: -1,
+            leases: vec![],
+            alarms: vec![],
+            auth: State::new(1).auth().clone(),
+        });
+        let row = Row {
+            at: At::start_of(2),
+            key: key.as_bytes().into(),
+            value: bytes::Bytes::new(),
+            create: 2,
+            version: 1,
+            lease: 0,
+        };
+        restore.row(&row).unwrap();
+        restore.finish().unwrap()
+    };
+    assert!(check_kind(&member, &with_key("/registry/pods/p")).is_ok());
+    assert!(check_kind(&adapter, &with_key(Kind::Pods.fence_key())).is_ok());
+    for key in [Kind::Pods.fence_key(), Kind::Pods.label_key()] {
+        let CannotContinue(why) = check_kind(&member, &with_key(key)).unwrap_err();
+        assert!(why.contains("restore --merge"), "{why}");
+    }
+}

@@ -65,3 +65,70 @@ pub(super) fn move_ports(g: &mut GivenValues, kind: Kind) {
         g.replace(flag, moved.join(","));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::{Config, LoadError, Source};
+
+    fn load(flags: &str) -> Result<Config, LoadError> {
+        let args = ["etcd-adapter"].into_iter().chain(flags.split_whitespace());
+        Config::load(args, BTreeMap::new())
+    }
+
+    #[test]
+    fn a_kind_has_its_own_journal_directories_and_ports() {
+        let config = load(
+            "--kind=pods --journal-endpoints=127.0.0.1:7000 --data-dir=/run/a/ --record-dir=/var/a \
+             --listen-metrics-urls=http://127.0.0.1:2381",
+        )
+        .unwrap();
+        let Source::Cluster(journal) = &config.source else {
+            panic!("the adapter has no journal");
+        };
+        assert_eq!(journal.name.as_str(), "kubernetes-pods");
+        assert_eq!(journal.main_name.as_str(), "kubernetes");
+        assert_eq!(journal.endpoints, ["127.0.0.1:7000"]);
+        assert_eq!(config.data_dir, Path::new("/run/a-pods"));
+        assert_eq!(config.record_dir.as_deref(), Some(Path::new("/var/a-pods")));
+        assert_eq!(config.listen_client[0].text, "http://localhost:2679");
+        assert_eq!(config.listen_metrics[0].text, "http://127.0.0.1:2681");
+        assert_eq!(config.client_urls, ["http://localhost:2679"]);
+        assert_eq!(config.peer_urls, ["http://localhost:2680"]);
+    }
+
+    #[test]
+    fn an_address_gets_the_offset_and_a_socket_the_suffix() {
+        for (main, expected) in [
+            ("https://[::1]:2379/", Some("https://[::1]:2579")),
+            ("a=http://a:2380", Some("a=http://a:2580")),
+            ("10.0.0.1:0", Some("10.0.0.1:0")),
+            ("unix:///run/etcd", Some("unix:///run/etcd-leases")),
+            ("http://a", None),
+            ("http://a:65400", None),
+        ] {
+            assert_eq!(address_of(main, Kind::Leases).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_kind_that_cannot_work_is_refused() {
+        for (flags, why) in [
+            (
+                "--journal-endpoints=a:1 --kind=secrets",
+                "only events, leases and pods",
+            ),
+            ("--ephemeral --kind=pods", "cannot be combined with kind"),
+            (
+                "--journal-endpoints=a:1 --kind=pods --listen-metrics-urls=http://a:65400",
+                "300 can be added",
+            ),
+        ] {
+            let problems = load(flags).unwrap_err().to_string();
+            assert!(problems.contains(why), "{problems}");
+        }
+    }
+}

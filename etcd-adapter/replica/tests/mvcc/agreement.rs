@@ -26,7 +26,7 @@ fn model_range(model: &Model, request: &Range) -> Result<Seen, Refusal> {
     Ok(Model::range(request, &model.history[&revision]))
 }
 
-fn agree(
+pub fn agree(
     commands: Vec<Command>,
     reads: Vec<Range>,
     txns: Vec<Txn>,

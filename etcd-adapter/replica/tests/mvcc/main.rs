@@ -11,6 +11,7 @@ mod engines;
 mod generate;
 mod golden;
 mod held;
+mod kinds;
 mod model;
 mod nodes;
 mod producers;

@@ -26,6 +26,7 @@ mod found;
 mod gateway;
 mod import;
 mod keys;
+mod kinds;
 mod learners;
 mod leases;
 mod locks;

@@ -119,7 +119,7 @@ impl Client {
     }
 
     /// Like `error_of`, for a put through the JSON gateway.
-    async fn put_as_json(&self, key: &str) -> String {
+    pub async fn put_as_json(&self, key: &str) -> String {
         let mut request = http::Request::post("http://localhost/v3/kv/put");
         if let Some(token) = &self.token {
             request = request.header("authorization", token);
