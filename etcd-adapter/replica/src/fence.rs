@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use etcd_state::kind::Kind;
-use etcd_state::mvcc::{At, State};
+use etcd_state::mvcc::{At, Revision, State};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Store, StoreError};
+use crate::view::View;
 
 /// A read with this metadata key, whatever its value, passes all fences and labels. A split reads
 /// the old keys in this way.
@@ -31,7 +32,27 @@ pub struct Fence {
 impl Fence {
     /// The fences of a store. A value that is no fence gives the default, which names no journal.
     pub fn all(state: &State, store: &Store) -> Result<BTreeMap<Kind, Fence>, StoreError> {
-        let now = At::end_of(state.revision());
+        Fence::at(state, store, state.revision())
+    }
+
+    /// The fences of a running adapter, whose index may be ahead of its store.
+    pub fn published(view: &View) -> Result<BTreeMap<Kind, Fence>, StoreError> {
+        // The lock keeps a compaction from dropping a row before it is read.
+        view.with_state(|state| Fence::at(state, view.store(), view.revision()))
+    }
+
+    /// Reads the fences of a [`Summary`](crate::summary::Summary), which names the kinds.
+    pub fn by_kind(named: &BTreeMap<String, Fence>) -> BTreeMap<Kind, Fence> {
+        let with_fence = |kind: Kind| Some((kind, named.get(kind.name())?.clone()));
+        Kind::ALL.into_iter().filter_map(with_fence).collect()
+    }
+
+    fn at(
+        state: &State,
+        store: &Store,
+        revision: Revision,
+    ) -> Result<BTreeMap<Kind, Fence>, StoreError> {
+        let now = At::end_of(revision);
         let mut fences = BTreeMap::new();
         for kind in Kind::ALL {
             let version = state.index().at(kind.fence_key().as_bytes(), now);

@@ -192,10 +192,17 @@ impl Replica {
             ..
         } = self.record.clone();
         let marks = self.data_directory.marks(identity.key);
+        let nodes = match &self.config.source {
+            config::Source::Cluster(journal) => journal.endpoints.clone(),
+            config::Source::Ephemeral => Vec::new(),
+        };
+        let fences = fence::Fence::published(&self.view)?.into_iter();
         Ok(Summary {
             name: self.config.name.clone(),
             journal_name,
             cluster_id,
+            nodes,
+            fences: fences.map(|(kind, it)| (kind.to_string(), it)).collect(),
             key: identity.key,
             lineage: identity.lineage.0,
             generation: identity.generation,

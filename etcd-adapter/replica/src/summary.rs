@@ -7,6 +7,8 @@ use journal_client::JournalIdentity;
 use proto::{Lineage, Mark, Position};
 use serde::{Deserialize, Serialize};
 
+use crate::fence::Fence;
+
 /// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead
 /// of the snapshot. So both need the role `root`, and both work without a journal.
 pub const SUMMARY_METADATA: &str = "adapter-summary";
@@ -19,6 +21,10 @@ pub struct Summary {
     pub journal_name: String,
     /// The id of the nodes' cluster that holds the journal.
     pub cluster_id: String,
+    /// The addresses of the nodes in a running adapter's settings.
+    pub nodes: Vec<String>,
+    /// The kinds that have left a running adapter's store, by name.
+    pub fences: BTreeMap<String, Fence>,
     pub key: u64,
     pub lineage: u64,
     pub generation: u64,
