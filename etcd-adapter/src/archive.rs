@@ -15,9 +15,10 @@ use etcd_recovery::recover::Recoverer;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::restore::{Past, env, ephemeral};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
-use etcd_replica::config::Journal as JournalConfig;
+use etcd_replica::config::{Journal as JournalConfig, LoadError, kind};
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
+use etcd_state::kind::Kind;
 use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
 
@@ -34,7 +35,8 @@ pub const JOURNAL_PREFIX: &str = "journal:";
 #[command(after_help = "\
 Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and \
 endpoints come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...). If \
-ETCD_ARCHIVE_KEY_FILE names a key file, the archive is encrypted, and every command that reads it needs that variable.
+ETCD_ARCHIVE_KEY_FILE names a key file, the archive is encrypted, and every command that reads it needs that variable. \
+With --kind, every command uses the folder KIND inside the archive.
 
 Examples:
   etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
@@ -49,6 +51,9 @@ pub enum Command {
         /// The archive
         #[arg(long, value_name = "PLACE")]
         from: String,
+        /// Show the archive of this kind's journal
+        #[arg(long, value_name = "events|leases|pods")]
+        kind: Option<Kind>,
     },
     /// Serve an earlier moment to etcd clients. Their writes are kept only in memory
     Serve(Serve),
@@ -57,6 +62,10 @@ pub enum Command {
 #[derive(Args)]
 #[command(
     mut_arg("journal", |flag| flag.help("The journal to archive [default: kubernetes]")),
+    mut_arg("kind", |flag| flag.help(
+        "Archive the journal of this kind, to PLACE/KIND. Adds 100, 200 or 300 to the ports of --metrics-listen and \
+         --endpoints"
+    )),
     after_help = "\
 Examples:
   etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
@@ -144,7 +153,7 @@ pub struct When {
 pub async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Run(run) => archive(*run).await,
-        Command::List { from } => list(&Archive::open(&from)?).await,
+        Command::List { from, kind } => list(&Archive::open(&place_of(&from, kind))?).await,
         Command::Serve(args) => serve(args).await,
     }
 }
@@ -159,6 +168,7 @@ async fn serve(
     }: Serve,
 ) -> anyhow::Result<()> {
     let work = work.begin()?;
+    let from = source_of(&from, &journal)?;
     let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
     let config = ephemeral(flags)?;
     let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
@@ -205,7 +215,16 @@ async fn archive(run: Run) -> anyhow::Result<()> {
         ..
     } = run;
     let journal = journal.journal()?;
-    let archive = Archive::open(&to)?;
+    let archive = Archive::open(&place_of(&to, journal.kind))?;
+    let metrics_listen = match journal.kind {
+        Some(kind) => kind::address_of(&metrics_listen, kind).with_context(|| {
+            format!(
+                "cannot add {} to the port of --metrics-listen",
+                kind.port_offset()
+            )
+        })?,
+        None => metrics_listen,
+    };
     let cluster = connect(&journal)?;
     let listener = journal_client::transport::listen(&metrics_listen).await;
     let listener = listener
@@ -228,6 +247,26 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     let others = async { tokio::join!(verifying, recoverer.watch(metrics), serving, reporting) };
     copier.run(until_stopped(others)).await??;
     Ok(())
+}
+
+/// The archive of the main journal, or of one of its kinds.
+pub fn place_of(main: &str, kind: Option<Kind>) -> String {
+    kind.map_or_else(|| main.to_owned(), |kind| kind::archive_of(main, kind))
+}
+
+/// What an archive or `journal:NAME` means with `--kind`. A name other than that of the main journal
+/// stays, so that the operator can name a closed journal.
+pub fn source_of(from: &str, flags: &JournalFlags) -> Result<String, LoadError> {
+    let kind = flags.kind()?;
+    let Some(name) = from.strip_prefix(JOURNAL_PREFIX) else {
+        return Ok(place_of(from, kind));
+    };
+    let journal = flags.journal()?;
+    if name == journal.main_name.as_str() {
+        Ok(format!("{JOURNAL_PREFIX}{}", journal.name))
+    } else {
+        Ok(from.to_owned())
+    }
 }
 
 /// Opens an archive or a running journal. `journal` says how to reach the latter.
@@ -297,4 +336,33 @@ async fn list(archive: &Archive) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    #[test]
+    fn a_kind_has_an_archive_and_a_journal_of_its_own() {
+        let source = |from: &str, args: &[&str]| {
+            let command = JournalFlags::augment_args(clap::Command::new("x"));
+            let matches = command.no_binary_name(true).get_matches_from(args);
+            source_of(from, &JournalFlags::from_arg_matches(&matches).unwrap()).unwrap()
+        };
+        let nodes = "--journal-endpoints=127.0.0.1:7400";
+        assert_eq!(source("/mnt/backup", &["--kind=pods"]), "/mnt/backup/pods");
+        for (from, of_pods) in [
+            ("s3://backup/prod/", "s3://backup/prod/pods"),
+            ("journal:kubernetes", "journal:kubernetes-pods"),
+            (
+                "journal:kubernetes-pods.closed-7",
+                "journal:kubernetes-pods.closed-7",
+            ),
+        ] {
+            assert_eq!(source(from, &[nodes]), from);
+            assert_eq!(source(from, &[nodes, "--kind=pods"]), of_pods);
+        }
+    }
 }

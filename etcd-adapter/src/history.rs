@@ -17,7 +17,7 @@ use etcd_replica::config::LoadError;
 use proto::Position;
 use tokio::sync::mpsc;
 
-use crate::archive::{JOURNAL_PREFIX, connect};
+use crate::archive::{JOURNAL_PREFIX, connect, source_of};
 use crate::flags::{JournalFlags, Work};
 
 /// The most bytes of a key in the name of a file. File systems allow 255 for the whole name.
@@ -108,8 +108,12 @@ impl Scope {
 
     /// `moment` chooses among the timelines of an archive.
     pub async fn open(&self, moment: Moment) -> anyhow::Result<Source> {
-        let name = match self
+        let from = self
             .from
+            .as_deref()
+            .map(|from| source_of(from, &self.journal));
+        let from = from.transpose()?;
+        let name = match from
             .as_deref()
             .map(|from| (from, from.strip_prefix(JOURNAL_PREFIX)))
         {
@@ -223,7 +227,8 @@ pub async fn run(
     if let Ok(error) = failures.try_recv() {
         return Err(error);
     }
-    if deletions.groups.is_empty() || selection.check_writable().is_err() {
+    let can_come_back = selection.check_writable().is_ok() && scope.journal.kind()?.is_none();
+    if deletions.groups.is_empty() || !can_come_back {
         return Ok(());
     }
     say(describe(&deletions))?;

@@ -13,7 +13,7 @@ use etcd_replica::boot::replay::Findings;
 use journal_service::metrics::Process;
 use tokio::time::Instant;
 
-use crate::archive::{JOURNAL_PREFIX, connect};
+use crate::archive::{JOURNAL_PREFIX, connect, source_of};
 use crate::flags::{JournalFlags, Work};
 
 #[derive(clap::Args)]
@@ -21,7 +21,7 @@ use crate::flags::{JournalFlags, Work};
     mut_arg("journal", |flag| flag.hide(true)),
     after_help = "\
 Run it with the new release before you upgrade. It changes nothing. The exit code is 0 for yes, and 1 for no or if the \
-source cannot be read.
+source cannot be read. It replays one journal, so run it again with --kind for each kind that is split off.
 
 Examples:
   etcd-adapter rehearse --from journal:kubernetes --journal-endpoints 10.0.0.1:7400
@@ -80,6 +80,7 @@ async fn replay(
 ) -> anyhow::Result<Findings> {
     let work = work.begin()?;
     let env = env(work.path());
+    let from = source_of(&from, &journal)?;
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
         let journal = connect(&journal.journal()?)?
             .journal(&name.parse()?)

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use etcd_state::kind::Kind;
 
-use super::{Journal, LoadError, journal_flags};
+use super::{Journal, LoadError, environment, flags, journal_flags, kind};
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because
 /// some subcommands do not always need a journal.
@@ -13,6 +14,15 @@ pub struct JournalFlags(ArgMatches);
 impl JournalFlags {
     pub fn journal(&self) -> Result<Journal, LoadError> {
         Journal::from_matches(&self.0)
+    }
+
+    /// The value of `--kind`, for a command that may name no nodes.
+    pub fn kind(&self) -> Result<Option<Kind>, LoadError> {
+        let (mut given, _) = flags::collect(&self.0, &environment());
+        // The other flags count only for a command that needs a journal.
+        given.problems.clear();
+        let kind = kind::parse(&mut given);
+        given.finish(kind)
     }
 
     /// With defaults for the variables that are not set.
