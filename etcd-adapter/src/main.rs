@@ -15,6 +15,7 @@ mod flags;
 mod hash;
 mod history;
 mod import;
+mod kinds;
 mod level;
 mod recover;
 mod rehearse;

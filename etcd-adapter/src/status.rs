@@ -7,19 +7,24 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use etcd_replica::config::{Journal, kind};
+use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
+use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::status::{Report, System};
 use etcd_server::front::usage::{Usage, WALK_MAX};
+use etcd_state::kind::Kind;
 use futures::future::join_all;
 use http::Method;
 use journal_client::transport::check_address;
 use journal_server::tool::status::{head, journals, nodes, reaches};
-use journal_server::view::View;
 use journal_server::view::format::{Table, bytes, count};
+use journal_server::view::{Answers, View};
 use tokio::time::timeout;
 
 use crate::archive::connect;
 use crate::flags::JournalFlags;
+use crate::kinds;
 use crate::recover::{installed, locate};
 use crate::rescue::{Access, ENDPOINTS};
 
@@ -34,6 +39,7 @@ const KINDS_MAX: usize = 5;
 #[derive(clap::Args)]
 #[command(
     mut_arg("journal", |flag| flag.help("The adapters' journal [default: kubernetes]")),
+    mut_arg("kind", |flag| flag.help("Show only the journal of this kind [default: all journals]")),
     after_help = "\
 The first sentence says whether writes work, and the lines after it say what to do. On a machine with the package or a \
 member, the addresses come from its settings, as for `recover`. If no adapter answers at its client port, the command \
@@ -77,21 +83,33 @@ pub async fn run(
     }
     let name = journal.name.as_str();
     let admin = connect(&journal)?.admin();
-    let (reports, silent) = ask_adapters(&access, name, endpoints, hints).await;
+    let main = ask_adapters(&access, &journal, None, endpoints, hints).await;
+    let (asked, kinds) = match journal.kind {
+        Some(kind) => {
+            let hints = main.hints_for(kind);
+            let asked = ask_adapters(&access, &journal, Some(kind), Vec::new(), hints).await;
+            (asked, Vec::new())
+        }
+        None => {
+            let fences = main.fences().into_iter();
+            let asking = fences.map(|it| ask_kind(&access, &journal, &main, it));
+            let kinds = join_all(asking).await;
+            (main, kinds)
+        }
+    };
     // Ask the nodes last, because a silent adapter takes long, and their answers must be fresh.
-    let answers = View::ask(&admin)
-        .await
-        .map_err(|error| format!("{error:#}"));
+    let mut system = asked.with_nodes(View::ask(&admin).await).with_kinds(kinds);
+    let Asked {
+        reports, silent, ..
+    } = asked;
     let serving = reports
         .iter()
         .find(|(_, report)| report.is_current)
         .map(|(address, _)| address.clone());
-    let reports: Vec<Report> = reports.into_values().collect();
-    let mut system = System::of(name, answers, &reports, &silent);
 
     let mut is_page = false;
     if reports.is_empty()
-        && let Some(page) = local_page(&access, &installed).await
+        && let Some(page) = local_page(&access, &installed, journal.kind).await
         && page.journal == name
         // This machine's adapter must not stand in for another cluster that is down.
         && if system.view.nodes.is_empty() { !names_cluster } else { page.view.cluster_id == system.view.cluster_id }
@@ -141,15 +159,76 @@ pub async fn run(
     Ok(())
 }
 
-/// Asks the given adapters, and then those that their answers list. Returns the reports by address,
-/// and why the other adapters gave none. A hint is only a guess, so its silence counts only if no
-/// adapter has answered.
+/// The answers of the adapters of one journal.
+struct Asked {
+    journal: String,
+    /// By address.
+    reports: BTreeMap<String, Report>,
+    /// Why the other adapters gave no report, by address.
+    silent: BTreeMap<String, String>,
+    /// The addresses at which an adapter of another journal of this cluster has answered, each with
+    /// that journal's name.
+    others: BTreeMap<String, String>,
+}
+
+impl Asked {
+    fn fences(&self) -> BTreeMap<Kind, Fence> {
+        let reports = self.reports.values();
+        let best = reports.max_by_key(|it| (it.is_current, it.fences.len()));
+        best.map(|it| Fence::by_kind(&it.fences))
+            .unwrap_or_default()
+    }
+
+    /// Where the adapters of a kind may listen, if these are the main adapters.
+    fn hints_for(&self, kind: Kind) -> Vec<String> {
+        let name = name_of(&self.journal, Some(kind));
+        let named = self.others.iter().filter(|(_, it)| **it == name);
+        let mut hints = kinds::beside(self.reports.keys().chain(self.silent.keys()), kind);
+        hints.extend(named.map(|(address, _)| address.clone()));
+        hints
+    }
+
+    fn with_nodes(&self, answers: anyhow::Result<Answers>) -> System {
+        let answers = answers.map_err(|error| format!("{error:#}"));
+        let reports: Vec<Report> = self.reports.values().cloned().collect();
+        System::of(&self.journal, answers, &reports, &self.silent)
+    }
+}
+
+fn name_of(main: &str, kind: Option<Kind>) -> String {
+    kind.map_or_else(|| main.to_owned(), |kind| format!("{main}-{kind}"))
+}
+
+async fn ask_kind(
+    access: &Access,
+    main: &Journal,
+    main_adapters: &Asked,
+    (kind, fence): (Kind, Fence),
+) -> KindSystem {
+    let hints = main_adapters.hints_for(kind);
+    let asked = ask_adapters(access, main, Some(kind), Vec::new(), hints).await;
+    let adapters: Vec<String> = asked.reports.keys().cloned().collect();
+    let ask_nodes = async {
+        let (_, dialer) = access.dialer("")?;
+        let journal = kinds::journal_of(main, (kind, &fence), &dialer, &adapters).await?;
+        View::ask(&connect(&journal)?.admin()).await
+    };
+    let system = asked.with_nodes(ask_nodes.await);
+    KindSystem::new(kind, fence, system)
+}
+
+/// Asks the given adapters of the main journal or of a kind, and then those that their answers
+/// list. A hint is only a guess, so its silence counts only if no adapter has answered.
 async fn ask_adapters(
     access: &Access,
-    journal: &str,
+    cluster: &Journal,
+    kind: Option<Kind>,
     endpoints: Vec<String>,
     hints: Vec<String>,
-) -> (BTreeMap<String, Report>, BTreeMap<String, String>) {
+) -> Asked {
+    let main = cluster.main_name.as_str();
+    let journal = name_of(main, kind);
+    let of_kinds = Kind::ALL.map(|kind| name_of(main, Some(kind)));
     let ask = async |url: &str| -> anyhow::Result<Report> {
         let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/status"))
             .await
@@ -157,13 +236,14 @@ async fn ask_adapters(
         let report: Report =
             serde_json::from_str(&page).context("it is no adapter of this release")?;
         ensure!(
-            report.journal == journal,
+            report.journal == main || of_kinds.contains(&report.journal),
             "it does not serve the journal `{journal}`: check --journal"
         );
         Ok(report)
     };
     let mut reports = BTreeMap::new();
     let mut silent = BTreeMap::new();
+    let mut others = BTreeMap::new();
     let mut asked = BTreeSet::new();
     let mut expected: BTreeSet<String> = endpoints
         .iter()
@@ -175,6 +255,9 @@ async fn ask_adapters(
         let answers = join_all(next.iter().map(|url| ask(url))).await;
         for (url, answer) in std::mem::take(&mut next).into_iter().zip(answers) {
             match answer {
+                Ok(report) if report.journal != journal => {
+                    others.insert(url, report.journal);
+                }
                 Ok(report) => {
                     next.extend(report.adapters.iter().map(|it| it.address.clone()));
                     reports.insert(url, report);
@@ -188,18 +271,30 @@ async fn ask_adapters(
         expected.extend(next.iter().cloned());
     }
     silent.retain(|address, _| reports.is_empty() || expected.contains(address));
-    (reports, silent)
+    Asked {
+        journal,
+        reports,
+        silent,
+        others,
+    }
 }
 
 /// The status page of the adapter on this machine.
-async fn local_page(access: &Access, installed: &BTreeMap<String, String>) -> Option<System> {
+async fn local_page(
+    access: &Access,
+    installed: &BTreeMap<String, String>,
+    kind: Option<Kind>,
+) -> Option<System> {
     const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
     let urls = std::env::var(VARIABLE)
         .ok()
         .or_else(|| installed.get(VARIABLE).cloned())
         .unwrap_or_default();
     let port = urls.rsplit_once(':').map_or("2381", |(_, port)| port);
-    let url = format!("http://127.0.0.1:{port}");
+    let mut url = format!("http://127.0.0.1:{port}");
+    if let Some(kind) = kind {
+        url = kind::address_of(&url, kind)?;
+    }
     let page = timeout(
         ANSWER_MAX,
         access.certificates.page(&url, "/status.json", None),
@@ -209,6 +304,17 @@ async fn local_page(access: &Access, installed: &BTreeMap<String, String>) -> Op
 }
 
 fn lines(system: &System) -> Vec<String> {
+    let mut lines = head(&system.view);
+    lines.extend(details(system, true));
+    for kind in &system.kinds {
+        lines.extend([String::new(), format!("The journal for {}:", kind.name)]);
+        lines.extend(details(&kind.system, kind.has_own_nodes()));
+    }
+    lines
+}
+
+/// The tables and notes of one journal.
+fn details(system: &System, with_nodes: bool) -> Vec<String> {
     let mut adapters = Table::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
     for it in &system.adapters {
         let troubles = it.troubles.as_ref().map(|all| {
@@ -236,10 +342,15 @@ fn lines(system: &System) -> Vec<String> {
             count(it.keys),
         ]);
     }
-    let mut lines = head(&system.view);
+    let mut shown = system.view.clone();
+    if !with_nodes {
+        shown.nodes.clear();
+        shown.journals.retain(|it| it.id != 0);
+    }
+    let mut lines = Vec::new();
     for table in [
-        nodes(&system.view.nodes),
-        journals(&system.view.journals),
+        nodes(&shown.nodes),
+        journals(&shown.journals),
         adapters,
         partitions,
     ] {

@@ -22,7 +22,6 @@ use etcd_replica::{Background, Process, Replica, boot};
 use futures::future::BoxFuture;
 use journal_client::{Description, Journal};
 use journal_view::hosts::PageHosts;
-use journal_view::live::LiveView;
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::Instant;
@@ -32,6 +31,7 @@ use crate::api::{Services, Shared};
 use crate::front::capacity;
 use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
+use crate::front::kinds::PageNodes;
 use crate::front::listen::OpenListeners;
 use crate::front::listen::{ClientListener, Role, Threads};
 use crate::front::offline::Offline;
@@ -539,9 +539,7 @@ async fn begin(
     if let Finder::Cluster(nodes) = &finder {
         // The status page has connections of its own, so that it cannot disturb those of the
         // writes.
-        health
-            .nodes
-            .get_or_init(|| LiveView::new(nodes.0.fresh().admin()));
+        health.nodes.get_or_init(|| PageNodes::new(nodes.0.fresh()));
     }
     let process = Process {
         config,

@@ -10,16 +10,18 @@ use etcd_replica::auth::Credentials;
 use etcd_replica::boot::progress::{Progress, Step};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::supervisor_stats;
+use etcd_replica::fence::Fence;
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::partitions::{InForce, Origin, Partition};
 use journal_service::metrics::Page;
-use journal_view::live::{LiveView, page_data};
+use journal_view::live::page_data;
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::{Instant, timeout};
 
 use super::capacity::{self, Capacity};
+use super::kinds::PageNodes;
 use super::metrics;
 use super::pages::{Check, HealthSource};
 use super::status::{Report, System};
@@ -38,7 +40,7 @@ pub struct Health {
     pub name: String,
     pub journal: String,
     /// Asks the nodes for the status page. Unset if the journal is not on nodes.
-    pub nodes: OnceLock<LiveView>,
+    pub nodes: OnceLock<PageNodes>,
     pub metrics: Arc<Metrics>,
     pub progress: Arc<Progress>,
     pub data_directory: Option<Arc<dyn DataDirectory>>,
@@ -130,8 +132,13 @@ impl Health {
                 // `NO_STANDBY` is reported only while the journal answers. Without the journal no
                 // standby adapter can be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
+                let fences = Fence::published(&shared.replica.view).unwrap_or_default();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
+                    (
+                        Trouble::UNFINISHED_SPLIT,
+                        fences.values().any(|fence| !fence.is_done),
+                    ),
                     (Trouble::CANNOT_CONTINUE, self.refusal(shared).is_some()),
                     (Trouble::STALE, shared.replica.is_behind()),
                     (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
@@ -385,11 +392,13 @@ impl HealthSource for Health {
         let nodes = self
             .nodes
             .get()
-            .ok_or("this adapter has no journal nodes")?
-            .answers()
-            .await;
-        page_data(nodes, |nodes| {
-            System::of(&self.journal, nodes, &[Report::of(self)], &BTreeMap::new())
+            .ok_or("this adapter has no journal nodes")?;
+        let fences = self.store().map(|it| Fence::published(&it.replica.view));
+        let fences = fences.and_then(Result::ok).unwrap_or_default();
+        let (answers, kinds) = tokio::join!(nodes.answers(), nodes.kinds(&self.journal, fences));
+        page_data(answers, |answers| {
+            let reports = [Report::of(self)];
+            System::of(&self.journal, answers, &reports, &BTreeMap::new()).with_kinds(kinds)
         })
     }
 

@@ -6,6 +6,7 @@ pub mod capacity;
 pub mod connection;
 pub mod health;
 mod http1;
+pub mod kinds;
 pub mod listen;
 pub mod metrics;
 pub(crate) mod offline;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use etcd_replica::Replica;
+use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{Member, State};
@@ -20,6 +21,7 @@ use proto::Trouble;
 use serde::{Deserialize, Serialize};
 
 use super::health::Health;
+use super::kinds::KindSystem;
 
 /// Time without an entry after which an adapter counts as down. A running adapter writes one at
 /// least once a second.
@@ -44,6 +46,8 @@ pub struct Report {
     pub adapters: Vec<Adapter>,
     /// Empty unless the adapter has begun to serve.
     partitions: Vec<Partition>,
+    /// The kinds that have left this store, by name.
+    pub fences: BTreeMap<String, Fence>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -90,6 +94,11 @@ pub struct System {
     pub partitions_note: String,
     /// The archive's age, as a sentence.
     pub archive: String,
+    /// The kinds that have journals of their own. The verdict and the problems above cover them.
+    pub kinds: Vec<KindSystem>,
+    /// How many of the first problems are those of the nodes.
+    #[serde(skip)]
+    pub(super) node_problems: usize,
 }
 
 impl Report {
@@ -110,10 +119,9 @@ impl Report {
             return report;
         };
         let replica = &shared.replica;
-        report.cluster_id = replica
-            .summary()
-            .map(|summary| summary.cluster_id)
-            .unwrap_or_default();
+        let summary = replica.summary().unwrap_or_default();
+        report.cluster_id = summary.cluster_id;
+        report.fences = summary.fences;
         report.own.id = replica.member_id.get().copied().unwrap_or_default();
         report.is_current = replica
             .proposer
@@ -245,12 +253,14 @@ impl System {
         let adapters = combine(best, reports, silent);
         let partitions_note = partitions_note.to_owned();
         let mut system = System {
+            node_problems: view.problems.len(),
             view,
             journal: journal.to_owned(),
             adapters,
             partitions,
             partitions_note,
             archive: String::new(),
+            kinds: Vec::new(),
         };
         system.add_problems_of_adapters(silent);
         system.add_archive();
@@ -269,7 +279,18 @@ impl System {
         system
     }
 
-    fn own_journal(&self) -> Option<&Journal> {
+    /// A journal whose adapters were not asked. The nodes still show whether any adapter runs.
+    pub(super) fn of_nodes(journal: &str, nodes: Answer) -> System {
+        let mut system = System::of(journal, nodes, &[], &BTreeMap::new());
+        let unused = system.own_journal().filter(|it| is_unused(it));
+        let findings = [system.judge_nodes(&[]), unused.map(|_| no_adapter())];
+        system.view.verdict =
+            Verdict::worst(findings.into_iter().flatten(), system.view.problems.len());
+        system.partitions_note.clear();
+        system
+    }
+
+    pub(super) fn own_journal(&self) -> Option<&Journal> {
         self.view.journals.iter().find(|it| it.name == self.journal)
     }
 
@@ -395,9 +416,6 @@ impl System {
                 .adapters
                 .iter()
                 .all(|it| it.state != AdapterState::Unknown);
-        // A running adapter follows the journal, and appends to it every second.
-        let is_unused =
-            |it: &Journal| it.leader.is_some() && (it.readers.is_empty() || !it.appended_recently);
         match ready[..] {
             [_, _, ..] => None,
             [only] if are_all_known => {
@@ -408,9 +426,7 @@ impl System {
                     &advice,
                 ))
             }
-            [] if are_all_known || self.own_journal().is_some_and(is_unused) => Some(
-                Verdict::stopped("Writes", "no adapter is ready", SEE_ADAPTER_DOWN),
-            ),
+            [] if are_all_known || self.own_journal().is_some_and(is_unused) => Some(no_adapter()),
             _ if reports.is_empty() => Some(Verdict::unknown(
                 "no adapter answers",
                 "Name an adapter with --endpoints, and check the certificate and the user for it (status.md).",
@@ -451,6 +467,15 @@ impl System {
         let advice = "Delete keys or raise the quota, as partitions.md describes.";
         (!full.is_empty()).then(|| Verdict::stopped(&which, "the partition is full", advice))
     }
+}
+
+/// A running adapter follows its journal, and appends to it every second.
+fn is_unused(journal: &Journal) -> bool {
+    journal.leader.is_some() && (journal.readers.is_empty() || !journal.appended_recently)
+}
+
+fn no_adapter() -> Verdict {
+    Verdict::stopped("Writes", "no adapter is ready", SEE_ADAPTER_DOWN)
 }
 
 /// Drops the silent addresses that no node lists. An adapter's settings name a node long after its
@@ -497,7 +522,7 @@ fn combine(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use journal_client::NodeStatus;
     use proto::journal::{GroupStatus, JournalInfo, MemberStatus, Reader};
 
@@ -505,7 +530,7 @@ mod tests {
     use super::*;
 
     /// Three sound nodes, and a former one.
-    fn nodes(archived_ms: Option<u64>) -> Answer {
+    pub fn nodes(archived_ms: Option<u64>) -> Answer {
         let member = |node_id| {
             let name = format!("n{node_id}");
             let role = "voter".into();
@@ -550,7 +575,7 @@ mod tests {
     }
 
     /// The report of `a`, which has `troubles`, and sees `b` in the state `other`.
-    fn report(state: AdapterState, troubles: &[&str], other: AdapterState) -> Report {
+    pub fn report(state: AdapterState, troubles: &[&str], other: AdapterState) -> Report {
         let adapter = |name: &str, state| Adapter {
             name: name.into(),
             address: name.into(),
