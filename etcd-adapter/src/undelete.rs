@@ -11,6 +11,7 @@ use etcd_recovery::transfer::until_stopped;
 use etcd_recovery::undelete::{
     Done, Mode, Plan, Selection, Source, Target, Undelete, history, is_same_cluster, printable,
 };
+use etcd_replica::fence::Fence;
 use journal_client::{JournalIdentity, ReadJournal};
 use journal_service::values::duration;
 use proto::Position;
@@ -205,6 +206,12 @@ impl Args {
     fn check_flags(&self) -> anyhow::Result<Selection> {
         let selection = self.scope.selection()?;
         selection.check_writable().map_err(usage)?;
+        if let Some(kind) = self.scope.journal.kind()? {
+            return Err(usage(format!(
+                "{kind} do not come back, because Kubernetes makes them anew: `etcd-adapter history --kind {kind}` \
+                 shows their old versions"
+            )));
+        }
         ensure!(
             !self.exact
                 || selection
@@ -283,10 +290,30 @@ impl Args {
         Ok(())
     }
 
+    /// Leaves out the kinds that have journals of their own, and says so.
+    async fn without_moved(&self, mut selection: Selection) -> anyhow::Result<Selection> {
+        let summary = self.target().await?.summary().await?;
+        for kind in Fence::by_kind(&summary.fences).into_keys() {
+            if selection.leave_out(kind)? {
+                ensure!(
+                    !self.exact,
+                    "--exact cannot take this prefix back, because its {kind} have a journal of their own: name a \
+                     longer prefix, or use `etcd-adapter restore`"
+                );
+                println!(
+                    "The {kind} are left as they are, because they have a journal of their own. `etcd-adapter history \
+                     --kind {kind} --deleted` lists the deleted ones."
+                );
+            }
+        }
+        Ok(selection)
+    }
+
     /// The temporary copy of the data is deleted before the first write.
     async fn read_snapshot(&self, file: &Path, selection: Selection) -> anyhow::Result<Chosen> {
         let summary = self.target().await?.summary().await?;
         ensure!(!summary.is_ephemeral, ONLY_THE_PAST);
+        let selection = self.without_moved(selection).await?;
         let work = self.scope.work.begin()?;
         let content = import::read(file, None, work.path()).await?;
         println!("Source: {}, with {}.", file.display(), content.summary());
@@ -321,6 +348,7 @@ impl Args {
         let until = parse_moment(self.until.as_deref())?;
         let source = self.scope.open(at.unwrap_or(Moment::Newest)).await?;
         self.check_target(source.description.identity()).await?;
+        let selection = self.without_moved(selection).await?;
         let Some(at) = at else {
             return self.read_only_group(&source, selection).await;
         };

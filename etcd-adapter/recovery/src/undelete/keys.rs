@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{bail, ensure};
 use bytes::Bytes;
 use etcd_replica::partitions::COMPACTOR_KEY;
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Revision, Row};
 use etcd_state::object::{Object, Owner, Value};
 
@@ -27,6 +28,8 @@ pub struct Selection {
     /// The number of the first `prefixes` that the operator has named. The others belong to
     /// definitions.
     named_prefixes: usize,
+    /// The kinds that have left the store. Their keys are never selected.
+    moved: Vec<Kind>,
 }
 
 /// The parts of a key of Kubernetes: `KIND/NAME` or `KIND/NAMESPACE/NAME`.
@@ -76,6 +79,7 @@ impl Selection {
             keys,
             named_prefixes: prefixes.len(),
             prefixes,
+            moved: Vec::new(),
         };
         for name in definitions {
             let Some((plural, group)) = name.split_once('.') else {
@@ -105,6 +109,26 @@ impl Selection {
              longer prefix. To take the whole cluster back, use `etcd-adapter restore`"
         );
         Ok(())
+    }
+
+    /// Leaves out a kind that has a journal of its own, because the main store refuses its keys.
+    /// Otherwise the split itself would count as their deletion. Returns whether the selection
+    /// could have had such keys, and fails if the operator has named them.
+    pub fn leave_out(&mut self, kind: Kind) -> anyhow::Result<bool> {
+        let mut names = self.keys.iter().chain(&self.prefixes);
+        ensure!(
+            !names.any(|name| name.starts_with(kind.prefix())),
+            "{kind} have a journal of their own, and do not come back: `etcd-adapter history --kind {kind}` shows \
+             their old versions"
+        );
+        self.moved.push(kind);
+        let covers = |prefix: &String| kind.prefix().starts_with(prefix.as_str());
+        let is_in_namespace = !self.namespaces.is_empty() && covers(&self.root);
+        Ok(is_in_namespace || self.prefixes.iter().any(covers))
+    }
+
+    pub(super) fn is_moved(&self, key: &[u8]) -> bool {
+        Kind::of_key(key).is_some_and(|kind| self.moved.contains(&kind))
     }
 
     /// The prefix, if the selection is nothing else.
@@ -139,7 +163,9 @@ impl Selection {
 
     /// Whether the selection may have this key. [`Selection::has`] also looks at the value.
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        self.names(key) || !self.namespaces.is_empty() && self.is_in_namespace(self.place(key))
+        let is_selected =
+            self.names(key) || !self.namespaces.is_empty() && self.is_in_namespace(self.place(key));
+        is_selected && !self.is_moved(key)
     }
 
     /// The key of a cluster-wide object can look like a key in a namespace, so a readable value

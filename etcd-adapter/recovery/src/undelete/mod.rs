@@ -139,7 +139,9 @@ impl Undelete {
         }
         let is_named = |key: &[u8]| {
             let place = selection.place(key);
-            !place.name.is_empty() && names.contains(&(place.namespace, place.name))
+            !place.name.is_empty()
+                && names.contains(&(place.namespace, place.name))
+                && !selection.is_moved(key)
         };
         let rows = if names.is_empty() {
             Vec::new()

@@ -35,6 +35,24 @@ fn shop() -> Selection {
     .unwrap()
 }
 
+/// The split has deleted these keys from the main store, which refuses to read or write them.
+#[test]
+fn a_selection_leaves_out_the_kinds_that_have_moved() {
+    use etcd_state::kind::Kind::Leases;
+
+    let lease = "/registry/leases/shop/lock";
+    let mut selection = shop();
+    assert!(selection.contains(lease.as_bytes()));
+    assert!(selection.leave_out(Leases).unwrap());
+    assert!(!selection.contains(lease.as_bytes()));
+    assert!(selection.contains(b"/registry/secrets/shop/key"));
+
+    let named = |name: &str| Selection::new("/registry", &[], &[], &[name.into()], false).unwrap();
+    assert!(!named("/registry/secrets/").leave_out(Leases).unwrap());
+    assert!(named("/registry/").leave_out(Leases).unwrap());
+    assert!(named(lease).leave_out(Leases).is_err());
+}
+
 fn raw(path: &str, bytes: impl Into<Bytes>) -> Pair {
     (
         format!("/registry/{path}").into(),
