@@ -1,36 +1,34 @@
 //! `etcd-adapter recover`, and the same work inside `archive run`: makes a cluster work again from
 //! its furthest copy.
 
+mod copies;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_member::place;
-use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::recover::{self, Event, Fenced, Given, Mode, Outcome, Recoverer, Site};
+use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recoverer, Site};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
-use etcd_recovery::work::WorkDir;
-use etcd_replica::boot::is_data_directory;
 use etcd_replica::config::{Journal, LoadError};
+use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
+use etcd_state::kind::Kind;
 use journal_client::transport::check_address;
-use journal_log::disk::real::RealFs;
-use journal_server::api::stopped_journal;
 use journal_service::values::duration;
 use tokio::process::Command;
 
-use crate::Conclusion;
+use self::copies::Copies;
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
-use crate::import;
-use crate::rescue::{Access, endpoints_of_shell, names_adapter};
+use crate::rescue::{Access, endpoints_of_shell};
+use crate::{Conclusion, kinds};
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
 const MAX_LOSS: Duration = Duration::from_secs(60);
@@ -41,10 +39,12 @@ const INSTALLED: [&str; 2] = ["/etc/etcd-archiver/environment", "/etc/default/jo
 #[derive(clap::Args)]
 #[command(
     mut_arg("journal", |flag| flag.help("The journal to recover [default: kubernetes]")),
+    mut_arg("kind", |flag| flag.help("Recover only the journal of this kind [default: the main journal, and then all kinds]")),
     after_help = "\
 Prints every copy with its end, one plan, and what that plan loses. Only --yes changes anything. First start empty \
 nodes in the place of lost ones, and leave all else running. On a machine with the package, the addresses come from \
-/etc/default/journal. Nothing is deleted, and an interrupted recovery can be run again.
+/etc/default/journal. Nothing is deleted, and an interrupted recovery can be run again. Each kind that is split off \
+follows with a plan of its own.
 
 On members of the program `etcd` without a majority, it changes nothing, and prints the steps. It finds the members in \
 the data directory ETCD_DATA_DIR, or else /var/lib/etcd.
@@ -123,27 +123,101 @@ pub async fn run(
     }: Args,
 ) -> anyhow::Result<Conclusion> {
     let places: Vec<String> = places.into_iter().flat_map(place::parts).collect();
-    let (journal, hints) = locate(&journal, &installed(&places))?;
-    let recoverer = flags.recoverer(&journal, work.clone(), false)?;
-    let mut recoverer = Recoverer {
+    let (journal, mut hints) = locate(&journal, &installed(&places))?;
+    // Only hints, because the variable may still name a machine that was replaced long ago.
+    hints.extend(endpoints_of_shell());
+    let mut recovery = Recovery {
+        mode: if yes { Mode::Act } else { Mode::Look },
         gone,
         continues,
         hints,
-        ..recoverer
+        flags,
+        work,
+        copies: Copies::default(),
     };
-    // Only hints, because the variable may still name a machine that was replaced long ago.
-    recoverer.hints.extend(endpoints_of_shell());
-    let mut work_dirs = Vec::new();
+    // Wrong flags are reported before a PLACE is read, which may take long.
+    recovery.flags.addresses()?;
     for place in &places {
-        let opened = unless_stopped(open(place, &mut recoverer, &work)).await;
-        work_dirs.push(opened.with_context(|| format!("cannot use {place}"))?);
+        let opened = unless_stopped(recovery.copies.open(place, &journal, &recovery.work)).await;
+        opened.with_context(|| format!("cannot use {place}"))?;
     }
-    let outcome = until_stopped(recoverer.run(if yes { Mode::Act } else { Mode::Look })).await?;
-    match outcome.context("interrupted: run this command again")?? {
-        Outcome::Recovered(_) => {
-            println!("The cluster works again. Its clients list everything anew.")
+    let ends = until_stopped(recovery.all(&journal)).await?;
+    conclude(&ends.context("interrupted: run this command again")??)
+}
+
+/// One run of the command, which recovers the main journal and then each kind.
+struct Recovery {
+    mode: Mode,
+    gone: Vec<String>,
+    continues: Option<String>,
+    /// Addresses at which adapters may listen.
+    hints: Vec<String>,
+    flags: Flags,
+    work: Work,
+    copies: Copies,
+}
+
+/// How the recovery of one journal has ended, with the kind unless it is the first journal.
+type End = (Option<Kind>, anyhow::Result<Outcome>);
+
+impl Recovery {
+    /// The main journal comes first, because only its state says which kinds exist.
+    ///
+    /// On shared nodes, that first recovery retires the survivors with all their journals. This
+    /// loses nothing of a kind, because a retired directory keeps every log, and each recovery reads
+    /// the retired directories.
+    async fn all(&mut self, first: &Journal) -> anyhow::Result<Vec<End>> {
+        let (outcome, Kinds { fences, adapters }) = self.one(first).await?;
+        self.hints.extend(adapters);
+        let is_recovered = matches!(outcome, Outcome::Recovered(_));
+        let mut ends = vec![(None, Ok(outcome))];
+        let wait = self.flags.wait;
+        // Events come last, because a cluster works without them.
+        for (kind, fence) in fences.iter().rev() {
+            println!("\nThe journal for {kind}:");
+            // The evidence against these nodes has held already, and their cluster is superseded.
+            let has_waited = is_recovered && fence.nodes.is_empty();
+            self.flags.wait = if has_waited { Duration::ZERO } else { wait };
+            // A kind that fails does not keep the others down.
+            ends.push((Some(*kind), self.kind(first, *kind, fence).await));
         }
-        Outcome::Serving => {
+        for (kind, place) in self.copies.unused() {
+            if !fences.contains_key(&kind) {
+                let why = anyhow!(
+                    "{place} holds them, but the main journal has no fence for them: leave it out, or pass --kind {kind}"
+                );
+                ends.push((Some(kind), Err(why)));
+            }
+        }
+        Ok(ends)
+    }
+
+    async fn kind(&mut self, main: &Journal, kind: Kind, fence: &Fence) -> anyhow::Result<Outcome> {
+        ensure!(
+            fence.is_done,
+            "the split is unfinished: run `etcd-adapter split {kind}` again once the main journal works"
+        );
+        let (_, dialer) = self.flags.access.dialer("")?;
+        let mut adapters = [self.flags.addresses()?, self.hints.clone()].concat();
+        adapters.extend(kinds::beside(&adapters, kind));
+        let journal = kinds::journal_of(main, (kind, fence), &dialer, &adapters).await?;
+        let (outcome, _) = self.one(&journal).await?;
+        Ok(outcome)
+    }
+
+    async fn one(&mut self, journal: &Journal) -> anyhow::Result<(Outcome, Kinds)> {
+        let mut recoverer = Recoverer {
+            gone: self.gone.clone(),
+            continues: self.continues.clone(),
+            ..self.flags.recoverer(journal, self.work.clone(), false)?
+        };
+        recoverer.hints.extend_from_slice(&self.hints);
+        if let Some(kind) = journal.kind {
+            recoverer.hints.extend(kinds::beside(&self.hints, kind));
+        }
+        self.copies.hand_over(journal, &mut recoverer)?;
+        let (outcome, kinds) = recoverer.run_and_find_kinds(self.mode).await?;
+        if matches!(outcome, Outcome::Serving) {
             println!(
                 "The journal `{}` works: there is nothing to recover.",
                 recoverer.name
@@ -152,65 +226,40 @@ pub async fn run(
                 println!("{}", report.lines.join("\n"));
             }
         }
-        Outcome::Unserved => {
-            bail!("the journal works, but no adapter runs on it yet: start the adapters")
-        }
-        Outcome::Planned => {
-            let why =
-                "nothing was changed: to carry out this plan, run the same command with --yes";
-            return Ok(Conclusion::Undecided(why));
-        }
-        Outcome::Members => {
-            bail!("nothing was changed: on members, take these steps yourself (lost-majority.md)")
-        }
+        Ok((outcome, kinds))
     }
-    Ok(Conclusion::Done)
 }
 
-/// Adds a PLACE to the copies. Returns the directory that holds its temporary copy, if it needs
-/// one.
-async fn open(
-    place: &str,
-    recoverer: &mut Recoverer,
-    work: &Work,
-) -> anyhow::Result<Option<WorkDir>> {
-    let path = Path::new(place);
-    ensure!(
-        !names_adapter(place),
-        "name a running adapter with --endpoints"
-    );
-    if path.is_file() {
-        let dir = work.begin()?;
-        recoverer.given.push(Given::snapshot(
-            place,
-            import::read(path, None, dir.path()).await?,
-        )?);
-        return Ok(Some(dir));
+/// The command succeeds only if every journal works.
+fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
+    let mut failures = Vec::new();
+    for (kind, end) in ends {
+        let why = match end {
+            Ok(Outcome::Recovered(_) | Outcome::Serving | Outcome::Planned) => continue,
+            Ok(Outcome::Unserved) => {
+                "the journal works, but no adapter runs on it yet: start the adapters".to_owned()
+            }
+            Ok(Outcome::Members) => {
+                "nothing was changed: on members, take these steps yourself (lost-majority.md)"
+                    .to_owned()
+            }
+            Err(error) => format!("{error:#}"),
+        };
+        failures.push(match kind {
+            Some(kind) => format!("{kind} do not work: {why}"),
+            None => why,
+        });
     }
-    if is_data_directory(path) {
-        recoverer.given.push(Given::stopped_adapter(path)?);
-    } else if path.join("node").is_file() {
-        let log = stopped_journal(Arc::new(RealFs), path, &recoverer.name, true);
-        let advice = "it must be writable, and its node stopped; the data of a retired node is in a directory below `retired`";
-        recoverer
-            .given
-            .push(Given::log(place, log.context(advice)?));
-    } else {
-        ensure!(
-            place.contains("://") || path.try_exists()?,
-            "it does not exist"
-        );
-        let archive = Archive::open(place)?;
-        ensure!(
-            !archive.timelines().await?.is_empty(),
-            "it holds no archive, and is no data directory of a node (with `node`) or an adapter (with `record.json`)"
-        );
-        ensure!(
-            recoverer.archive.replace(archive).is_none(),
-            "name only one archive"
-        );
+    ensure!(failures.is_empty(), failures.join("\n"));
+    let outcomes = || ends.iter().filter_map(|(_, end)| end.as_ref().ok());
+    if outcomes().any(|it| matches!(it, Outcome::Planned)) {
+        let why = "nothing was changed: to carry out this plan, run the same command with --yes";
+        return Ok(Conclusion::Undecided(why));
     }
-    Ok(None)
+    if outcomes().any(|it| matches!(it, Outcome::Recovered(_))) {
+        println!("The cluster works again. Its clients list everything anew.");
+    }
+    Ok(Conclusion::Done)
 }
 
 /// The settings of the package or the member on this machine, or else of a member among the
@@ -288,42 +337,47 @@ fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 impl Flags {
-    pub fn recoverer(
-        self,
-        journal: &Journal,
-        work: Work,
-        is_archiver: bool,
-    ) -> anyhow::Result<Recoverer> {
-        let Flags {
-            fence,
-            endpoints,
-            wait,
-            max_loss,
-            access,
-        } = self;
+    /// The addresses in `--endpoints`.
+    fn addresses(&self) -> anyhow::Result<Vec<String>> {
         let mut addresses = Vec::new();
-        for adapter in &endpoints {
+        for adapter in &self.endpoints {
             let address = address_of(adapter);
             check_address(address)
                 .map_err(|error| LoadError::Invalid(vec![format!("--endpoints: {error}")]))?;
             // Refuses an https URL without --cacert.
-            access.certificates.address(adapter)?;
+            self.access.certificates.address(adapter)?;
             addresses.push(address.to_owned());
         }
+        Ok(addresses)
+    }
+
+    pub fn recoverer(
+        &self,
+        journal: &Journal,
+        work: Work,
+        is_archiver: bool,
+    ) -> anyhow::Result<Recoverer> {
+        let named = self.addresses()?;
+        // The operator names the adapters of all journals in one list. So for a kind, the addresses
+        // are only hints, and its member list says which adapters must answer.
+        let (adapters, hints) = match journal.kind {
+            Some(kind) => (Vec::new(), [kinds::beside(&named, kind), named].concat()),
+            None => (named, Vec::new()),
+        };
         // An address without a scheme gets TLS if there is a --cacert. So no member list can make
         // this program send the password in plain text.
-        let (_, dialer) = access.dialer("")?;
+        let (_, dialer) = self.access.dialer("")?;
         let site = Rc::new(Machine {
-            fence,
+            fence: self.fence.clone(),
             work,
             is_archiver,
         });
         let recoverer = Recoverer::new(connect(journal)?, journal.name.clone(), dialer, site);
-        let max_loss = max_loss.or(is_archiver.then_some(MAX_LOSS));
         Ok(Recoverer {
-            adapters: addresses,
-            wait,
-            max_loss,
+            adapters,
+            hints,
+            wait: self.wait,
+            max_loss: self.max_loss.or(is_archiver.then_some(MAX_LOSS)),
             ..recoverer
         })
     }
@@ -430,6 +484,26 @@ mod tests {
         let file = "JOURNAL_ENDPOINTS=127.0.0.1:7400\nETCD_JOURNAL=events\n";
         let (journal, _) = locate(&flags, &variables([file.to_owned()].into_iter())).unwrap();
         assert_eq!(journal.name.as_str(), "events");
+    }
+
+    #[test]
+    fn a_recovery_succeeds_only_if_every_journal_works() {
+        let with_pods = |pods| conclude(&[(None, Ok(Outcome::Serving)), (Some(Kind::Pods), pods)]);
+        assert!(matches!(
+            with_pods(Ok(Outcome::Serving)),
+            Ok(Conclusion::Done)
+        ));
+        assert!(matches!(
+            with_pods(Ok(Outcome::Planned)),
+            Ok(Conclusion::Undecided(_))
+        ));
+        for pods in [Ok(Outcome::Unserved), Err(anyhow!("no copy"))] {
+            let error = with_pods(pods).err().unwrap();
+            assert!(
+                error.to_string().starts_with("pods do not work: "),
+                "{error}"
+            );
+        }
     }
 
     #[test]

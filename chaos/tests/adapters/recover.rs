@@ -110,6 +110,90 @@ async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     );
 }
 
+/// Two disks are lost after a split. The recovery of the main journal retires the survivor, so the
+/// only copy of the events then lies in a retired directory. `status` and the archivers run here
+/// too, because a split cluster is costly to start.
+#[tokio::test]
+async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
+    const SECRET: &str = "/registry/secrets/shop/key";
+    const POD: &str = "/registry/pods/shop/web";
+    const EVENT: &str = "/registry/events/shop/started";
+
+    let setup = Deployment::separate(1).nodes(small());
+    let deployment = setup.kinds(&["events", "pods"]).start().await.unwrap();
+    let main = &deployment[0];
+    let pods = &deployment.kind("pods")[0];
+    let events = &deployment.kind("events")[0];
+    put(main, SECRET).await;
+    deployment.split_all().await.unwrap();
+    put(pods, POD).await;
+    put(events, EVENT).await;
+    let endpoints = format!("--endpoints={}", main.endpoint());
+    let check = || run(&mut deployment.tool("etcd-adapter", &["status", "--check", &endpoints]));
+    let check_passes = async || {
+        eventually("the check passes", async || check())
+            .await
+            .unwrap()
+    };
+    let check_fails_with = async |text: &str| {
+        eventually(text, async || check().is_err_and(|it| it.contains(text)))
+            .await
+            .unwrap()
+    };
+    let printed = check_passes().await;
+    for name in ["kubernetes-events", "kubernetes-pods"] {
+        assert!(printed.contains(name), "{printed}");
+    }
+    let page = main.page("/status.json").await.unwrap();
+    assert!(page.body.contains(r#""journal":"kubernetes-pods""#));
+
+    // The events survive only in the log of n3, and the pods also in their adapter.
+    wait_current_in(deployment.cluster(), "kubernetes-events", 2).await;
+    events.wipe().unwrap();
+    check_fails_with("Writes have stopped: for events, no adapter is ready").await;
+    lose_disks(&deployment.cluster().nodes()[..2]);
+
+    let planned = ["recover", SHORT_WAIT, "--gone=a1", &endpoints];
+    let planned = tool(&deployment, &planned).output().unwrap();
+    let printed = String::from_utf8_lossy(&planned.stdout);
+    assert_eq!(planned.status.code(), Some(3), "{planned:?}");
+    for name in ["kubernetes", "kubernetes-events", "kubernetes-pods"] {
+        let plan = format!("`{name}` continues from");
+        assert!(printed.contains(&plan), "{printed}");
+    }
+    let recovery = recover(&deployment, &["--gone=a1"]);
+    let printed = recovery.finish().await.unwrap_err();
+    assert!(
+        printed.contains("events do not work: the journal works, but no adapter runs on it"),
+        "{printed}"
+    );
+    events.start().unwrap();
+    serves(main, &[SECRET], &[]).await;
+    serves(pods, &[POD], &[]).await;
+    serves(events, &[EVENT], &[]).await;
+    assert!(main.client().get(POD).await.is_err());
+    assert!(pods.client().get(SECRET).await.is_err());
+    assert!(put(pods, POD).await > RAISED);
+    check_passes().await;
+
+    let _main_archiver = archiver(&deployment, &[]);
+    check_fails_with("only some journals are archived").await;
+    let kinds = ["--kind=events", "--kind=pods"];
+    let _archivers = kinds.map(|kind| archiver(&deployment, &[kind]));
+    check_passes().await;
+    let from = format!("--from={}", deployment.archive());
+    let list = |kind: &[&str]| {
+        let args = [&["archive", "list", &from], kind].concat();
+        run(&mut deployment.tool("etcd-adapter", &args)).unwrap()
+    };
+    eventually("the pods are archived", async || {
+        list(&["--kind=pods"]).contains("kubernetes-pods")
+    })
+    .await
+    .unwrap();
+    assert!(!list(&[]).contains("kubernetes-pods"));
+}
+
 /// The new nodes have other addresses. The old majority returns during the last call of the fence,
 /// and is then lost again.
 #[tokio::test]
@@ -806,10 +890,14 @@ async fn wait_archived(deployment: &Deployment, keys: usize) {
 
 /// Waits until a node has synced all that the journal holds now.
 async fn wait_current(cluster: &Cluster, number: usize) {
+    wait_current_in(cluster, "kubernetes", number).await;
+}
+
+async fn wait_current_in(cluster: &Cluster, name: &str, number: usize) {
     let journal = cluster
         .client()
         .unwrap()
-        .journal(&"kubernetes".parse().unwrap())
+        .journal(&name.parse().unwrap())
         .await
         .unwrap();
     let tail = journal.check_tail().await.unwrap().tail.0;

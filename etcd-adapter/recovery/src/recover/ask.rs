@@ -29,7 +29,8 @@ const EXPECTED_MAX: usize = 256;
 /// What one survey passes to the next. A recovery that starts without it comes to the same result.
 #[derive(Default)]
 pub struct Seen {
-    expected: BTreeMap<String, String>,
+    /// See [`Survey::expected`].
+    pub expected: BTreeMap<String, String>,
     /// See [`Survey::members`].
     pub members: BTreeMap<String, String>,
     /// A retired directory never changes, and opening its log may take long.

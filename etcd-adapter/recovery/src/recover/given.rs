@@ -10,6 +10,7 @@ use etcd_replica::failover::served;
 use etcd_replica::record::Record;
 use etcd_replica::store::Store;
 use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use journal_client::{JournalIdentity, RetiredJournal};
 use proto::Position;
@@ -137,6 +138,18 @@ impl Given {
             Held::State(state) => state.0.journal(),
             Held::Served(summary) => summary.journal(),
         }
+    }
+
+    /// The kind whose store this is. `None` for a main store, and for a copy without a state.
+    pub fn kind(&self) -> Option<Kind> {
+        match &self.held {
+            Held::State(state) => state.1.state().label(),
+            Held::Log(_) | Held::Served(_) => None,
+        }
+    }
+
+    pub fn place(&self) -> &Place {
+        &self.place
     }
 
     /// A snapshot that an adapter has made. It has no state hash, because it lacks the producers.

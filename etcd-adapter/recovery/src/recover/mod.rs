@@ -40,12 +40,15 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use etcd_replica::fence::Fence;
+use etcd_state::kind::Kind;
 use journal_client::{Cluster, JournalIdentity};
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
@@ -119,6 +122,15 @@ pub enum Outcome {
     Members,
 }
 
+/// What the recovery of a main journal has learned of the kinds that have journals of their own.
+#[derive(Debug)]
+pub struct Kinds {
+    /// From the source, or else from the adapters of the working journal.
+    pub fences: BTreeMap<Kind, Fence>,
+    /// The addresses of the main adapters, beside which the adapters of the kinds may run.
+    pub adapters: Vec<String>,
+}
+
 pub struct Recoverer {
     pub cluster: Cluster,
     pub name: JournalName,
@@ -186,6 +198,12 @@ impl Recoverer {
     /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to
     /// start, or if the copies keep changing.
     pub async fn run(&self, mode: Mode) -> Result<Outcome, Blocked> {
+        let (outcome, _) = self.run_and_find_kinds(mode).await?;
+        Ok(outcome)
+    }
+
+    /// Like [`Recoverer::run`]. Each of the kinds needs a recovery of its own.
+    pub async fn run_and_find_kinds(&self, mode: Mode) -> Result<(Outcome, Kinds), Blocked> {
         let mut outage = Outage::new(mode);
         let mut blocked_since = None;
         let mut again = 0;
@@ -229,7 +247,11 @@ impl Recoverer {
         if !outage.shown.has_plan {
             self.site.on_event(Event::Copies(&outage.shown.listing));
         }
-        ended
+        let kinds = Kinds {
+            fences: outage.fences,
+            adapters: outage.seen.expected.into_values().collect(),
+        };
+        Ok((ended?, kinds))
     }
 
     /// Recovers whenever a majority is lost, for the archiver.

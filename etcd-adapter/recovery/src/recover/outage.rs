@@ -4,6 +4,8 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 
+use etcd_replica::fence::Fence;
+use etcd_state::kind::Kind;
 use journal_client::JournalIdentity;
 use proto::Position;
 use tokio::time::Instant;
@@ -26,6 +28,8 @@ pub(super) struct Outage {
     pub has_acted: bool,
     /// The report, once this instance has published the new journal.
     pub published: Option<Box<Report>>,
+    /// See [`Kinds::fences`](super::Kinds::fences).
+    pub fences: BTreeMap<Kind, Fence>,
 }
 
 /// The times that decide how long a recovery waits.

@@ -1,5 +1,6 @@
 //! One round of a recovery: a survey, a plan, and the [`Phase`] that is due.
 
+use etcd_replica::fence::Fence;
 use humantime::format_duration;
 use journal_client::NamedNode;
 use tokio::time::{Instant, timeout};
@@ -222,8 +223,12 @@ impl Recoverer {
                      loading: see its /readyz. If the nodes have new addresses, put them into its JOURNAL_ENDPOINTS"
                 )));
             }
-            if running.is_empty() {
+            let Some(furthest) = running.iter().max_by_key(|it| it.applied) else {
                 return Ok(Round::Done(Outcome::Unserved));
+            };
+            // A source that was read, but not published, may be older than the working journal.
+            if outage.published.is_none() {
+                outage.fences = Fence::by_kind(&furthest.fences);
             }
         }
         Ok(Round::Done(

@@ -18,7 +18,7 @@ mod line;
 mod loss;
 pub mod remote;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Seek, Write};
 use std::sync::Arc;
 
@@ -30,10 +30,12 @@ use etcd_replica::boot::{cluster_id, generation};
 use etcd_replica::checkpoint::write::bytes_max;
 use etcd_replica::config::Config;
 use etcd_replica::env::Env;
+use etcd_replica::fence::Fence;
 use etcd_replica::partitions::{self, Defaults, InForce};
 use etcd_replica::store::{Batch, Origin, Staged, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::{
     At, ContentHash, HashKv, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal, Restore,
     Revision, Row, State, apply, etcd_row,
@@ -375,6 +377,11 @@ impl Content {
             Defaults::default(),
             None,
         ))
+    }
+
+    /// The kinds that have left this state.
+    pub fn fences(&self) -> anyhow::Result<BTreeMap<Kind, Fence>> {
+        Ok(Fence::all(&self.state, &self.store)?)
     }
 
     /// The present versions of the keys that `wants` accepts.
