@@ -40,7 +40,7 @@ const FREE_WAIT_S: u32 = 5;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
-#[command(mut_arg("journal", |arg| arg.hide(true)))]
+#[command(mut_arg("journal", |arg| arg.hide(true)), mut_arg("kind", |arg| arg.hide(true)))]
 #[command(after_help = "\
 Run it on an adapter's machine, while no adapter of this cluster runs. It needs a certificate that may create \
 journals. It fills a scratch journal to the tier's bytes, sends the tier's writes to its watchers through a compaction \
@@ -100,6 +100,8 @@ async fn check(
     let tier = divided(tier, divide_by);
     let journal = JournalConfig {
         name: JOURNAL.parse()?,
+        // The adapter of a kind would wait for a split of the scratch journal.
+        kind: None,
         ..journal.journal()?
     };
     let cluster = connect(&journal)?;
