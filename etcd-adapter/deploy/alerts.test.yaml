@@ -470,3 +470,64 @@ tests:
           {exp_labels: {job: journal-archive, cluster: dead, instance: m1, severity: warning},
            exp_annotations: {summary: "archiver m1 does not answer: nothing is archived",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-archive"}}]}
+
+  - name: healthy main adapters hide no outage of pods or leases, and an outage of events does not page
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd-adapter",instance="a1"}', values: 1x10}
+      - {series: 'adapter_build_info{job="etcd-adapter",instance="a1"}', values: 1x10}
+      - {series: 'adapter_view_age_seconds{job="etcd-adapter",instance="a1"}', values: 1x10}
+      - {series: 'grpc_server_started_total{job="etcd-adapter",instance="a1",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+600000x10}
+      - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter",instance="a1"}', values: 0x10}
+      - {series: 'up{job="etcd-adapter-pods",instance="a1"}', values: 0x10}
+      - {series: 'up{job="etcd-adapter-events",instance="a1"}', values: 0x10}
+      - {series: 'adapter_build_info{job="etcd-adapter-leases",instance="a1"}', values: 1x10}
+      - {series: 'adapter_view_age_seconds{job="etcd-adapter-leases",instance="a1"}', values: 30x10}
+      - {series: 'grpc_server_started_total{job="etcd-adapter-leases",instance="a1",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+600x10}
+      - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter-leases",instance="a1"}', values: 0+600x10}
+      - {series: 'up{job="etcd-archive",instance="b1"}', values: 1x10}
+      - {series: 'up{job="etcd-archive-pods",instance="b1"}', values: 0x10}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: EtcdNoAdapter, exp_alerts: [
+          {exp_labels: {job: etcd-adapter-pods, severity: critical},
+           exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
+      - {eval_time: 8m, alertname: EtcdAllAdaptersStale, exp_alerts: [
+          {exp_labels: {job: etcd-adapter-leases, severity: critical},
+           exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/adapter-down.md"}}]}
+      - {eval_time: 8m, alertname: EtcdRequestsFailing, exp_alerts: [
+          {exp_labels: {job: etcd-adapter-leases, severity: critical},
+           exp_annotations: {summary: "100% of reads and writes fail",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
+      - {eval_time: 8m, alertname: ArchiverDown, exp_alerts: [
+          {exp_labels: {job: etcd-archive-pods, instance: b1, severity: warning},
+           exp_annotations: {summary: "archiver b1 does not answer: nothing is archived",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-archive"}}]}
+
+  - name: a split is killed at once, and run again at 20m
+    interval: 1m
+    input_series:
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1",trouble="unfinished-split"}', values: 1x20 stale}
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a2",trouble="unfinished-split"}', values: 1x20 stale}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: EtcdUnfinishedSplit, exp_alerts: []}
+      - {eval_time: 16m, alertname: EtcdUnfinishedSplit, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, severity: critical},
+           exp_annotations: {summary: "a split is unfinished: its kind can be neither read nor written",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
+      - {eval_time: 22m, alertname: EtcdUnfinishedSplit, exp_alerts: []}
+
+  - name: in a split cluster, an API server uses the wrong port of a1, and a tool uses that of a2 once
+    interval: 30s
+    input_series:
+      - {series: 'up{job="etcd-adapter-pods",cluster="split",instance="a1"}', values: 1x20}
+      - {series: 'grpc_server_handled_total{job="etcd-adapter",cluster="split",instance="a1",grpc_service="etcdserverpb.KV",grpc_code="FailedPrecondition"}', values: 0+1x20}
+      - {series: 'grpc_server_handled_total{job="etcd-adapter",cluster="split",instance="a2",grpc_service="etcdserverpb.KV",grpc_code="FailedPrecondition"}', values: 0 100x19}
+      - {series: 'grpc_server_handled_total{job="etcd-adapter",cluster="whole",instance="a1",grpc_service="etcdserverpb.KV",grpc_code="FailedPrecondition"}', values: 0+1x20}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: EtcdWrongPort, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdWrongPort, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, cluster: split, instance: a1, severity: warning},
+           exp_annotations: {summary: "a1: a client asks for keys of another journal: check --etcd-servers-overrides",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}

@@ -1,6 +1,8 @@
 # Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
 # They expect the scrape jobs `etcd-adapter` (--listen-metrics-urls) and, if there is an archive, `etcd-archive`
 # (--metrics-listen). With kube-prometheus-stack, these jobs are called `kube-etcd` and `journal-archive`.
+# A kind with a journal of its own has the jobs `etcd-adapter-KIND` and `etcd-archive-KIND`. Each aggregation keeps the
+# label `job`, so that one journal cannot hide an outage of another. An outage of events alone does not page.
 #
 # Each aggregation keeps the label `cluster`, so that one Prometheus can watch several clusters.
 # docs/operations/alerts.md says how to set that label, and how to change the base of each `runbook_url`.
@@ -19,21 +21,21 @@ groups:
         # works without new events. The last line keeps a few failures in an idle cluster from paging.
         expr: >-
           (
-            sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[5m]))
-              - sum by (cluster, job) (rate(adapter_partition_refusals_total{job=~"etcd-adapter|kube-etcd", partition="events"}[5m]))
-            or sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[5m]))
+            sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"}[5m]))
+              - sum by (cluster, job) (rate(adapter_partition_refusals_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd", partition="events"}[5m]))
+            or sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"}[5m]))
           ) / sum by (cluster, job) (
-            rate(grpc_server_started_total{job=~"etcd-adapter|kube-etcd", grpc_service="etcdserverpb.KV", grpc_type="unary"}[5m])
+            rate(grpc_server_started_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd", grpc_service="etcdserverpb.KV", grpc_type="unary"}[5m])
           ) > 0.0144
           and
           (
-            sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[1h]))
-              - sum by (cluster, job) (rate(adapter_partition_refusals_total{job=~"etcd-adapter|kube-etcd", partition="events"}[1h]))
-            or sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[1h]))
+            sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"}[1h]))
+              - sum by (cluster, job) (rate(adapter_partition_refusals_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd", partition="events"}[1h]))
+            or sum by (cluster, job) (rate(adapter_kv_calls_failed_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"}[1h]))
           ) / sum by (cluster, job) (
-            rate(grpc_server_started_total{job=~"etcd-adapter|kube-etcd", grpc_service="etcdserverpb.KV", grpc_type="unary"}[1h])
+            rate(grpc_server_started_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd", grpc_service="etcdserverpb.KV", grpc_type="unary"}[1h])
           ) > 0.0144
-          and sum by (cluster, job) (increase(adapter_kv_calls_failed_total{job=~"etcd-adapter|kube-etcd"}[5m])) >= 10
+          and sum by (cluster, job) (increase(adapter_kv_calls_failed_total{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"}[5m])) >= 10
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -43,22 +45,22 @@ groups:
         # Needs no failed calls, because clients that wait send few. An adapter that is starting exports no age.
         # Nor does stock etcd, so the rule counts the adapters, and not the targets.
         expr: >-
-          count by (cluster, job) (adapter_build_info{job=~"etcd-adapter|kube-etcd"})
-          unless count by (cluster, job) (adapter_view_age_seconds{job=~"etcd-adapter|kube-etcd"} <= 10)
+          count by (cluster, job) (adapter_build_info{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"})
+          unless count by (cluster, job) (adapter_view_age_seconds{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"} <= 10)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "no adapter keeps up with the journal: writes and linearizable reads wait"
           runbook_url: file:///usr/share/doc/journal/docs/operations/adapter-down.md
       - alert: EtcdAdapterDown
-        expr: up{job=~"etcd-adapter|etcd-adapter-events|kube-etcd"} == 0
+        expr: up{job=~"etcd-adapter(-events|-leases|-pods)?|kube-etcd"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "adapter {{ $labels.instance }} does not answer"
           runbook_url: file:///usr/share/doc/journal/docs/operations/adapter-down.md
       - alert: EtcdNoAdapter
-        expr: sum by (cluster, job) (up{job=~"etcd-adapter|kube-etcd"}) == 0
+        expr: sum by (cluster, job) (up{job=~"etcd-adapter(-leases|-pods)?|kube-etcd"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -72,6 +74,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the journal does not answer"
           runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-an-adapter
+      - alert: EtcdUnfinishedSplit
+        # A split that still runs has this trouble, too. It runs while the API servers are stopped.
+        expr: max by (cluster, job) (adapter_trouble{trouble="unfinished-split"}) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "a split is unfinished: its kind can be neither read nor written"
+          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
+      - alert: EtcdWrongPort
+        # A store refuses the keys of another journal with this code, which does not count as a failed call. The last
+        # line leaves out clusters without a split, where the code has other causes.
+        expr: >-
+          sum by (cluster, job, instance) (increase(grpc_server_handled_total{
+            job=~"etcd-adapter(-events|-leases|-pods)?", grpc_service="etcdserverpb.KV", grpc_code="FailedPrecondition"
+          }[2m])) > 0
+          and on (cluster) up{job=~"etcd-adapter-(events|leases|pods)"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a client asks for keys of another journal: check --etcd-servers-overrides"
+          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
       - alert: EtcdAdapterForked
         expr: adapter_trouble{trouble="forked"} > 0
         labels: {severity: critical}
@@ -102,7 +125,7 @@ groups:
       - alert: EtcdAdapterQuota
         # With partitions, etcd's two metrics only repeat the fullest partition.
         expr: >-
-          etcd_mvcc_db_total_size_in_bytes{job=~"etcd-adapter|kube-etcd"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+          etcd_mvcc_db_total_size_in_bytes{job=~"etcd-adapter(-events|-leases|-pods)?|kube-etcd"} / (etcd_server_quota_backend_bytes > 0) > 0.8
             unless ignoring (partition) adapter_partition_quota_bytes
           or adapter_partition_bytes / adapter_partition_quota_bytes > 0.8
         for: 10m
@@ -205,7 +228,7 @@ groups:
   - name: etcd-archive
     rules:
       - alert: ArchiverDown
-        expr: up{job=~"etcd-archive|journal-archive"} == 0
+        expr: up{job=~"etcd-archive(-events|-leases|-pods)?|journal-archive"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:

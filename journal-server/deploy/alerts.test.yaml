@@ -52,11 +52,11 @@ tests:
     alert_rule_test:
       - {eval_time: 5m30s, alertname: JournalNoLeader, exp_alerts: []}
       - {eval_time: 6m, alertname: JournalNoLeader, exp_alerts: [
-          {exp_labels: {journal: "3", name: kubernetes, severity: warning},
+          {exp_labels: {job: journal, journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes has no leader: its writes wait",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}}]}
       - {eval_time: 16m, alertname: JournalNoLeader, exp_alerts: [
-          {exp_labels: {severity: warning},
+          {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "the journal has no leader: its writes wait",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}}]}
 
@@ -215,7 +215,7 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalWritesRefused, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
-          {exp_labels: {severity: warning},
+          {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/disk-full.md"}}]}
 
@@ -233,7 +233,7 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalWritesRefused, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
-          {exp_labels: {severity: warning},
+          {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/disk-full.md"}}]}
 
@@ -245,7 +245,7 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalNodeReplaced, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalNodeReplaced, exp_alerts: [
-          {exp_labels: {severity: warning},
+          {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/members.md#what-happens-by-itself"}}]}
       - {eval_time: 71m, alertname: JournalNodeReplaced, exp_alerts: []}
@@ -300,17 +300,39 @@ tests:
       - {series: 'up{job="journal",cluster="dead",instance="n1"}', values: 0x10}
     alert_rule_test:
       - {eval_time: 5m, alertname: JournalNoLeader, exp_alerts: [
-          {exp_labels: {cluster: bad, journal: "3", name: events, severity: warning},
+          {exp_labels: {job: journal, cluster: bad, journal: "3", name: events, severity: warning},
            exp_annotations: {summary: "journal events has no leader: its writes wait",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}},
-          {exp_labels: {cluster: dead, severity: warning},
+          {exp_labels: {job: journal, cluster: dead, severity: warning},
            exp_annotations: {summary: "the journal has no leader: its writes wait",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}}]}
       - {eval_time: 5m, alertname: JournalWritesRefused, exp_alerts: [
-          {exp_labels: {cluster: bad, severity: warning},
+          {exp_labels: {job: journal, cluster: bad, severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/disk-full.md"}}]}
       - {eval_time: 5m, alertname: JournalNodeReplaced, exp_alerts: [
-          {exp_labels: {cluster: bad, severity: warning},
+          {exp_labels: {job: journal, cluster: bad, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/members.md#what-happens-by-itself"}}]}
+
+  - name: the main nodes hide no fault of the nodes for pods, whose journal has the same id, nor of those for leases
+    interval: 1m
+    input_series:
+      - {series: 'up{job="journal",instance="n1"}', values: 1x10}
+      - {series: 'journal_leads{job="journal",instance="n1",journal="3"}', values: 1x10}
+      - {series: 'journal_start_position{job="journal",instance="n1",journal="3"}', values: 1x10}
+      - {series: 'journal_info{job="journal",instance="n1",journal="3",name="kubernetes"}', values: 1x10}
+      - {series: 'up{job="journal-pods",instance="n1"}', values: 1x10}
+      - {series: 'journal_leads{job="journal-pods",instance="n1",journal="3"}', values: 0x10}
+      - {series: 'journal_start_position{job="journal-pods",instance="n1",journal="3"}', values: 1x10}
+      - {series: 'journal_info{job="journal-pods",instance="n1",journal="3",name="kubernetes-pods"}', values: 1x10}
+      - {series: 'up{job="journal-leases",instance="n1"}', values: 0x10}
+      - {series: 'up{job="journal-archive",instance="n1"}', values: 0x10}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: JournalNoLeader, exp_alerts: [
+          {exp_labels: {job: journal-pods, journal: "3", name: kubernetes-pods, severity: warning},
+           exp_annotations: {summary: "journal kubernetes-pods has no leader: its writes wait",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}},
+          {exp_labels: {job: journal-leases, severity: warning},
+           exp_annotations: {summary: "the journal has no leader: its writes wait",
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}}]}

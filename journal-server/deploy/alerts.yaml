@@ -1,5 +1,6 @@
 # Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
-# They expect the scrape job `journal` (metrics-listen of journal-server).
+# They expect the scrape job `journal` (metrics-listen of journal-server), and `journal-KIND` for the nodes that serve
+# only a kind. Each aggregation keeps the label `job`, because the nodes of each job form a cluster of their own.
 #
 # Each aggregation keeps the label `cluster`, so that one Prometheus can watch several clusters.
 # docs/operations/alerts.md says how to set that label, and how to change the base of each `runbook_url`.
@@ -13,7 +14,7 @@ groups:
   - name: journal
     rules:
       - alert: JournalNodeDown
-        expr: up{job="journal"} == 0
+        expr: up{job=~"journal(-events|-leases|-pods)?"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -22,9 +23,9 @@ groups:
       - alert: JournalNoLeader
         # A deleted journal keeps its metrics, all 0, until the nodes restart. Without any node there are no metrics at all.
         expr: >-
-          max by (cluster, journal, name) (journal_info == 1)
-            and on (cluster, journal) sum by (cluster, journal) (journal_leads and journal_start_position > 0) == 0
-          or sum by (cluster) (up{job="journal"}) == 0
+          max by (cluster, job, journal, name) (journal_info == 1)
+            and on (cluster, job, journal) sum by (cluster, job, journal) (journal_leads and journal_start_position > 0) == 0
+          or sum by (cluster, job) (up{job=~"journal(-events|-leases|-pods)?"}) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -46,8 +47,8 @@ groups:
       - alert: JournalWritesRefused
         # Fires when a node is short of space, and the nodes that are up and have space are no majority.
         expr: >-
-          sum by (cluster) (journal_space_level > bool 0) > 0
-          and sum by (cluster) (journal_space_level == bool 0) * 2 <= count by (cluster) (up{job="journal"})
+          sum by (cluster, job) (journal_space_level > bool 0) > 0
+          and sum by (cluster, job) (journal_space_level == bool 0) * 2 <= count by (cluster, job) (up{job=~"journal(-events|-leases|-pods)?"})
         labels: {severity: warning}
         annotations:
           summary: "too few nodes have free disk space: writes are refused"
@@ -87,7 +88,7 @@ groups:
           summary: "{{ $labels.instance }}: the node lost acknowledged entries, and has no vote"
           runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node
       - alert: JournalNodeReplaced
-        expr: time() - max by (cluster) (journal_exchange_step_seconds > 0) < 3600
+        expr: time() - max by (cluster, job) (journal_exchange_step_seconds > 0) < 3600
         labels: {severity: warning}
         annotations:
           summary: "a journal node is replaced automatically: see journal status"
@@ -102,7 +103,7 @@ groups:
       - alert: JournalFollowerBehind
         expr: >-
           (journal_peer_lag_positions > 10000)
-          * on (cluster, instance, journal) group_left (name) (journal_info == 1)
+          * on (cluster, job, instance, journal) group_left (name) (journal_info == 1)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -111,7 +112,7 @@ groups:
       - alert: JournalNoCheckpoint
         expr: >-
           (journal_checkpoint_tail_bytes > 4 * journal_checkpoint_bytes + 512 * 1024 * 1024)
-          * on (cluster, instance, journal) group_left (name) (journal_info == 1)
+          * on (cluster, job, instance, journal) group_left (name) (journal_info == 1)
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -120,7 +121,7 @@ groups:
       - alert: JournalTrimWaits
         expr: >-
           (journal_checkpoint_trim_waits > 0)
-          * on (cluster, instance, journal) group_left (name) (journal_info == 1)
+          * on (cluster, job, instance, journal) group_left (name) (journal_info == 1)
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -131,8 +132,8 @@ groups:
         # that to a little more than 3. Every new checkpoint elects a leader once.
         expr: >-
           (increase(journal_leader_changes_total{journal!="checkpoints"}[15m]) > 3.5)
-          * on (cluster, instance, journal) group_left (name)
-          topk by (cluster, instance, journal) (1, last_over_time(journal_info[15m]) == 1)
+          * on (cluster, job, instance, journal) group_left (name)
+          topk by (cluster, job, instance, journal) (1, last_over_time(journal_info[15m]) == 1)
         labels: {severity: warning}
         annotations:
           summary: "journal {{ $labels.name }} changes its leader again and again"

@@ -677,6 +677,7 @@ fn with_variables(query: &str, cluster: &str) -> String {
     query
         .replace("$cluster", cluster)
         .replace("$job", "etcd-adapter")
+        .replace("$nodes", "journal")
 }
 
 /// Collects the queries of all panels, however deep they are nested.

@@ -4,6 +4,12 @@
   regex: 'etcd_server_request_duration_seconds_bucket;(0\.015|\+Inf)'
   target_label: important
   replacement: "true"
+- if: '{grpc_service="etcdserverpb.KV", grpc_code="FailedPrecondition"}'
+  source_labels: [__name__]
+  target_label: important
+  replacement: "true"
+  regex:
+    - grpc_server_handled_total
 - source_labels: [__name__]
   target_label: important
   replacement: "true"

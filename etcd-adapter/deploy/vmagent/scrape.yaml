@@ -9,3 +9,4 @@ scrape_configs:
     static_configs: [{targets: ["10.0.0.11:2381", "10.0.0.12:2381", "10.0.0.13:2381"], labels: {cluster: prod}}]
   - job_name: etcd-archive       # --metrics-listen of the archiver, if there is one
     static_configs: [{targets: ["10.0.0.21:2384"], labels: {cluster: prod}}]
+  # A kind with a journal of its own needs jobs of its own, such as etcd-adapter-pods: see docs/operations/alerts.md.
