@@ -42,6 +42,9 @@ pub enum FillingKind {
     Copy,
     /// A restore that the readers of its source, and of the journal that has the name, follow.
     Replacement,
+    /// A new history in the place of the journal that has the name: a new lineage, which the
+    /// readers of that journal follow.
+    Successor,
 }
 
 /// A journal that is being filled.
@@ -64,7 +67,7 @@ impl NewFilling {
     /// `holder` is the journal that has the name now.
     fn to_wire(&self, holder: Option<&JournalInfo>) -> wire::BeginFillingRequest {
         let lineage = match self.kind {
-            FillingKind::Import | FillingKind::Copy => None,
+            FillingKind::Import | FillingKind::Copy | FillingKind::Successor => None,
             FillingKind::Replacement => self
                 .source
                 .map(|it| it.lineage)
@@ -79,7 +82,7 @@ impl NewFilling {
             .unwrap_or(0);
         let generation = match self.kind {
             FillingKind::Import => 0,
-            FillingKind::Copy | FillingKind::Replacement => self
+            FillingKind::Copy | FillingKind::Replacement | FillingKind::Successor => self
                 .now_ms
                 .max(known.max(self.generation_above).saturating_add(1)),
         };
@@ -114,7 +117,7 @@ impl NewFilling {
 
 impl Admin {
     /// Creates a filling, and deletes unfinished fillings of the same name. Refused with
-    /// [`Reason::Exists`] if a journal has the name, unless the filling is a replacement.
+    /// [`Reason::Exists`] if a journal has the name, unless the filling takes its place.
     pub async fn begin_filling(&self, new: NewFilling) -> Result<Filling, Error> {
         self.begin_filling_for(new, &[]).await
     }
@@ -130,7 +133,9 @@ impl Admin {
         let journals = self.list().await?;
         let holder = holder(&journals, &new.name);
         let closes = match holder {
-            Some(holder) if new.kind == FillingKind::Replacement => {
+            Some(holder)
+                if matches!(new.kind, FillingKind::Replacement | FillingKind::Successor) =>
+            {
                 Some(describe(&cluster.journal_with_id(holder.id)).await?)
             }
             Some(_) => {
@@ -370,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_filling_gets_its_lineage_and_a_higher_generation() {
-        use FillingKind::{Copy, Import, Replacement};
+        use FillingKind::{Copy, Import, Replacement, Successor};
         let table = [
             (new(Import, None), None, (0, 0, vec![])),
             (new(Copy, Some((1, 0))), None, (0, 1000, vec![])),
@@ -383,6 +388,11 @@ mod tests {
                 (0, 2001, vec![]),
             ),
             (new(Replacement, None), None, (0, 1000, vec![])),
+            (
+                new(Successor, None),
+                Some(held(2, 4000, [3])),
+                (0, 4001, vec![2, 3]),
+            ),
             (new(Replacement, Some((1, 3000))), None, (1, 3001, vec![])),
             (
                 new(Replacement, None),
