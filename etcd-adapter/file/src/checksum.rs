@@ -1,5 +1,7 @@
 //! The checksum at the end of a snapshot file.
 
+use etcd_state::kind::Kind;
+use etcd_state::mvcc::State;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 /// With this metadata key, a call of Snapshot gets a file that ends in a [`Checksum::crc32c`].
@@ -10,6 +12,8 @@ pub struct Checksum(Sum);
 
 enum Sum {
     Sha256(Box<Context>),
+    /// SHA-256 with all bits inverted: see [`Checksum::for_state`].
+    Inverted(Box<Context>),
     Crc32c(u32),
 }
 
@@ -26,6 +30,23 @@ impl Checksum {
         Checksum(Sum::Crc32c(0))
     }
 
+    /// Makes `etcdutl snapshot restore` refuse the file if a kind has left this state. etcd knows no
+    /// fence, and would answer with an empty list of pods, on which kubelets stop every pod.
+    /// `etcdctl snapshot save` checks only the checksum's length, so it still saves the file.
+    pub fn for_state(self, state: &State) -> Checksum {
+        let is_part = Kind::ALL.into_iter().any(|kind| state.is_fenced(kind));
+        match self.0 {
+            Sum::Sha256(context) if is_part => Checksum(Sum::Inverted(context)),
+            sum => Checksum(sum),
+        }
+    }
+
+    /// Whether a file may end in `stored`, after the bytes that this checksum has seen.
+    pub(crate) fn matches(self, stored: &[u8]) -> bool {
+        let sum = self.finish();
+        sum == stored || (sum.len() == SHA256_OUTPUT_LEN && inverted(&sum) == stored)
+    }
+
     /// The kind of checksum in a file of this length, and its bytes. A database is a multiple of
     /// 512 bytes long, so the rest is the checksum. A database from a member's data directory has
     /// none.
@@ -39,7 +60,7 @@ impl Checksum {
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {
         match &mut self.0 {
-            Sum::Sha256(context) => context.update(bytes),
+            Sum::Sha256(context) | Sum::Inverted(context) => context.update(bytes),
             Sum::Crc32c(crc) => *crc = crc32c::crc32c_append(*crc, bytes),
         }
     }
@@ -47,7 +68,12 @@ impl Checksum {
     pub(crate) fn finish(self) -> Vec<u8> {
         match self.0 {
             Sum::Sha256(context) => context.finish().as_ref().to_vec(),
+            Sum::Inverted(context) => inverted(context.finish().as_ref()),
             Sum::Crc32c(crc) => crc.to_be_bytes().to_vec(),
         }
     }
+}
+
+fn inverted(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().map(|byte| !byte).collect()
 }

@@ -240,7 +240,7 @@ fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     }
     let expected = &mut piece[..hash_bytes];
     file.read_exact(expected)?;
-    if hash.finish() == expected {
+    if hash.matches(expected) {
         Ok(())
     } else {
         Err(Unreadable::Checksum)
