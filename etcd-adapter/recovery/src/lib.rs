@@ -6,9 +6,10 @@
 //! journal's history, and [`restore`] goes back to one moment of it, or to another copy. A
 //! [`rehearsal`] tries a new release on the entries of an archive or a journal. [`recover`] brings
 //! a journal back after a lost majority or a fork, from the furthest copy. [`undelete`] brings back
-//! a part of an earlier state, while the cluster runs.
+//! a part of an earlier state, while the cluster runs. [`split`] moves a kind of objects into a
+//! journal of its own, and back.
 //!
-//! Imports go one way: `recover, rehearsal, undelete → restore → archive, transfer`.
+//! Imports go one way: `split → recover, rehearsal, undelete → restore → archive, transfer`.
 
 pub mod archive;
 pub mod blocked;
@@ -17,6 +18,7 @@ pub mod metrics;
 pub mod recover;
 pub mod rehearsal;
 pub mod restore;
+pub mod split;
 pub mod transfer;
 pub mod undelete;
 pub mod work;

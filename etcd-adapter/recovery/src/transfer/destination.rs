@@ -81,8 +81,9 @@ impl Destination {
 
     /// Fails if a replacement would get the content of a journal with another name. The adapters of
     /// this name would then serve the other journal's data, and those of the other would not
-    /// follow.
+    /// follow. Also fails for the store of a kind under a name that is not that kind's.
     pub async fn check_name(&self, content: &Content) -> anyhow::Result<()> {
+        self.check_kind(content)?;
         let Some(source) = content
             .source
             .filter(|_| self.kind == FillingKind::Replacement)
@@ -102,6 +103,18 @@ impl Destination {
             bail!(
                 "the source comes from the journal `{other}`, so it cannot replace `{name}`: pass --journal {other}, \
                  or leave out --replace to make a separate cluster. Nothing was changed"
+            );
+        }
+        Ok(())
+    }
+
+    /// A snapshot names no journal, but the store of a kind has its label in every copy.
+    fn check_kind(&self, content: &Content) -> anyhow::Result<()> {
+        let name = &self.name;
+        if let Some(kind) = content.state().label() {
+            ensure!(
+                name.as_str().ends_with(&format!("-{kind}")),
+                "the source holds only {kind}, so it cannot become `{name}`: pass --kind {kind}. Nothing was changed"
             );
         }
         Ok(())
@@ -144,6 +157,7 @@ impl Destination {
         now_ms: u64,
         progress: Progress<'_>,
     ) -> anyhow::Result<Filling> {
+        self.check_kind(content)?;
         let name = &self.name;
         let new = NewFilling {
             name: name.clone(),

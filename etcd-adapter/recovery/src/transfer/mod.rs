@@ -14,6 +14,7 @@
 //! the transfer. The calling task is blocked for milliseconds at a time.
 
 mod destination;
+mod kinds;
 mod line;
 mod loss;
 pub mod remote;
@@ -464,7 +465,7 @@ impl Content {
             term,
             stamp,
             lengths.into_iter(),
-            Checksum::sha256(),
+            Checksum::sha256().for_state(&self.state),
             &mut buffer,
         );
         let mut from = At::default();

@@ -34,9 +34,15 @@ const EPOCH_MS: u64 = 1_577_836_800_000;
 /// then repeats revisions.
 const RAISE_WITHOUT_CLOCK: u64 = 1_000_000_000;
 
+/// The revision that the clock has reached at this time.
+pub fn by_clock(now_ms: u64) -> Revision {
+    let revisions = REVISIONS_PER_MS.saturating_mul(now_ms.saturating_sub(EPOCH_MS));
+    Revision::try_from(revisions).unwrap_or(Revision::MAX)
+}
+
 /// The first entry of a generation, for a state at this revision.
 pub fn first_entry(generation: u64, revision: Revision, now_ms: u64) -> EntryBody {
-    let by_clock = REVISIONS_PER_MS.saturating_mul(now_ms.saturating_sub(EPOCH_MS));
+    let by_clock = by_clock(now_ms).unsigned_abs();
     let mut raise = by_clock.saturating_sub(revision.unsigned_abs());
     if raise == 0 {
         tracing::warn!(

@@ -1,0 +1,308 @@
+//! Takes one kind out of a state, and puts kinds back into one (ADR 48).
+//!
+//! Both build a new state in a new store, and leave their sources unchanged. The new state has no
+//! history, because its journal begins with a compaction anyway.
+
+use std::collections::BTreeMap;
+
+use anyhow::ensure;
+use bytes::Bytes;
+use etcd_replica::boot::generation;
+use etcd_replica::fence::Fence;
+use etcd_replica::partitions::TABLE_KEY;
+use etcd_replica::store::Store;
+use etcd_state::kind::Kind;
+use etcd_state::mvcc::{At, Auth, Imported, KeyRange, Restore, Revision, Row};
+use tokio::task::yield_now;
+
+use super::{Content, PART_BYTES, bytes_of};
+
+impl Content {
+    /// Whether this is the store of `kind` that the split with this fence has made. The label's
+    /// value shows that even in a snapshot, and in a copy of the cluster with other lineages.
+    pub fn is_behind(&self, kind: Kind, fence: &Fence) -> anyhow::Result<bool> {
+        let Some((_, label)) = self.state.index().live_version(kind.label_key().as_bytes()) else {
+            return Ok(false);
+        };
+        let rows = self.store.rows(&[label.at])?;
+        Ok(rows.iter().any(|row| row.value == label_value(fence)))
+    }
+
+    /// The number of live keys of a kind.
+    pub fn keys_of(&self, kind: Kind) -> u64 {
+        let range = KeyRange::new(kind.prefix().into(), kind.prefix_end().into());
+        self.state.index().live_in(&range).keys
+    }
+
+    /// The first state of a kind's own journal: the kind's keys with their revisions and leases,
+    /// the operator's partition table, and the label. `store` must be empty.
+    pub async fn take(&self, kind: Kind, fence: &Fence, store: Store) -> anyhow::Result<Content> {
+        let wants = |key: &[u8]| Kind::of_key(key) == Some(kind) || key == TABLE_KEY.as_bytes();
+        let revision = self.state.revision() + 1;
+        let imported = Imported {
+            revision,
+            compact_revision: revision,
+            leases: self.leases_of(wants),
+            alarms: Vec::new(),
+            auth: Auth::default(),
+        };
+        let mut assembly = Assembly::new(imported, store);
+        assembly.add_live(self, wants, |row| row).await?;
+        assembly.add(Row {
+            at: At::start_of(revision),
+            key: kind.label_key().as_bytes().into(),
+            value: label_value(fence),
+            create: revision,
+            version: 1,
+            lease: 0,
+        })?;
+        let taken = assembly.finish()?;
+        ensure!(
+            taken.keys_of(kind) == self.keys_of(kind),
+            "the copy lacks some {kind}"
+        );
+        Ok(taken)
+    }
+
+    /// This state without its fences, and with the keys of each of the `kinds` in the place of its
+    /// own keys of that kind. `store` must be empty.
+    ///
+    /// Each journal has counted its own revisions, so the keys of the kinds get new ones. These end
+    /// at the clock's revision. So no client has seen them, even if the sources are old, and a
+    /// later restore still begins above them.
+    pub async fn merge(
+        &self,
+        kinds: &BTreeMap<Kind, &Content>,
+        now_ms: u64,
+        store: Store,
+    ) -> anyhow::Result<Content> {
+        let count: u64 = kinds.iter().map(|(kind, it)| it.keys_of(*kind)).sum();
+        let count = Revision::try_from(count)?;
+        let revisions = kinds.values().map(|it| it.state.revision());
+        let highest = revisions.fold(self.state.revision(), Revision::max);
+        let revision = generation::by_clock(now_ms).max(highest + count);
+
+        let own_leases = self.state.leases().iter();
+        let mut leases: BTreeMap<i64, i64> = own_leases.map(|(id, it)| (*id, it.ttl)).collect();
+        let mut new_ids = BTreeMap::new();
+        for (&kind, content) in kinds {
+            for (id, ttl) in content.leases_of(|key| Kind::of_key(key) == Some(kind)) {
+                // A split copies leases with their ids, so two journals may have the same one.
+                let mut free = id;
+                while free == 0 || leases.contains_key(&free) {
+                    free = free.wrapping_add(1);
+                }
+                leases.insert(free, ttl);
+                new_ids.insert((kind, id), free);
+            }
+        }
+
+        let imported = Imported {
+            revision,
+            compact_revision: revision,
+            leases: leases.into_iter().collect(),
+            alarms: self.state.alarms().collect(),
+            auth: self.state.auth().clone(),
+        };
+        let mut assembly = Assembly::new(imported, store);
+        let stays = |key: &[u8]| match Kind::of_key(key) {
+            Some(kind) => !kinds.contains_key(&kind),
+            None => Kind::ALL.iter().all(|it| key != it.fence_key().as_bytes()),
+        };
+        assembly.add_live(self, stays, |row| row).await?;
+        let mut last = revision - count;
+        for (&kind, content) in kinds {
+            let renumber = |row: Row| {
+                last += 1;
+                Row {
+                    at: At::start_of(last),
+                    lease: new_ids.get(&(kind, row.lease)).copied().unwrap_or(0),
+                    ..row
+                }
+            };
+            let wants = |key: &[u8]| Kind::of_key(key) == Some(kind);
+            assembly.add_live(content, wants, renumber).await?;
+        }
+        ensure!(last == revision, "the merged state lacks some keys");
+        Ok(Content {
+            source: self.source,
+            journal_name: self.journal_name.clone(),
+            generation_above: self.generation_above.max(self.state.generation()),
+            ..assembly.finish()?
+        })
+    }
+
+    /// The id and the TTL of each lease that has a key that `wants` accepts.
+    fn leases_of(&self, wants: impl Fn(&[u8]) -> bool) -> Vec<(i64, i64)> {
+        self.state
+            .leases()
+            .iter()
+            .filter(|(_, lease)| lease.keys.iter().any(|key| wants(key)))
+            .map(|(id, lease)| (*id, lease.ttl))
+            .collect()
+    }
+}
+
+fn label_value(fence: &Fence) -> Bytes {
+    fence.lineage.to_string().into()
+}
+
+/// A state that is being built from rows, which must come in the order of their places.
+struct Assembly {
+    restore: Restore,
+    store: Store,
+    /// The rows that are not in the store yet.
+    part: Vec<Row>,
+    part_bytes: usize,
+}
+
+impl Assembly {
+    fn new(imported: Imported, store: Store) -> Assembly {
+        Assembly {
+            restore: Restore::import(imported),
+            store,
+            part: Vec::new(),
+            part_bytes: 0,
+        }
+    }
+
+    /// Adds the present version of each key that `wants` accepts, as `change` returns it.
+    async fn add_live(
+        &mut self,
+        source: &Content,
+        wants: impl Fn(&[u8]) -> bool,
+        mut change: impl FnMut(Row) -> Row,
+    ) -> anyhow::Result<()> {
+        let index = source.state.index();
+        let mut from = At::default();
+        while let Some(rows) = source.rows(&mut from)? {
+            for row in rows {
+                let live = index.live_version(&row.key);
+                if live.is_some_and(|(_, version)| version.at == row.at) && wants(&row.key) {
+                    self.add(change(row))?;
+                }
+            }
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, row: Row) -> anyhow::Result<()> {
+        self.restore.row(&row)?;
+        self.part_bytes += bytes_of(&row);
+        self.part.push(row);
+        if self.part_bytes >= PART_BYTES {
+            self.part_bytes = 0;
+            self.store.append(std::mem::take(&mut self.part))?;
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> anyhow::Result<Content> {
+        self.store.append(self.part)?;
+        Ok(Content::new(self.store, self.restore.finish()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    fn store() -> Store {
+        Store::memory(Arc::default())
+    }
+
+    /// A state with one write for each key and lease, from `first` on. The value is the revision.
+    fn written(first: Revision, keys: &[(&str, i64)]) -> Content {
+        let imported = Imported {
+            revision: first + keys.len() as Revision,
+            compact_revision: -1,
+            leases: vec![(7, 60), (9, 30)],
+            alarms: Vec::new(),
+            auth: Auth::default(),
+        };
+        let mut assembly = Assembly::new(imported, store());
+        for (revision, (key, lease)) in (first..).zip(keys) {
+            let row = Row {
+                at: At::start_of(revision),
+                key: key.as_bytes().into(),
+                value: revision.to_string().into(),
+                create: revision,
+                version: 1,
+                lease: *lease,
+            };
+            assembly.add(row).unwrap();
+        }
+        assembly.finish().unwrap()
+    }
+
+    /// Each live key with its revision and lease, in the order of the revisions.
+    fn live(content: &Content) -> Vec<String> {
+        let rows = content.live_rows(|_| true).unwrap();
+        let text = |row: &Row| format!("{} {} {}", row.key.escape_ascii(), row.at.main, row.lease);
+        rows.iter().map(text).collect()
+    }
+
+    fn fence(lineage: u64) -> Fence {
+        Fence {
+            lineage,
+            ..Fence::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_kind_leaves_with_its_revisions_leases_and_quotas() {
+        let keys = [
+            ("/registry/events/a", 0),
+            ("/registry/events/a", 7),
+            ("/registry/masterleases/a", 9),
+            (TABLE_KEY, 0),
+        ];
+        let main = written(2, &keys);
+        let events = main.take(Kind::Events, &fence(1), store()).await.unwrap();
+        let expected = [
+            "/registry/events/a 3 7",
+            "/etcd-adapter/partitions 5 0",
+            "/etcd-adapter/kind/events 7 0",
+        ];
+        assert_eq!(live(&events), expected);
+        assert_eq!(events.leases_of(|_| true), [(7, 60)]);
+        assert_eq!(events.state().leases().len(), 1);
+        assert!(events.is_behind(Kind::Events, &fence(1)).unwrap());
+        assert!(!events.is_behind(Kind::Events, &fence(2)).unwrap());
+    }
+
+    /// The split of the pods never got to its copy, so the main state keeps them.
+    #[tokio::test]
+    async fn a_merge_drops_fences_and_old_keys_and_keeps_leases_apart() {
+        let main = [
+            ("/registry/masterleases/a", 7),
+            ("/registry/events/old", 0),
+            ("/registry/pods/kept", 0),
+            (Kind::Events.fence_key(), 0),
+            (Kind::Pods.fence_key(), 0),
+        ];
+        let main = written(2, &main);
+        let events = [(Kind::Events.label_key(), 0), ("/registry/events/new", 7)];
+        let events = written(500, &events);
+        let kinds = BTreeMap::from([(Kind::Events, &events)]);
+        let clock = generation::by_clock(NOW_MS);
+        // The second clock is behind the revisions.
+        for (now_ms, revision) in [(NOW_MS, clock), (0, 503)] {
+            let merged = main.merge(&kinds, now_ms, store()).await.unwrap();
+            let new = format!("/registry/events/new {revision} 8");
+            let expected = [
+                "/registry/masterleases/a 2 7",
+                "/registry/pods/kept 4 0",
+                new.as_str(),
+            ];
+            assert_eq!(live(&merged), expected);
+            assert_eq!(merged.leases_of(|_| true), [(7, 60), (8, 60)]);
+            assert_eq!(merged.state().revision(), revision);
+        }
+    }
+}
