@@ -143,11 +143,11 @@ pub struct When {
     /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC),
     /// `2 hours ago`, or a position [default: the newest moment]
     #[arg(long, value_name = "MOMENT")]
-    at: Option<Moment>,
+    pub at: Option<Moment>,
     /// The timeline, if the archive has several: see `archive list` [default: the latest one at
     /// that moment]
     #[arg(long)]
-    timeline: Option<String>,
+    pub timeline: Option<String>,
 }
 
 pub async fn run(command: Command) -> anyhow::Result<()> {

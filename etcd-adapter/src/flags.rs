@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
+use etcd_recovery::recover;
+use etcd_recovery::restore::env;
 use etcd_recovery::work::WorkDir;
 pub use etcd_replica::config::JournalFlags;
 
@@ -21,6 +23,16 @@ impl Work {
                 "cannot write to {}: choose another --work-dir",
                 dir.display()
             )
+        })
+    }
+
+    /// A place for one copy of a state.
+    pub fn for_copy(&self) -> anyhow::Result<recover::Work> {
+        let dir = self.begin()?;
+        Ok(recover::Work {
+            env: env(dir.path()),
+            file: Box::new(tempfile::tempfile_in(dir.path())?),
+            guard: Box::new(dir),
         })
     }
 }

@@ -53,6 +53,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     publish(&destination, &mut content).await?;
     println!("The journal `{name}` has {}.", content.summary());
     print_partitions(&content)?;
+    print_fences(&content)?;
     println!(
         "Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had."
     );
@@ -98,6 +99,17 @@ pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
         None => println!(
             "It has no tier, so --quota-backend-bytes is the default quota of each partition."
         ),
+    }
+    Ok(())
+}
+
+/// Warns if the content is only a part of its cluster.
+pub fn print_fences(content: &Content) -> anyhow::Result<()> {
+    for (kind, fence) in content.fences()? {
+        println!(
+            "This is not the whole cluster: {kind} have moved to the journal `{}`.",
+            fence.journal
+        );
     }
     Ok(())
 }

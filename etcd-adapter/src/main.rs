@@ -21,6 +21,7 @@ mod recover;
 mod rehearse;
 mod rescue;
 mod restore;
+mod split;
 mod status;
 mod undelete;
 mod usage;
@@ -41,8 +42,8 @@ use journal_service::stderr;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit code of `compare` for too little data, and of `recover` and `undelete` for a plan that
-/// needs `--yes`.
+/// Exit code of `compare` for too little data, and of `recover`, `split` and `undelete` for a plan
+/// that needs `--yes`.
 const UNDECIDED: u8 = 3;
 
 /// How a command has ended that has not failed.
@@ -92,6 +93,8 @@ enum Command {
     RaiseLevel(level::Args),
     /// Show each partition's use, quota and write rate, or change the partition table
     Partitions(capacity::partitions::Args),
+    /// Move pods, leases or events into a journal of their own, and print the API servers' flags
+    Split(split::Args),
     /// List the tiers with the present use, or change the tier
     Tier(capacity::tier::Args),
     /// Show what fills the store, which keys are written most, and what writes them
@@ -199,6 +202,7 @@ fn start(command: Command) -> anyhow::Result<Conclusion> {
             Command::Compare(args) => return compare::run(args).await,
             Command::RaiseLevel(args) => level::raise(args).await?,
             Command::Partitions(args) => capacity::partitions::run(args).await?,
+            Command::Split(args) => return split::run(args).await,
             Command::Tier(args) => capacity::tier::run(args).await?,
             Command::Usage(args) => usage::run(args).await?,
             Command::Hash(args) => hash::run(args).await?,

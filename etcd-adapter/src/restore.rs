@@ -3,26 +3,40 @@
 //! Clients may remember revisions that this state does not have. A restore therefore raises the
 //! current revision above any that clients may remember. The source is not changed.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
+use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{self, env, members_to_keep, read_adapter, read_store};
+use etcd_recovery::split::merge::{Beside, Merge, check_not_before_split};
+use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::{Directory, is_data_directory, read_stopped};
-use etcd_replica::config::LoadError;
+use etcd_replica::config::{Journal, LoadError};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
+use etcd_replica::fence::Fence;
+use etcd_replica::summary::reported_ms;
 use journal_client::{Description, FillingKind};
+use proto::JournalName;
 
-use crate::archive::{JOURNAL_PREFIX, When, connect, open};
+use crate::archive::{JOURNAL_PREFIX, When, open, source_of};
 use crate::flags::{JournalFlags, Work};
 use crate::import;
 use crate::rescue::{Access, ENDPOINTS, names_adapter};
+use crate::split::journals;
+
+/// Longest wait for the adapter that says which kinds are split off. A restore may be the remedy
+/// for adapters that do not answer, so it goes on without that answer.
+const SUMMARY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 #[command(
@@ -37,6 +51,8 @@ Examples:
     --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from http://10.0.0.11:2379 --replace --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from /run/etcd-adapter --file rescue.db
+  etcd-adapter restore --from journal:kubernetes --merge --replace --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from main.db --merge --merge-from pods.db --file whole.db
   etcd-adapter restore --from journal:kubernetes --from-journal-endpoints 10.0.0.1:7400 \\
     --journal copy --journal-endpoints 10.0.1.1:7400"
 )]
@@ -53,6 +69,13 @@ pub struct Args {
     /// cluster
     #[arg(long, conflicts_with = "file")]
     replace: bool,
+    /// Put the kinds that were split off back, each from its own journal or archive at the same
+    /// moment. With --replace, their journals are closed and kept
+    #[arg(long)]
+    merge: bool,
+    /// For --merge: the source of a kind, such as its snapshot, in any form that --from takes
+    #[arg(long, value_name = "PLACE", requires = "merge")]
+    merge_from: Vec<String>,
     /// Read the source and print what would be restored and lost, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -71,8 +94,8 @@ pub struct Args {
     /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// For members of the program `etcd`: the client URL of one member, which is asked for the ids
-    /// that they keep
+    /// The client URL of one adapter or member. It is asked which kinds are split off, and for the
+    /// ids that members keep
     #[arg(long, value_name = "URL", env = ENDPOINTS, default_value = "127.0.0.1:2379", value_parser = first_of_list)]
     endpoint: String,
     #[command(flatten)]
@@ -90,7 +113,7 @@ fn first_of_list(list: &str) -> Result<String, Infallible> {
 
 /// What `--from` names.
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum Form {
     /// An archive or a journal, which have many moments.
     Entries,
     Adapter,
@@ -99,23 +122,25 @@ enum Kind {
     EtcdFiles,
 }
 
+type Fences = BTreeMap<Kind, Fence>;
+
 pub async fn run(args: Args) -> anyhow::Result<()> {
     if let Some(file) = &args.file {
         ensure!(!file.exists(), "{} exists already", file.display());
     }
-    let kind = args.kind()?;
-    let read = async {
-        let work = args.work.begin()?;
-        let content = unless_stopped(args.read(kind, work.path())).await?;
-        anyhow::Ok((work, content))
-    };
+    let form = args.check_flags()?;
+    let read = unless_stopped(args.read_all(form));
     if let Some(file) = &args.file {
-        let (_work, content) = read.await?;
+        let (mut held, _) = read.await?;
+        if args.merge {
+            // A recovery must not take this file for a copy of the main journal.
+            held.content.source = None;
+        }
         if args.dry_run {
             println!("{DRY_RUN}");
             return Ok(());
         }
-        return write_file(&content, file)
+        return write_file(&held.content, file)
             .with_context(|| format!("cannot write {}", file.display()));
     }
     let journal = args.journal.journal()?;
@@ -125,12 +150,13 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     } else {
         FillingKind::Copy
     };
-    let cluster = connect(&journal)?;
+    let journals = journals(&journal)?;
+    let cluster = &journals.cluster;
     let destination = Destination::new(cluster.clone(), name.clone(), filling);
     let members = async |replaced: Option<&Description>| match replaced {
         Some(replaced) => {
             members_to_keep(
-                &cluster,
+                cluster,
                 replaced,
                 args.access.dialer(&args.endpoint)?,
                 &print,
@@ -142,23 +168,39 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     // A dry run reads the source first, so that an operator can compare sources before the new
     // nodes run.
     if args.dry_run {
-        let (_work, content) = read.await?;
+        let (held, fences) = read.await?;
+        let content = &held.content;
         let replaced = destination.check().await?;
-        destination.check_name(&content).await?;
+        destination.check_name(content).await?;
+        args.settle_kinds(&journals, replaced.as_ref(), content, fences)
+            .await?;
         members(replaced.as_ref()).await?;
         destination
-            .report_loss(&content, replaced.as_ref(), &mut print)
+            .report_loss(content, replaced.as_ref(), &mut print)
             .await;
+        args.print_commands(&journal, form, content)?;
         println!("{DRY_RUN}");
         return Ok(());
     }
     let read = async {
-        let members = members(destination.check().await?.as_ref()).await?;
-        let (work, mut content) = read.await?;
+        let replaced = destination.check().await?;
+        let members = members(replaced.as_ref()).await?;
+        let (Held { mut content, guard }, fences) = read.await?;
         content.members = members;
-        Ok((work, content))
+        // This check comes before the next step closes any journal.
+        destination.check_name(&content).await?;
+        args.settle_kinds(&journals, replaced.as_ref(), &content, fences)
+            .await?;
+        Ok((guard, content))
     };
     let (content, published) = restore::run(&destination, read, import::publish, &print).await?;
+    args.print_commands(&journal, form, &content)?;
+    if args.merge {
+        println!(
+            "All kinds are in `{name}`. Remove --etcd-servers-overrides and the probes' exclusions from the API \
+             servers, and stop the kinds' adapters and archivers."
+        );
+    }
     if args.replace && content.source.is_none() && published.closed.is_none() {
         println!(
             "Next: stop each adapter, move its data directory away, and start it again. Give the archiver another \
@@ -169,8 +211,12 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             "Next: running adapters and the archiver follow by themselves. Start the API servers."
         );
     } else {
+        let flags = match journal.kind {
+            Some(kind) => format!("--journal {} --kind {kind}", journal.main_name),
+            None => format!("--journal {name}"),
+        };
         println!(
-            "Next: start new adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had. \
+            "Next: start new adapters with {flags}, and with the --quota-backend-bytes that the cluster had. \
              Adapters that have served another journal follow only a restore with --replace."
         );
     }
@@ -183,12 +229,37 @@ fn print(line: String) {
     println!("{line}");
 }
 
+/// Finds out what a source names.
+fn form_of(from: &str) -> anyhow::Result<Form> {
+    if names_adapter(from) {
+        return Ok(Form::Adapter);
+    }
+    if from.starts_with(JOURNAL_PREFIX) || from.contains("://") {
+        return Ok(Form::Entries);
+    }
+    let path = Path::new(from);
+    let exists = path
+        .try_exists()
+        .with_context(|| format!("cannot read {from}"))?;
+    ensure!(
+        exists,
+        "{from} does not exist (a running adapter is named by its URL, as in http://HOST:PORT)"
+    );
+    // Look for an adapter's files first, because an adapter may run in a directory that etcd has
+    // left.
+    Ok(if is_data_directory(path) {
+        Form::StoppedAdapter
+    } else if path.is_file() || path.join("member").is_dir() {
+        Form::EtcdFiles
+    } else {
+        Form::Entries
+    })
+}
+
 impl Args {
     /// Finds out what `--from` names, and checks that the other flags suit it.
-    fn kind(&self) -> anyhow::Result<Kind> {
+    fn check_flags(&self) -> anyhow::Result<Form> {
         let from = &self.from;
-        let path = Path::new(&self.from);
-        let is_journal = from.starts_with(JOURNAL_PREFIX);
         let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
         ensure!(
             !from
@@ -196,50 +267,234 @@ impl Args {
                 .is_some_and(|(first, _)| names_adapter(first)),
             usage("--from takes one source: `etcd-adapter recover` finds the furthest copy")
         );
-        let kind = if names_adapter(from) {
-            Kind::Adapter
-        } else if is_journal || from.contains("://") {
-            Kind::Entries
-        } else {
-            let exists = path
-                .try_exists()
-                .with_context(|| format!("cannot read {from}"))?;
-            ensure!(
-                exists,
-                "{from} does not exist (a running adapter is named by its URL, as in http://HOST:PORT)"
-            );
-            // Look for an adapter's files first, because an adapter may run in a directory that
-            // etcd has left.
-            if is_data_directory(path) {
-                Kind::StoppedAdapter
-            } else if path.is_file() || path.join("member").is_dir() {
-                Kind::EtcdFiles
-            } else {
-                Kind::Entries
-            }
-        };
+        let form = form_of(from)?;
         ensure!(
-            is_journal || self.from_journal_endpoints.is_empty(),
+            from.starts_with(JOURNAL_PREFIX) || self.from_journal_endpoints.is_empty(),
             usage("--from-journal-endpoints needs --from journal:NAME")
         );
         ensure!(
-            kind == Kind::Entries || self.when == When::default(),
+            form == Form::Entries || self.when == When::default(),
             usage("--at and --timeline need an archive or a journal as the source")
         );
         ensure!(
-            kind == Kind::EtcdFiles || self.wal_dir.is_none(),
+            form == Form::EtcdFiles || self.wal_dir.is_none(),
             usage("--wal-dir needs etcd's data directory as the source")
         );
-        Ok(kind)
+        ensure!(
+            !self.merge || self.journal.kind()?.is_none(),
+            usage("--merge takes all kinds back into the main journal: leave out --kind")
+        );
+        Ok(form)
     }
 
-    /// Reads the source, and prints what it is and holds.
-    async fn read(&self, kind: Kind, work: &Path) -> anyhow::Result<Content> {
-        let from = &self.from;
-        let path = Path::new(&self.from);
-        let content = match kind {
-            Kind::Entries => self.replay(work).await?,
-            Kind::Adapter => {
+    /// Reads the state to restore. Also returns the fences of the state that `--from` names.
+    async fn read_all(&self, form: Form) -> anyhow::Result<(Held, Fences)> {
+        let merge = Merge {
+            work: &|| self.work.for_copy(),
+            now_ms: now_ms(),
+            print: &print,
+        };
+        let (merged, fences) = if self.merges_in_place()? {
+            let journals = journals(&self.journal.journal()?)?;
+            (merge.close_and_read(&journals).await?, Fences::new())
+        } else {
+            let from = match form {
+                Form::Entries => source_of(&self.from, &self.journal)?,
+                _ => self.from.clone(),
+            };
+            let source = self.read(&from, form, &self.when).await?;
+            let fences = source.content.fences()?;
+            if !self.merge {
+                self.check_label(&source.content)?;
+                import::print_fences(&source.content)?;
+                return Ok((source, fences));
+            }
+            (
+                self.merge_kinds(merge, form, &source.content).await?,
+                fences,
+            )
+        };
+        println!("The merged state has {}.", merged.content.summary());
+        Ok((merged, fences))
+    }
+
+    /// Whether this is the way back from a split, which merges the running journals into one.
+    fn merges_in_place(&self) -> anyhow::Result<bool> {
+        if !self.merge || !self.replace || self.dry_run {
+            return Ok(false);
+        }
+        let name = self.journal.journal()?.name;
+        Ok(self.from == format!("{JOURNAL_PREFIX}{name}")
+            && self.from_journal_endpoints.is_empty()
+            && self.merge_from.is_empty()
+            && self.when == When::default())
+    }
+
+    async fn merge_kinds(
+        &self,
+        merge: Merge<'_>,
+        form: Form,
+        main: &Content,
+    ) -> anyhow::Result<Held> {
+        let moment = self.moment_of(main);
+        let mut given = Vec::new();
+        for from in &self.merge_from {
+            let when = When {
+                at: Some(moment),
+                timeline: None,
+            };
+            given.push(self.read(from, form_of(from)?, &when).await?);
+        }
+        let name = main
+            .journal_name
+            .as_deref()
+            .filter(|_| form == Form::Entries);
+        // The running journals of the kinds do not continue a main journal that was replaced.
+        let Some(name) = name.filter(|name| !name.contains(".closed-")) else {
+            return merge.read(main, &given, Beside::Nowhere).await;
+        };
+        let main_name: JournalName = name.parse()?;
+        if !self.from.starts_with(JOURNAL_PREFIX) {
+            let beside = Beside::Archive(&self.from, &main_name, moment);
+            return merge.read(main, &given, beside).await;
+        }
+        let journals = journals(&Journal {
+            main_name,
+            ..self.source_nodes()?
+        })?;
+        merge
+            .read(main, &given, Beside::Journals(&journals, moment))
+            .await
+    }
+
+    /// The moment of `--at` in the other journals, where a position would mean another time.
+    fn moment_of(&self, content: &Content) -> Moment {
+        match self.when.at {
+            Some(Moment::Position(_)) => Moment::Time(reported_ms(content.state())),
+            Some(moment) => moment,
+            None => Moment::Newest,
+        }
+    }
+
+    /// Fails if `--kind` names another kind than the content holds.
+    fn check_label(&self, content: &Content) -> anyhow::Result<()> {
+        let label = content.state().label();
+        if let Some(kind) = self.journal.kind()? {
+            ensure!(
+                label == Some(kind),
+                "the source is the store of {}, and not of {kind}. Nothing was changed",
+                label.map_or("a whole cluster or its main journal", Kind::name)
+            );
+        }
+        if let Some(kind) = label {
+            println!("This is not the whole cluster: it holds only {kind}.");
+        }
+        Ok(())
+    }
+
+    /// Makes sure that only one store accepts each kind once the main journal is replaced: closes
+    /// the kinds' journals for a merge, and otherwise refuses a state from before a split.
+    async fn settle_kinds(
+        &self,
+        journals: &Journals,
+        replaced: Option<&Description>,
+        content: &Content,
+        mut fences: Fences,
+    ) -> anyhow::Result<()> {
+        if !self.replace || content.state().label().is_some() {
+            return Ok(());
+        }
+        let present = self.present_fences(replaced).await?;
+        if !self.merge {
+            return check_not_before_split(journals, content, &present).await;
+        }
+        fences.extend(present);
+        if self.dry_run {
+            for (kind, fence) in fences {
+                let nodes = fence.nodes.join(",");
+                let place = if nodes.is_empty() { "" } else { ", on " };
+                println!("The journal of {kind} would be closed{place}{nodes}.");
+            }
+            return Ok(());
+        }
+        let merge = Merge {
+            work: &|| self.work.for_copy(),
+            now_ms: now_ms(),
+            print: &print,
+        };
+        merge.close_kinds(journals, &fences).await
+    }
+
+    /// The fences of the journal in use, if its adapter answers. Only they show a kind that has
+    /// nodes of its own.
+    async fn present_fences(&self, replaced: Option<&Description>) -> anyhow::Result<Fences> {
+        let Some(replaced) = replaced else {
+            return Ok(Fences::new());
+        };
+        let (address, dialer) = self.access.dialer(&self.endpoint)?;
+        let summary = dialer.summary(address, SUMMARY_MAX).await.ok();
+        let summary = summary.filter(|it| it.journal() == replaced.identity());
+        Ok(Fence::by_kind(&summary.unwrap_or_default().fences))
+    }
+
+    /// Prints the commands that take the kinds of a main state to the same moment.
+    fn print_commands(
+        &self,
+        journal: &Journal,
+        form: Form,
+        content: &Content,
+    ) -> anyhow::Result<()> {
+        for (kind, fence) in content.fences()? {
+            if !fence.is_done {
+                println!(
+                    "The split of {kind} is unfinished in this state: run `etcd-adapter split {kind}`."
+                );
+                continue;
+            }
+            let mut command = format!(
+                "etcd-adapter restore --journal {} --kind {kind}",
+                journal.main_name
+            );
+            let mut add = |flag: &str, value: &str| command += &format!(" --{flag} {value}");
+            let from = &self.from;
+            if form != Form::Entries || from.contains(".closed-") {
+                add("from", &format!("SOURCE_OF_{}", kind.name().to_uppercase()));
+            } else if from.starts_with(JOURNAL_PREFIX) {
+                add("from", &format!("{from}-{kind}"));
+                let nodes = if fence.nodes.is_empty() {
+                    &self.from_journal_endpoints
+                } else {
+                    &fence.nodes
+                };
+                if !nodes.is_empty() {
+                    add("from-journal-endpoints", &nodes.join(","));
+                }
+            } else {
+                add("from", from);
+            }
+            if let Moment::Time(time_ms) = self.moment_of(content) {
+                add("at", &format!("'{}'", time(time_ms)));
+            }
+            let nodes = if self.replace && !fence.nodes.is_empty() {
+                &fence.nodes
+            } else {
+                &journal.endpoints
+            };
+            add("journal-endpoints", &nodes.join(","));
+            let replace = if self.replace { " --replace" } else { "" };
+            println!("To restore the {kind} too, before the API servers start: {command}{replace}");
+        }
+        Ok(())
+    }
+
+    /// Reads a source, and prints what it is and holds.
+    async fn read(&self, from: &str, form: Form, when: &When) -> anyhow::Result<Held> {
+        let guard = self.work.begin()?;
+        let work = guard.path();
+        let path = Path::new(from);
+        let content = match form {
+            Form::Entries => self.replay(from, when, work).await?,
+            Form::Adapter => {
                 println!("Source: the adapter {from}.");
                 // The file has no name, so the kernel deletes it when the process ends.
                 read_adapter(
@@ -250,13 +505,13 @@ impl Args {
                 )
                 .await?
             }
-            Kind::StoppedAdapter => {
+            Form::StoppedAdapter => {
                 println!("Source: the store in {from}.");
                 let mut content = read_store(read_stopped(path)?, served::read(path), &print)?;
                 content.journal_name = Directory::below(path).record()?.map(|it| it.name);
                 content
             }
-            Kind::EtcdFiles => {
+            Form::EtcdFiles => {
                 println!("Source: {from}.");
                 import::read(path, self.wal_dir.clone(), work).await?
             }
@@ -277,29 +532,33 @@ impl Args {
             );
         }
         import::print_log_end(&content);
-        Ok(content)
+        Ok(Held {
+            content,
+            guard: Box::new(guard),
+        })
     }
 
-    async fn replay(&self, work: &Path) -> anyhow::Result<Content> {
-        let nodes = || {
-            let mut nodes = self.journal.journal()?;
-            if !self.from_journal_endpoints.is_empty() {
-                nodes.endpoints.clone_from(&self.from_journal_endpoints);
-            }
-            anyhow::Ok(nodes)
-        };
-        if Path::new(&self.from).is_dir() {
+    /// The journal flags, with the nodes of `--from journal:NAME`.
+    fn source_nodes(&self) -> anyhow::Result<Journal> {
+        let mut nodes = self.journal.journal()?;
+        if !self.from_journal_endpoints.is_empty() {
+            nodes.endpoints.clone_from(&self.from_journal_endpoints);
+        }
+        Ok(nodes)
+    }
+
+    async fn replay(&self, from: &str, when: &When, work: &Path) -> anyhow::Result<Content> {
+        if Path::new(from).is_dir() {
             ensure!(
-                !Archive::open(&self.from)?.timelines().await?.is_empty(),
-                "{} holds no archive, and is no data directory of an adapter (with `record.json`) or of etcd (with \
-                 `member`). For a node's data directory, use `etcd-adapter recover`",
-                self.from
+                !Archive::open(from)?.timelines().await?.is_empty(),
+                "{from} holds no archive, and is no data directory of an adapter (with `record.json`) or of etcd (with \
+                 `member`). For a node's data directory, use `etcd-adapter recover`"
             );
         }
-        let past = open(&self.from, &self.when, nodes).await?;
+        let past = open(from, when, || self.source_nodes()).await?;
         println!(
-            "Source: {}, with the journal `{}` as it was at {}.",
-            self.from, past.history.name, past.end
+            "Source: {from}, with the journal `{}` as it was at {}.",
+            past.history.name, past.end
         );
         past.replay(&env(work)).await
     }
@@ -320,8 +579,15 @@ fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
     let _: File = file.persist_noclobber(path)?;
     File::open(directory)?.sync_all()?;
     println!("{} is written.", path.display());
+    let otherwise = if !content.fences()?.is_empty() {
+        ". etcdutl refuses this file, because it lacks some kinds: add --merge to get one for etcd"
+    } else if content.state().label().is_some() {
+        ", with --kind"
+    } else {
+        ", or `etcdutl snapshot restore`"
+    };
     println!(
-        "Next: `etcd-adapter restore --from {}`, or `etcdutl snapshot restore`.",
+        "Next: `etcd-adapter restore --from {}`{otherwise}.",
         path.display()
     );
     Ok(())

@@ -1,0 +1,182 @@
+//! `etcd-adapter split`: moves pods, leases or events into journals of their own, and prints the
+//! flags with which the API servers find them.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context;
+use etcd_recovery::metrics::now_ms;
+use etcd_recovery::split::{Journals, Kind, MainStore, Next, Split};
+use etcd_recovery::transfer::until_stopped;
+use etcd_replica::config::{self, Journal};
+use etcd_replica::summary::address_of;
+
+use crate::Conclusion;
+use crate::archive::connect;
+use crate::flags::{JournalFlags, Work};
+use crate::rescue::{Access, ENDPOINTS};
+
+#[derive(clap::Args)]
+#[command(
+    mut_arg("journal", |flag| flag.help("The main journal [default: kubernetes]")),
+    mut_arg("kind", |flag| flag.hide(true)),
+    after_help = "\
+Start the kinds' adapters, stop the API servers, run this command, and start the API servers with the flags that it \
+prints. A new cluster does the same before its first API server starts. Without --yes, the command only prints its \
+plan, and exits with 3. An interrupted run can be run again. After a complete run, it changes nothing and prints the \
+flags. The way back is `etcd-adapter restore --merge`.
+
+Examples:
+  etcd-adapter split pods leases events --endpoints 10.0.0.11:2379 --journal-endpoints 10.0.0.1:7400
+  etcd-adapter split events --endpoints 10.0.0.11:2379 --journal-endpoints 10.0.0.1:7400 \\
+    --to-journal-endpoints 10.0.1.1:7400,10.0.1.2:7400,10.0.1.3:7400 --yes"
+)]
+pub struct Args {
+    /// events, leases or pods
+    #[arg(value_name = "KIND", required = true)]
+    kinds: Vec<Kind>,
+    /// Carry out the plan
+    #[arg(long)]
+    yes: bool,
+    /// The nodes for the kinds' journals, which must accept the same certificate [default:
+    /// --journal-endpoints]
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    to_journal_endpoints: Vec<String>,
+    /// For installers: begin no split once an API server has run, but say what to run, and succeed
+    #[arg(long)]
+    only_new: bool,
+    /// Client addresses of the main journal's adapters
+    #[arg(
+        long,
+        value_name = "HOST:PORT,..",
+        value_delimiter = ',',
+        env = ENDPOINTS,
+        default_value = "127.0.0.1:2379"
+    )]
+    endpoints: Vec<String>,
+    #[command(flatten)]
+    work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
+    #[command(flatten, next_help_heading = "To reach running adapters")]
+    access: Access,
+}
+
+/// The main journal of these flags, and the way to the journals of its kinds.
+pub fn journals(flags: &Journal) -> anyhow::Result<Journals> {
+    Ok(Journals {
+        main: flags.main_name.clone(),
+        cluster: connect(flags)?,
+    })
+}
+
+pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
+    until_stopped(args.split())
+        .await?
+        .context("interrupted: run this command again")?
+}
+
+fn print(line: String) {
+    println!("{line}");
+}
+
+impl Args {
+    async fn split(&self) -> anyhow::Result<Conclusion> {
+        let journals = journals(&self.journal.journal()?)?;
+        let first = self.endpoints.first().context("--endpoints is empty")?;
+        let (_, dialer) = self.access.dialer(first)?;
+        let (_, tls) = self.access.certificates.address(first)?;
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let addresses = self.endpoints.iter().map(|url| address_of(url).to_owned());
+        let addresses: Vec<String> = addresses.collect();
+        let main = MainStore::open(&addresses, dialer, &print).await?;
+        let split = Split {
+            journals: &journals,
+            main: &main,
+            nodes: &self.to_journal_endpoints,
+            work: &|| self.work.for_copy(),
+            now_ms: now_ms(),
+            print: &print,
+        };
+        let kinds = self.choose(&main).await?;
+        let moves = split.plan(&kinds).await?;
+        if !self.yes && moves.iter().any(|it| it.next != Next::Nothing) {
+            let all = &main.fenced().await? | &kinds;
+            println!("After the split: {}", flags(&all, scheme, &addresses));
+            split.check(&moves).await?;
+            return Ok(Conclusion::Undecided(
+                "this was a dry run, and nothing was changed: add --yes",
+            ));
+        }
+        split.carry_out(moves).await?;
+        let all = main.fenced().await?;
+        if !all.is_empty() {
+            println!("Next: {}", flags(&all, scheme, &addresses));
+        }
+        Ok(Conclusion::Done)
+    }
+
+    /// The kinds to work on.
+    async fn choose(&self, main: &MainStore) -> anyhow::Result<BTreeSet<Kind>> {
+        let kinds: BTreeSet<Kind> = self.kinds.iter().copied().collect();
+        if !self.only_new || !main.holds_cluster().await? {
+            return Ok(kinds);
+        }
+        let begun = main.fenced().await?;
+        for kind in kinds.difference(&begun) {
+            println!(
+                "{kind}: not split off, because the cluster is in use. Stop the API servers, and run `etcd-adapter \
+                 split {kind} --yes`."
+            );
+        }
+        Ok(&kinds & &begun)
+    }
+}
+
+/// What the API servers need for these kinds, given the addresses of the main adapters.
+fn flags(kinds: &BTreeSet<Kind>, scheme: &str, addresses: &[String]) -> String {
+    let mut overrides = Vec::new();
+    let mut live = Vec::new();
+    let mut ready = Vec::new();
+    for (number, &kind) in kinds.iter().enumerate() {
+        let url = |main: &String| {
+            let address = config::kind::address_of(main, kind);
+            format!("{scheme}://{}", address.as_deref().unwrap_or("HOST:PORT"))
+        };
+        let urls: Vec<String> = addresses.iter().map(url).collect();
+        overrides.push(format!("{}#{}", kind.resource(), urls.join(";")));
+        live.push(format!("exclude=etcd-override-{number}"));
+        ready.push(format!(
+            "exclude=etcd-override-{number}&exclude=etcd-override-readiness-{number}"
+        ));
+    }
+    format!(
+        "start every API server with this flag. If it reaches the kinds' adapters under other addresses, write those.\n\
+         \x20 --etcd-servers-overrides={}\n\
+         Give its probes these paths, so that the outage of one kind does not restart it.\n\
+         \x20 /livez?{}\n\
+         \x20 /readyz?{}",
+        overrides.join(","),
+        live.join("&"),
+        ready.join("&")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flags_name_every_kind_at_every_adapter() {
+        let kinds = BTreeSet::from([Kind::Pods, Kind::Leases]);
+        let text = flags(&kinds, "https", &["a:2379".into(), "[::1]:2379".into()]);
+        let indented = text.lines().filter_map(|line| line.strip_prefix("  "));
+        let expected = [
+            "--etcd-servers-overrides=coordination.k8s.io/leases#https://a:2579;https://[::1]:2579,\
+             /pods#https://a:2679;https://[::1]:2679",
+            "/livez?exclude=etcd-override-0&exclude=etcd-override-1",
+            "/readyz?exclude=etcd-override-0&exclude=etcd-override-readiness-0&\
+             exclude=etcd-override-1&exclude=etcd-override-readiness-1",
+        ];
+        assert_eq!(indented.collect::<Vec<_>>(), expected);
+    }
+}
