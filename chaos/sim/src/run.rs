@@ -135,6 +135,9 @@ async fn simulate(
     if let Some(Scenario::Recovery(story)) = scenario {
         return etcd::recovery::simulate(world, fork(rng), story).await;
     }
+    if scenario == Some(Scenario::Split) {
+        return etcd::recovery::split::simulate(world, fork(rng)).await;
+    }
     if world.profile.adapters.is_some() {
         return etcd::simulate(world, rng, scenario.and_then(Scenario::of_adapters)).await;
     }

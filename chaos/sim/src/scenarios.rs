@@ -107,6 +107,8 @@ pub enum Scenario {
     /// Disks, machines and zones are lost. An operator, the cluster itself, or both must recover
     /// from that.
     Recovery(Story),
+    /// The pods are split off and merged back, by commands that are killed and race each other.
+    Split,
     Adapters(etcd::Scenario),
     Zones(zones::Story),
 }
@@ -116,7 +118,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 76] = [
+    pub const ALL: [(&'static str, Scenario); 77] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -142,6 +144,7 @@ impl Scenario {
         ("upgrade", Scenario::Upgrade),
         ("wrong-clock", Scenario::WrongClock),
         ("counter", Scenario::Counter),
+        ("split", Scenario::Split),
         ("disasters", Scenario::Recovery(Story::Disasters)),
         ("healing", Scenario::Recovery(Story::Healing)),
         ("mixed", Scenario::Recovery(Story::Mixed)),
@@ -248,7 +251,11 @@ impl Scenario {
 
     /// The number of adapters that the scenario needs.
     pub fn adapters(self) -> Option<usize> {
-        matches!(self, Scenario::Recovery(_) | Scenario::Adapters(_)).then_some(2)
+        matches!(
+            self,
+            Scenario::Recovery(_) | Scenario::Split | Scenario::Adapters(_)
+        )
+        .then_some(2)
     }
 
     /// The adapter scenario, or `None` if this scenario has no adapters.
@@ -304,6 +311,9 @@ impl Scenario {
         if let Scenario::Recovery(story) = self {
             story.set(profile, rng);
         }
+        if self == Scenario::Split {
+            etcd::recovery::split::set(profile);
+        }
         if let Scenario::Zones(story) = self {
             story.set(profile);
         }
@@ -354,7 +364,7 @@ impl Scenario {
             Scenario::Upgrade => upgrade(cluster).await,
             Scenario::WrongClock => retention::wrong_clock(cluster, rng).await,
             Scenario::Zones(story) => story.run(cluster, rng).await,
-            Scenario::Recovery(_) | Scenario::Adapters(_) => {
+            Scenario::Recovery(_) | Scenario::Split | Scenario::Adapters(_) => {
                 anyhow::bail!("{self:?} needs adapters")
             }
         }

@@ -14,6 +14,7 @@ mod forks;
 mod grow;
 mod health;
 mod installers;
+mod merged;
 mod new;
 mod operator;
 mod recover;

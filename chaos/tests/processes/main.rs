@@ -20,6 +20,7 @@ mod open_ports;
 mod other_programs;
 mod private_files;
 mod restores;
+mod split;
 mod two_writers;
 mod usage;
 

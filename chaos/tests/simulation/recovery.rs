@@ -1,8 +1,8 @@
 //! The simulation of lost disks. The environment variable `SIM_DISASTER_SEEDS` sets the number of
 //! random worlds with an operator, of which a quarter are mixed. `SIM_HEALING_SEEDS` sets the
 //! number of those without, `SIM_STORY_SEEDS` the number of worlds for each story,
-//! `SIM_IMAGE_SEEDS` that of worlds with old disk images and of those with copies, and `SIM_FIRST`
-//! the first seed.
+//! `SIM_IMAGE_SEEDS` that of worlds with old disk images and of those with copies,
+//! `SIM_SPLIT_SEEDS` that of worlds with a split, and `SIM_FIRST` the first seed.
 
 use super::{assert_found, number, share_of, sim, text, trace_of};
 
@@ -84,6 +84,18 @@ fn two_journals_continue_from_copies_of_running_directories() {
     let output_text = run("copies", count);
     if count >= 20 {
         assert_happened(&output_text, &["ended-copy", "second-journal"]);
+    }
+}
+
+#[test]
+fn a_killed_split_or_merge_loses_no_write() {
+    let count = number("SIM_SPLIT_SEEDS", share_of(12));
+    let output_text = run("split", count);
+    if count >= 12 {
+        assert_happened(
+            &output_text,
+            &["killed-command", "rival-split", "lost-before-done"],
+        );
     }
 }
 

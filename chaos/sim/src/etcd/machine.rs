@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::apply::SharedApplyStatus;
+use etcd_replica::config::kind::journal_of;
 use etcd_replica::config::{Config, OwnNode, Source, Url};
 use etcd_replica::end::End as AdapterEnd;
 use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
 use etcd_server::front::listen::ClientListener;
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::At;
 use journal_client::Journal;
 use journal_client::transport::Io;
@@ -159,6 +161,15 @@ impl Machine {
     pub fn set_journal(&self, name: JournalName) {
         if let Source::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = name;
+        }
+    }
+
+    /// Like [`Machine::set_journal`], for `--kind`. The ports stay, because each simulated machine
+    /// has only one.
+    pub fn set_kind(&self, kind: Kind) {
+        if let Source::Cluster(journal) = &mut self.state.lock().config.source {
+            journal.name = journal_of(&journal.main_name, kind).expect("a valid name");
+            journal.kind = Some(kind);
         }
     }
 

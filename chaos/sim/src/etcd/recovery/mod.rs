@@ -15,6 +15,8 @@
 //! - **`copies`**: an operator who has two journals, and puts back [`copies`] of running
 //!   directories.
 //!
+//! [`split`] has worlds of its own, which lose no disk.
+//!
 //! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of
 //! CPU time. That also makes the cluster react to faults that it would otherwise sit out.
 
@@ -34,6 +36,7 @@ mod race;
 mod rolling;
 mod site;
 mod sources;
+pub mod split;
 mod states;
 mod stories;
 

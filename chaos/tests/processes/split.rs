@@ -1,0 +1,95 @@
+//! `etcd-adapter split`, and what `restore` does for kinds.
+
+use local_cluster::{Adapter, Deployment, run};
+
+use crate::support::{put, serves};
+
+const OLD: &str = "/registry/pods/default/old";
+const NEW: &str = "/registry/pods/default/new";
+const NAMESPACE: &str = "/registry/namespaces/kube-system";
+
+/// Runs `etcd-adapter restore` with these words. Files are in the deployment's directory.
+fn restore(deployment: &Deployment, words: &str) -> Result<String, String> {
+    let words: Vec<&str> = ["restore"].into_iter().chain(words.split(' ')).collect();
+    run(deployment
+        .tool("etcd-adapter", &words)
+        .current_dir(deployment.dir()))
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "no `{part}` in: {text}");
+}
+
+/// Waits until an adapter serves both pods, and checks that its next revision is above `last`.
+async fn continues(adapter: &Adapter, last: &mut i64) {
+    let revision = put(adapter, NEW).await;
+    serves(adapter, &[OLD, NEW], &[]).await;
+    assert!(revision > *last, "{revision} follows {last}");
+    *last = revision;
+}
+
+#[tokio::test]
+async fn split_restore_and_merge_keep_pods_and_revisions() {
+    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let deployment = setup.start().await.unwrap();
+    let main = &deployment[0];
+    let pods = &deployment.kind("pods")[0];
+    let split = |flags: &[&str]| run(&mut deployment.split("pods", flags));
+    let restore = |words: &str| restore(&deployment, words);
+    let save = |adapter: &Adapter, file: &str| {
+        restore(&format!("--from {} --file {file}", adapter.client_url())).unwrap()
+    };
+    deployment.start_kind("pods").await.unwrap();
+    put(main, NAMESPACE).await;
+    let created = put(main, OLD).await;
+    save(main, "before.db");
+
+    let unknown = run(&mut deployment.tool("etcd-adapter", &["split", "secrets"]));
+    assert_has(&unknown.unwrap_err(), "only events, leases and pods");
+    assert_has(&split(&[]).unwrap_err(), "pods: 1 keys move");
+    assert_has(&split(&["--only-new", "--yes"]).unwrap(), "not split off");
+    let mut last = created;
+    continues(main, &mut last).await;
+
+    let flag = format!("--etcd-servers-overrides=/pods#{}", pods.client_url());
+    assert_has(&split(&["--yes"]).unwrap(), &flag);
+    continues(pods, &mut last).await;
+    assert_eq!(pods.client().get(OLD).await.unwrap().unwrap().1, created);
+    assert_has(&split(&[]).unwrap(), &flag);
+
+    assert_has(&save(main, "main.db"), "not the whole cluster");
+    assert_has(&save(pods, "pods.db"), "not the whole cluster");
+    for (words, why) in [
+        ("--from before.db --replace", "this state still holds pods"),
+        ("--from pods.db --replace", "pass --kind pods"),
+        ("--from main.db --kind pods --replace", "and not of pods"),
+        ("--from main.db --merge --replace", "with --merge-from"),
+    ] {
+        assert_has(&restore(words).unwrap_err(), why);
+    }
+    continues(pods, &mut last).await;
+    let printed = restore("--from journal:kubernetes --replace --dry-run").unwrap();
+    assert_has(&printed, "--kind pods --from journal:kubernetes-pods");
+    restore("--from pods.db --kind pods --replace").unwrap();
+    continues(pods, &mut last).await;
+
+    let printed = restore("--from main.db --merge --merge-from pods.db --file whole.db").unwrap();
+    assert_has(&printed, " 3 keys, 0 leases and 0 users.\n");
+    assert_has(&printed, "or `etcdutl snapshot restore`");
+    restore("--from journal:kubernetes --merge --replace").unwrap();
+    continues(main, &mut last).await;
+    serves(main, &[NAMESPACE], &[]).await;
+
+    // The closed journal still has the name, and the adapter of the pods has a record of it.
+    split(&["--yes"]).unwrap();
+    continues(pods, &mut last).await;
+
+    let printed = restore("--from before.db --merge --replace").unwrap();
+    assert_has(
+        &printed,
+        "`kubernetes-pods` on the nodes of the main journal is closed",
+    );
+    serves(main, &[OLD], &[NEW]).await;
+    continues(main, &mut last).await;
+}
