@@ -31,6 +31,9 @@ contents:
   - src: '../run-etcd\x2dadapter.mount'
     dst: '/usr/lib/systemd/system/local-fs.target.wants/run-etcd\x2dadapter.mount'
     type: symlink
+  - {src: deploy/store-events.mount, dst: '/usr/lib/systemd/system/run-etcd\x2dadapter\x2devents.mount'}
+  - {src: deploy/store-leases.mount, dst: '/usr/lib/systemd/system/run-etcd\x2dadapter\x2dleases.mount'}
+  - {src: deploy/store-pods.mount, dst: '/usr/lib/systemd/system/run-etcd\x2dadapter\x2dpods.mount'}
   - {src: deploy/journal.sysusers, dst: /usr/lib/sysusers.d/journal.conf}
   - {src: deploy/journal.tmpfiles, dst: /usr/lib/tmpfiles.d/journal.conf}
   - {src: deploy/journal.toml, dst: /etc/journal/journal.toml, type: config|noreplace}

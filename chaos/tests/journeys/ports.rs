@@ -146,7 +146,8 @@ impl Shape {
         self.certificates.push(("tenant", "/root/tenant"));
     }
 
-    /// `machines` together must listen on exactly the table's ports. A journal `events` must exist.
+    /// `machines` together must listen on exactly the table's ports. A journal `kubernetes-events`
+    /// must exist.
     pub async fn walk(&self, machines: &[&Shell], callers: Vec<Caller>) {
         let table = table(self.name);
         let mut listening = BTreeMap::new();
@@ -351,7 +352,7 @@ impl Shape {
                     .await
                     .is_ok(),
             ));
-            if let Ok(events) = cluster.journal(&"events".parse().unwrap()).await {
+            if let Ok(events) = cluster.journal(&"kubernetes-events".parse().unwrap()).await {
                 can.push(("read", events.tail(Position(1)).await.is_ok()));
                 can.push(("append", events.append(Entry::new("entry")).await.is_ok()));
                 can.push(("trim", events.trim(Position(1)).await.is_ok()));

@@ -38,7 +38,7 @@ async fn each_port_admits_what_security_md_says() {
         .enable_users("kube-apiserver-etcd-client kube-etcd-healthcheck-client")
         .await;
     operator
-        .run("etcd journal create events --policy free")
+        .run("etcd journal create kubernetes-events --policy free")
         .await
         .unwrap();
     operator

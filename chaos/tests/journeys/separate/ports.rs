@@ -33,7 +33,7 @@ async fn each_port_admits_what_security_md_says() {
         .await;
     journey.back_up().await;
     operator
-        .run("journal create events --policy free")
+        .run("journal create kubernetes-events --policy free")
         .await
         .unwrap();
 
