@@ -88,22 +88,13 @@ adapter:
   tolerations: []
   affinity: {}
 
-# A second journal on the same nodes, with adapters of its own behind the Service RELEASE-events, for the API server's
-# --etcd-servers-overrides. See docs/operations/separate-journal.md.
-events:
-  enabled: false
-  replicas: 2
-  # The quota of the partition `events`. It is set once, when the journal is created.
-  quota: 2GiB
-  storeSize: 3Gi
-  extraArgs: []
-  extraEnv: []
-  extraEnvFrom: []
-  podLabels: {}
-  podAnnotations: {}
-  resources:
-    requests: {cpu: 100m, memory: 512Mi}
-  affinity: {}
+# The kinds that get a journal, adapters and an archiver of their own, such as [pods, leases, events]. Their Services are
+# RELEASE-events:2479, RELEASE-leases:2579 and RELEASE-pods:2679. Helm prints the API server's flags, and for an existing
+# cluster the command that moves the objects. See docs/operations/partitions.md.
+split: []
+# The adapters of a kind have the values of `adapter`, except for its affinity to pods. Set here what differs, such as
+# {pods: {storeSize: 12Gi, extraArgs: [--quota-backend-bytes=8589934592]}}.
+kinds: {}
 
 # The Service RELEASE, at which clients reach the adapters on port 2379.
 service:
@@ -119,8 +110,8 @@ tls:
   #
   #   Holder          Common name          Hosts
   #   journal         journal:node:ANY     *.RELEASE-journal.NAMESPACE.svc.DOMAIN, 127.0.0.1
-  #   adapter         journal:adapter:ANY  *.RELEASE-adapter.NAMESPACE.svc.DOMAIN
-  #   events-adapter  journal:adapter:ANY  *.RELEASE-events-adapter.NAMESPACE.svc.DOMAIN (only with events.enabled)
+  #   adapter         journal:adapter:ANY  *.RELEASE-adapter.NAMESPACE.svc.DOMAIN, and for each kind in `split`
+  #                                        *.RELEASE-KIND-adapter.NAMESPACE.svc.DOMAIN
   #   archiver        journal:archiver
   #   admin           journal:admin
   #
@@ -158,7 +149,7 @@ archiver:
     requests: {cpu: 50m, memory: 256Mi}
   affinity: {}
 
-# Checks before an upgrade. If one fails, no pod is changed. All nodes must be ready, and a new image must replay the
+# Checks before an upgrade. If one fails, no pod is changed. All nodes must be ready, and a new image must replay each
 # journal in a hook (`etcd-adapter rehearse`).
 rollOut:
   enabled: true
@@ -173,15 +164,15 @@ rollOut:
 # Only pods of the release reach the nodes, the adapters' peer ports and the metrics ports. The kubelet's probes pass.
 networkPolicy:
   enabled: true
-  # Who may reach port 2379, as the `from` of a NetworkPolicy. Empty: all.
+  # Who may reach the client ports, as the `from` of a NetworkPolicy. Empty: all.
   clients: []
   # Who else may reach the metrics ports, which ask for no certificate. For a Prometheus in the namespace `monitoring`:
   #   monitoring: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   monitoring: []
 
 monitoring:
-  # A PodMonitor and a PrometheusRule, for the Prometheus Operator. The adapters for events are scraped as the job
-  # etcd-adapter-events, so that they cannot hide an outage of the others. Also set networkPolicy.monitoring.
+  # A PodMonitor and a PrometheusRule, for the Prometheus Operator. Each kind in `split` has jobs of its own, such as
+  # etcd-adapter-pods, so that it cannot hide an outage of the others. Also set networkPolicy.monitoring.
   prometheus: false
   # The label `cluster` of all metrics and alerts, which the dashboards select by. Default: NAMESPACE/RELEASE. It takes the
   # place of an external label of that name, so set it if several Kubernetes clusters send to one store of metrics.

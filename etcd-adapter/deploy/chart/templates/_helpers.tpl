@@ -53,11 +53,30 @@ annotations: {{ merge (dict) ((last .).podAnnotations | default dict) $all.podAn
 {{- end }}
 {{- end }}
 
-{{/* The sets of adapters, by their journal. `service` and `component` are the suffixes of their objects' names. */}}
+{{/*
+The sets of adapters: `main`, and one for each kind in `split`. `service` and `component` are the suffixes of their
+objects' names, and `--kind` adds `offset` to all ports. A kind has the adapters' values, except for their affinity.
+*/}}
 {{- define "journal.stores" -}}
-kubernetes: {{ merge (dict "service" "" "component" "adapter") .Values.adapter | toJson }}
-{{- if .Values.events.enabled }}
-events: {{ merge (dict "service" "events" "component" "events-adapter") .Values.events | toJson }}
+main: {{ merge (dict "service" "" "component" "adapter" "offset" 0) .Values.adapter | toJson }}
+{{- range $kind := .Values.split }}
+{{- $offset := get (dict "events" 100 "leases" 200 "pods" 300) $kind }}
+{{- $own := dict "kind" $kind "service" $kind "component" (print $kind "-adapter") "offset" $offset }}
+{{ $kind }}: {{ merge $own (get $.Values.kinds $kind | default dict | deepCopy) (omit $.Values.adapter "affinity") | toJson }}
+{{- end }}
+{{- end }}
+
+{{/*
+(root, kind): `true` if the kind's adapters may have to wait for the operator's `etcd-adapter split`. That is so from
+the release that adds them to existing data, until a later release finds one of them ready.
+*/}}
+{{- define "journal.awaitsSplit" -}}
+{{- $ := first . }}
+{{- with lookup "apps/v1" "StatefulSet" $.Release.Namespace (printf "%s-%s-adapter" $.Release.Name (last .)) }}
+{{- if and (eq .spec.updateStrategy.type "OnDelete") (not (dig "status" "readyReplicas" 0 .)) }}true{{ end }}
+{{- else }}
+{{- $volume := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-journal-0" $.Release.Name) }}
+{{- if or $.Release.IsUpgrade $volume }}true{{ end }}
 {{- end }}
 {{- end }}
 
@@ -78,8 +97,8 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext: {{ toJson $.Values.podSecurityContext }}
 imagePullSecrets: {{ toJson $.Values.image.pullSecrets }}
-nodeSelector: {{ toJson $machines.nodeSelector }}
-tolerations: {{ toJson $machines.tolerations }}
+nodeSelector: {{ (last .).nodeSelector | default $machines.nodeSelector | toJson }}
+tolerations: {{ (last .).tolerations | default $machines.tolerations | toJson }}
 {{- with (last .).affinity | default (pick $machines.affinity "nodeAffinity") }}
 affinity: {{ toJson . }}
 {{- end }}
@@ -122,10 +141,15 @@ envFrom: {{ toJson . }}
 - {name: {{ index . 1 }}, secret: {secretName: {{ include "journal.secret" . | quote }}, defaultMode: 288}}
 {{- end }}
 
-{{/* (root, service): the flags with which a command calls the adapters of a Service. */}}
+{{/* (root, an item of journal.stores): the address of its Service. */}}
+{{- define "journal.address" -}}
+{{ include "journal.domain" (list (first .) (last .).service) }}:{{ add 2379 (last .).offset }}
+{{- end }}
+
+{{/* (root, addresses): the flags with which a command calls these adapters. */}}
 {{- define "journal.client" -}}
 {{- $ := first . -}}
-- --endpoints={{ include "journal.domain" . }}:2379
+- --endpoints={{ last . }}
 {{- if $.Values.tls.clients }}
 - --cacert=/client/ca.crt
 - --cert=/client/tls.crt

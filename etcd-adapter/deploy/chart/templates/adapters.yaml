@@ -1,4 +1,10 @@
-{{- range $journal, $values := include "journal.stores" . | fromYaml }}
+{{- range $kind := list "events" "leases" "pods" }}
+{{- $set := lookup "apps/v1" "StatefulSet" $.Release.Namespace (printf "%s-%s-adapter" $.Release.Name $kind) }}
+{{- if and (not (has $kind $.Values.split)) (dig "status" "readyReplicas" 0 $set) }}
+{{- fail (printf "%s have a journal of their own: keep them in `split`, or merge them back first, as partitions.md describes" $kind) }}
+{{- end }}
+{{- end }}
+{{- range $values := include "journal.stores" . | fromYaml }}
 {{- $self := list $ $values.component }}
 {{- $scheme := include "journal.scheme" $ }}
 {{- $host := printf "$(POD).%s" (include "journal.domain" $self) }}
@@ -11,7 +17,7 @@ metadata:
   {{- include "journal.metadata" (list $ $values.service (pick $.Values.service "annotations")) | nindent 2 }}
 spec:
   type: {{ $.Values.service.type }}
-  ports: [{name: client, port: 2379, targetPort: client}]
+  ports: [{name: client, port: {{ add 2379 $values.offset }}, targetPort: client}]
   selector:
     {{- include "journal.selector" $self | nindent 4 }}
 ---
@@ -24,6 +30,10 @@ spec:
   serviceName: {{ $.Release.Name }}-{{ $values.component }}
   podManagementPolicy: Parallel
   minReadySeconds: 5
+  {{- if $values.kind }}
+  # Helm does not wait for the pods of a set with OnDelete. Otherwise `--wait` would fail, or undo the upgrade.
+  updateStrategy: {type: {{ if include "journal.awaitsSplit" (list $ $values.kind) }}OnDelete{{ else }}RollingUpdate{{ end }}}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "journal.selector" $self | nindent 6 }}
@@ -40,7 +50,10 @@ spec:
           command:
             - etcd-adapter
             - --name=$(POD)
-            - --journal={{ $journal }}
+            {{- with $values.kind }}
+            # The adapter derives its own ports and directories from those below.
+            - --kind={{ . }}
+            {{- end }}
             - --data-dir=/store/data
             - --auto-compaction-retention={{ $.Values.compactionRetention }}
             - --record-dir=/record
@@ -63,16 +76,16 @@ spec:
             - {{ quote . }}
             {{- end }}
           ports:
-            - {name: client, containerPort: 2379}
-            - {name: peer, containerPort: 2380}
-            - {name: metrics, containerPort: 2381}
+            - {name: client, containerPort: {{ add 2379 $values.offset }}}
+            - {name: peer, containerPort: {{ add 2380 $values.offset }}}
+            - {name: metrics, containerPort: {{ add 2381 $values.offset }}}
           {{- include "journal.probes" $ | nindent 10 }}
           # The Service must stop sending new connections here before the adapter tells its clients to reconnect.
           lifecycle: {preStop: {sleep: {seconds: 5}}}
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - {name: store, mountPath: /store}
-            - {name: record, mountPath: /record}
+            - {name: record, mountPath: /record{{ with $values.kind }}-{{ . }}{{ end }}}
             - {name: tls, mountPath: /tls}
             {{- if $.Values.tls.clients }}
             - {name: server, mountPath: /server}
@@ -81,7 +94,7 @@ spec:
         - {name: store, emptyDir: {medium: Memory, sizeLimit: {{ $values.storeSize }}}}
         # This one is on the machine's disk, so the pod still knows its cluster after a reboot.
         - {name: record, emptyDir: {}}
-        {{- include "journal.certificate" (list $ "tls" $values.component) | nindent 8 }}
+        {{- include "journal.certificate" (list $ "tls" "adapter") | nindent 8 }}
         {{- if $.Values.tls.clients }}
         {{- include "journal.certificate" (list $ "server" "server") | nindent 8 }}
         {{- end }}

@@ -24,8 +24,12 @@ spec:
       serviceAccountName: {{ . }}
       {{- end }}
       containers:
-        - name: archiver
-          {{- include "journal.container" . | nindent 10 }}
+        {{- /* The archivers share a pod, because most claims can be mounted on only one machine. */}}
+        {{- $stores := include "journal.stores" . | fromYaml }}
+        {{- range $name := prepend .Values.split "main" }}
+        {{- $store := get $stores $name }}
+        - name: {{ list $store.kind "archiver" | compact | join "-" }}
+          {{- include "journal.container" $ | nindent 10 }}
           {{- if $values.keySecretName }}
             - {name: ETCD_ARCHIVE_KEY_FILE, value: /key/archive.key}
           {{- end }}
@@ -36,12 +40,15 @@ spec:
             - etcd-adapter
             - archive
             - run
+            {{- with $store.kind }}
+            - --kind={{ . }}
+            {{- end }}
             - {{ print "--to=" $values.to | quote }}
-            - --metrics-listen={{ .Values.listenAddress }}:2384
+            - --metrics-listen={{ $.Values.listenAddress }}:2384
             {{- range $values.extraArgs }}
             - {{ quote . }}
             {{- end }}
-          ports: [{name: metrics, containerPort: 2384}]
+          ports: [{name: {{ list "metrics" $store.kind | compact | join "-" }}, containerPort: {{ add 2384 $store.offset }}}]
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - {name: tls, mountPath: /tls}
@@ -52,6 +59,7 @@ spec:
             {{- if $values.claimName }}
             - {name: archive, mountPath: /archive}
             {{- end }}
+        {{- end }}
       volumes:
         - {name: work, emptyDir: {}}
         {{- include "journal.certificate" (list . "tls" "archiver") | nindent 8 }}

@@ -3,9 +3,10 @@
 {{- $journal := dict "admin" (list "journal:admin") "archiver" (list "journal:archiver") }}
 {{- $_ := set $journal "journal" (list "journal:node:any" (print "*." (include "journal.domain" (list . "journal"))) "127.0.0.1") }}
 {{- $server := concat (list "etcd" "localhost" "127.0.0.1") .Values.tls.extraHosts }}
-{{- range $name, $values := include "journal.stores" . | fromYaml }}
+{{- $_ = set $journal "adapter" (list "journal:adapter:any") }}
+{{- range $values := include "journal.stores" . | fromYaml }}
 {{- $pods := print "*." (include "journal.domain" (list $ $values.component)) }}
-{{- $_ := set $journal $values.component (list (print "journal:adapter:" $name) $pods) }}
+{{- $_ := set $journal "adapter" (append $journal.adapter $pods) }}
 {{- $service := list $.Release.Name $values.service | compact | join "-" }}
 {{- $local := print $service "." $.Release.Namespace }}
 {{- $server = concat $server (list $pods $service $local (print $local ".svc") (include "journal.domain" (list $ $values.service))) }}

@@ -9,19 +9,26 @@ spec:
     matchLabels:
       {{- include "journal.selector" (list . "") | nindent 6 }}
   podMetricsEndpoints:
-    - port: metrics
+    {{- /* By the name of a port, and by component: the jobs that the alert rules name. */}}
+    {{- $jobs := dict "metrics" (dict "journal" "journal" "adapter" "etcd-adapter" "archiver" "etcd-archive") }}
+    {{- range .Values.split }}
+    {{- $_ := set $jobs.metrics (print . "-adapter") (print "etcd-adapter-" .) }}
+    {{- $_ = set $jobs (print "metrics-" .) (dict "archiver" (print "etcd-archive-" .)) }}
+    {{- end }}
+    {{- range $port, $components := $jobs }}
+    - port: {{ $port }}
       interval: 15s
       relabelings:
         # A pod's address changes at each restart, but its name does not.
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
         - {targetLabel: cluster, replacement: {{ quote $cluster }}}
-        # The jobs that the alert rules name.
-        {{- range $component, $job := dict "journal" "journal" "adapter" "etcd-adapter" "events-adapter" "etcd-adapter-events" "archiver" "etcd-archive" }}
+        {{- range $component, $job := $components }}
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
           regex: {{ $component }}
           targetLabel: job
           replacement: {{ $job }}
         {{- end }}
+    {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

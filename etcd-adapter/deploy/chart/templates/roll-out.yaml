@@ -10,6 +10,11 @@
 {{- /* With `helm template`, nothing is found, and there is no hook: it would also run before the first install. */}}
 {{- if and .Values.rollOut.enabled $running (ne $running (include "journal.image" .)) }}
 {{- $values := .Values.adapter }}
+{{- /* The kinds that have a journal to replay. */}}
+{{- $kinds := list }}
+{{- range $name, $store := omit (include "journal.stores" . | fromYaml) "main" }}
+{{- if not (include "journal.awaitsSplit" (list $ $name)) }}{{ $kinds = append $kinds $store }}{{ end }}
+{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -23,7 +28,17 @@ spec:
     spec:
       {{- include "journal.pod" (list . dict) | nindent 6 }}
       restartPolicy: Never
-      {{ if .Values.rollOut.compareFor }}initContainers{{ else }}containers{{ end }}:
+      initContainers:
+        {{- range $kinds }}
+        - name: rehearse-{{ .kind }}
+          {{- include "journal.container" $ | nindent 10 }}
+          command: [etcd-adapter, rehearse, --kind={{ .kind }}, "--from=journal:kubernetes", --work-dir=/store]
+          resources: {{ toJson .resources }}
+          volumeMounts: [{name: reader, mountPath: /tls}, {name: store-{{ .kind }}, mountPath: /store}]
+        {{- end }}
+      {{- if not .Values.rollOut.compareFor }}
+      containers:
+      {{- end }}
         - name: rehearse
           {{- include "journal.container" . | nindent 10 }}
           command: [etcd-adapter, rehearse, "--from=journal:kubernetes", --work-dir=/store]
@@ -73,6 +88,9 @@ spec:
       {{- end }}
       volumes:
         - {name: store, emptyDir: {medium: Memory, sizeLimit: {{ $values.storeSize }}}}
+        {{- range $kinds }}
+        - {name: store-{{ .kind }}, emptyDir: {medium: Memory, sizeLimit: {{ .storeSize }}}}
+        {{- end }}
         {{- include "journal.certificate" (list . "reader" "archiver") | nindent 8 }}
         {{- include "journal.certificate" (list . "adapter" "adapter") | nindent 8 }}
 {{- end }}

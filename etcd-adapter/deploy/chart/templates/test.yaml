@@ -15,12 +15,12 @@ spec:
       volumeMounts: [{name: tls, mountPath: /tls}]
   volumes:
     {{- include "journal.certificate" (list . "tls" "admin") | nindent 4 }}
-{{- range $journal, $values := include "journal.stores" . | fromYaml }}
+{{- range $name, $values := include "journal.stores" . | fromYaml }}
 ---
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "journal.metadata" (list $ (printf "test-%s" $journal) $more) | nindent 2 }}
+  {{- include "journal.metadata" (list $ (printf "test-%s" $name) $more) | nindent 2 }}
 spec:
   {{- include "journal.pod" (list $ dict) | nindent 2 }}
   restartPolicy: Never
@@ -30,7 +30,7 @@ spec:
       command:
         - etcd-adapter
         - partitions
-        {{- include "journal.client" (list $ $values.service) | nindent 8 }}
+        {{- include "journal.client" (list $ (include "journal.address" (list $ $values))) | nindent 8 }}
       {{- if $.Values.tls.clients }}
       volumeMounts: [{name: client, mountPath: /client}]
   volumes:
