@@ -88,6 +88,24 @@ impl Api {
         storage: &Storage,
         flags: &[String],
     ) -> (Component, Api) {
+        let (server, api) = Api::spawn(stack, number, storage, flags);
+        eventually("the API server is ready", async || {
+            assert!(server.end().is_none(), "{}", server.log_end());
+            api.get("/readyz").await.is_ok()
+                && api.get("/api/v1/namespaces/kube-node-lease").await.is_ok()
+        })
+        .await
+        .unwrap();
+        (server, api)
+    }
+
+    /// Like `start_on`, but does not wait.
+    pub fn spawn(
+        stack: &Stack,
+        number: usize,
+        storage: &Storage,
+        flags: &[String],
+    ) -> (Component, Api) {
         let intervals = Intervals {
             compaction: Duration::from_secs(10),
             ..Intervals::default()
@@ -109,13 +127,6 @@ impl Api {
             client,
             url: server.url().unwrap(),
         };
-        eventually("the API server is ready", async || {
-            assert!(server.end().is_none(), "{}", server.log_end());
-            api.get("/readyz").await.is_ok()
-                && api.get("/api/v1/namespaces/kube-node-lease").await.is_ok()
-        })
-        .await
-        .unwrap();
         (server, api)
     }
 

@@ -178,6 +178,7 @@ impl Journey {
         .unwrap();
         self.start_api_servers().await;
         self.nothing_is_lost("abdef").await;
+        self.all_have_pods(2379, "old recovered").await;
         self.stop_api_servers().await;
 
         let old = self.operator.replacing("10.0.2.1", "10.0.0.11");

@@ -4,7 +4,7 @@ use local_cluster::installed::RELEASE;
 
 use super::{Journey, assert_has, on_each};
 
-const KILL: &str = "systemctl kill --signal=KILL journal-server; systemctl stop journal-server";
+pub const KILL: &str = "systemctl kill --signal=KILL journal-server; systemctl stop journal-server";
 const WIPE: &str = "rm -rf /var/lib/journal";
 const START: &str = "systemctl start journal-server";
 const NOTHING_LOST: &str = "no known adapter acknowledged more";
@@ -35,7 +35,7 @@ impl Journey {
     }
 
     /// Two nodes lose their disks, and the remaining one lacks the last writes.
-    async fn lose_two_disks(&self, mark: char) {
+    pub async fn lose_two_disks(&self, mark: char) {
         self.hosts[2].run(KILL).await.unwrap();
         self.mark(mark).await;
         on_each(&self.hosts[..2], &format!("{KILL}; {WIPE}")).await;
@@ -65,7 +65,7 @@ impl Journey {
     }
 
     /// Recovers without an archive, and with no address but those in the machine's own settings.
-    async fn recover_on_cp1(&self) {
+    pub async fn recover_on_cp1(&self) {
         let recover = self
             .lost_majority
             .block("Recover", "--yes")

@@ -7,6 +7,7 @@
 
 mod backup;
 mod install;
+mod kinds;
 mod lost_majority;
 mod ports;
 mod replace;
@@ -64,6 +65,7 @@ async fn the_separate_shape_works_as_its_pages_say() {
     journey.recover_from_directories().await;
     journey.the_archiver_has_followed().await;
 
+    journey.split_pods_off_and_merge_them().await;
     journey.leave_for_etcd_and_return().await;
     journey.no_procedure_was_left_out();
 }
