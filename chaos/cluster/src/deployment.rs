@@ -32,6 +32,7 @@ use proto::etcd::StatusRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
 
 use crate::client::connector;
 use crate::cluster::{Cluster, Options};
@@ -53,6 +54,11 @@ const MEMORY_DIR: &str = "/dev/shm";
 /// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often
 /// has only 64 MiB, which is too small for a store.
 const MEMORY_MIN: u64 = 1 << 30;
+/// How long the switch of a large database may take, with its validation.
+const SWITCH_MAX: Duration = Duration::from_secs(40 * 60);
+/// Intervals at which `wait_switch` asks the members, and at which it prints their answers.
+const SWITCH_ASK_EVERY: Duration = Duration::from_millis(500);
+const SWITCH_PRINT_EVERY: Duration = Duration::from_secs(15);
 
 /// The kinds that can have a journal of their own, and how much higher their adapters' ports are.
 const KINDS: [(&str, u16); 3] = [("events", 100), ("leases", 200), ("pods", 300)];
@@ -693,6 +699,39 @@ impl Deployment {
             member.wait_engine(engine).await?;
         }
         Ok(())
+    }
+
+    /// Like `wait_engine`, for a switch that takes minutes. Prints its progress, and fails as soon
+    /// as a member reports a failure.
+    pub async fn wait_switch(&self, to: Engine) -> anyhow::Result<()> {
+        let began = Instant::now();
+        let mut print_at = began;
+        loop {
+            let is_printed = print_at <= Instant::now();
+            if is_printed {
+                print_at = Instant::now() + SWITCH_PRINT_EVERY;
+            }
+            let mut switched = 0;
+            for member in self.iter() {
+                let name = member.name();
+                let status = member.switch_status().await;
+                let waited = began.elapsed();
+                let has_failed = status.contains("has failed") || status.contains("last failure");
+                ensure!(
+                    member.runs() && waited < SWITCH_MAX && !has_failed,
+                    "{name} has not switched to {to:?}: {status}; {}",
+                    member.log_end()
+                );
+                if is_printed {
+                    eprintln!("    {} s, {name}: {status}", waited.as_secs());
+                }
+                switched += usize::from(member.engine().await == Some(to));
+            }
+            if switched == self.len() {
+                return Ok(());
+            }
+            sleep(SWITCH_ASK_EVERY).await;
+        }
     }
 
     /// The highest term that any member has, for each Raft group. The only group of stock etcd has

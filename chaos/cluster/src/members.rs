@@ -140,6 +140,15 @@ impl Member {
         })
     }
 
+    /// What `/readyz?verbose` says about a switch, if anything.
+    pub(crate) async fn switch_status(&self) -> String {
+        let page = self.page("/readyz?verbose").await;
+        let body = page.map(|page| page.body).unwrap_or_default();
+        let lines = body.lines();
+        let notes = lines.filter_map(|line| line.strip_prefix("[+]switch "));
+        notes.collect::<Vec<_>>().join("; ")
+    }
+
     pub async fn wait_engine(&self, engine: Engine) -> anyhow::Result<()> {
         self.wait_until(&format!("ready on {engine:?}"), async || {
             self.engine().await == Some(engine)

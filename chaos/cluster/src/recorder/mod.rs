@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngCore, SeedableRng};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
@@ -261,6 +261,13 @@ impl Written {
             .iter()
             .filter(|put| !put.is_acknowledged())
             .count()
+    }
+
+    /// Like `failed`, for the puts that had ended before this moment.
+    pub fn failed_before(&self, moment: Instant) -> usize {
+        let history = self.shared.history.lock();
+        let has_failed = |put: &&Put| !put.is_acknowledged() && put.ended < moment;
+        history.puts.iter().filter(has_failed).count()
     }
 
     /// The longest time between two acknowledgements, of whichever clients.
