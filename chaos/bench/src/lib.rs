@@ -1,7 +1,8 @@
-//! The benchmarks. [`figures`] measures the rows of `docs/performance` and owns their targets, and
-//! [`journal`] generates load for a journal. This crate may not run a node or an adapter in its own
-//! process: it measures the programs that `local-cluster` starts, and takes only constants and
-//! formats from their crates.
+//! The benchmarks. [`figures`] measures the rows of `docs/performance` and owns their targets,
+//! [`journal`] generates load for a journal, and [`seed`] writes a large database of etcd. This
+//! crate may not run a node or an adapter in its own process: it measures the programs that
+//! `local-cluster` starts, and takes only constants and formats from their crates.
 
 pub mod figures;
 pub mod journal;
+pub mod seed;

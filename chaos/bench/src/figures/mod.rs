@@ -15,6 +15,7 @@ mod plan;
 mod pods;
 mod samples;
 mod slow_machines;
+mod switch;
 mod table;
 mod tool;
 
@@ -40,6 +41,7 @@ pub async fn measure(plan: &Plan) -> Table {
     }
     adapters::measure(plan, &mut table).await;
     members::measure(plan, &mut table).await;
+    switch::measure(plan, &mut table).await;
     slow_machines::measure(plan, &mut table).await;
     large::measure(plan, &mut table).await;
     table

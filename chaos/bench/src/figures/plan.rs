@@ -30,8 +30,8 @@ pub struct Plan {
     pub adapter_duration_s: u64,
     /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
-    /// Size and length of the figures `large_*`, `undelete`, `pods_stream` and `journal_growth`, in
-    /// percent. Less than 100 is for a rehearsal.
+    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth` and
+    /// `member_switch_*`, in percent. Less than 100 is for a rehearsal.
     pub large_percent: u32,
 }
 
