@@ -1,15 +1,21 @@
-//! A released kube-apiserver keeps running while its etcd cluster switches to the journal and back.
+//! A released control plane keeps running while its etcd cluster switches to the journal and back.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
+use chaos_bench::seed;
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage};
 use local_cluster::members::{Engine, Program, Stock};
-use local_cluster::{Deployment, eventually, repository};
+use local_cluster::{Deployment, Timers, eventually, let_pass, repository};
 
 /// Lists the config maps from the watch cache.
 const CACHED: &str = "get --raw=/api/v1/namespaces/shop/configmaps?resourceVersion=0";
 /// The objects that the load changes again and again.
 const BUSY: usize = 20;
+/// The size of the large database in MB, unless the variable `SWITCH_MB` sets another.
+const LARGE_MB: u64 = 1000;
+/// How long a leader may fail to renew its lease before it exits, with some seconds to spare.
+const RENEW_DEADLINE: Duration = Duration::from_secs(15);
 
 struct Server<'a> {
     plane: &'a ControlPlane,
@@ -18,6 +24,15 @@ struct Server<'a> {
 
 impl Server<'_> {
     async fn start<'a>(plane: &'a ControlPlane, number: usize, members: &Deployment) -> Server<'a> {
+        Server::start_with(plane, number, members, &Intervals::default()).await
+    }
+
+    async fn start_with<'a>(
+        plane: &'a ControlPlane,
+        number: usize,
+        members: &Deployment,
+        intervals: &Intervals,
+    ) -> Server<'a> {
         let endpoints = members.iter().map(|member| member.client_url()).collect();
         let storage = Storage {
             endpoints,
@@ -25,9 +40,7 @@ impl Server<'_> {
         };
         let server = Server {
             plane,
-            process: plane
-                .api_server(number, &storage, &Intervals::default())
-                .unwrap(),
+            process: plane.api_server(number, &storage, intervals).unwrap(),
         };
         server.retry("get --raw=/readyz").await;
         server
@@ -49,6 +62,19 @@ impl Server<'_> {
             serde_json::from_value(list["items"].take()).unwrap();
         items.sort_by_key(|item| item["metadata"]["name"].to_string());
         items
+    }
+
+    /// A field of the lease with which a component holds its leadership. Waits for that lease.
+    async fn lease(&self, component: &str, field: &str) -> String {
+        let get = format!("get lease {component} -n kube-system -o jsonpath={{.spec.{field}}}");
+        self.retry(&get).await
+    }
+
+    /// One line for each resource, with the number of times that its watch cache has listed it.
+    async fn cache_lists(&self) -> Vec<String> {
+        let metrics = self.retry("get --raw=/metrics").await;
+        let counts = |line: &&str| line.starts_with("apiserver_watch_cache_initializations_total");
+        metrics.lines().filter(counts).map(str::to_owned).collect()
     }
 
     /// Creates and changes objects until `is_over`. Returns the name and resource version of each
@@ -189,4 +215,75 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
         acknowledged.len(),
         stored.len()
     );
+}
+
+/// The controller manager and the scheduler have their default settings, so each exits after ten
+/// seconds without a renewal of its lease. The test thereby asserts a time, and needs the optimised
+/// programs and a machine that does nothing else.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-kubernetes"]
+async fn a_large_switch_keeps_the_leaders_and_the_watch_caches() {
+    let (Some(programs), Some(stock)) = (
+        Programs::prebuilt(repository()).unwrap(),
+        Stock::build(repository(), "3.6").unwrap(),
+    ) else {
+        return local_cluster::skipped("there is no kube-apiserver or no etcd");
+    };
+    let megabytes = std::env::var("SWITCH_MB").map_or(LARGE_MB, |text| text.parse().unwrap());
+    let members = Deployment::members(3)
+        .stock(stock)
+        .tls()
+        .timers(Timers::Production)
+        .below(&std::env::temp_dir())
+        .flags(["--watch-progress-notify-interval=5s", seed::QUOTA])
+        .variable("ETCD_SWITCH_AFTER", "3s")
+        .prepare()
+        .await
+        .unwrap();
+    let bytes = 1_000_000 * megabytes;
+    seed::restore(&members, bytes).await.unwrap();
+    // The switch waits for the last member, which changes its program only under Kubernetes.
+    members[2].install(Program::Stock).unwrap();
+    members.start().await.unwrap();
+
+    let plane = ControlPlane::prepare(programs).unwrap();
+    let intervals = Intervals {
+        // Kubernetes' default, because a compaction during the import ends the attempt.
+        compaction: Duration::from_secs(300),
+        comparison: Duration::from_secs(30),
+    };
+    let server = Server::start_with(&plane, 0, &members, &intervals).await;
+    let leaders = [
+        (
+            "kube-controller-manager",
+            plane.controller_manager(&server.process).unwrap(),
+        ),
+        ("kube-scheduler", plane.scheduler(&server.process).unwrap()),
+    ];
+    let mut holders = Vec::new();
+    for (name, _) in &leaders {
+        holders.push(server.lease(name, "holderIdentity").await);
+    }
+    server.retry("get serviceaccount default -n default").await;
+    let lists = server.cache_lists().await;
+    assert!(!lists.is_empty(), "the API server counts no lists");
+
+    members[2].replace(Program::Ours).await.unwrap();
+    members.wait_switch(Engine::Journal).await.unwrap();
+    let_pass(RENEW_DEADLINE, "a leader that lost its lease would exit").await;
+
+    for ((name, process), holder) in leaders.iter().zip(&holders) {
+        assert!(process.end().is_none(), "{}", process.log_end());
+        assert_eq!(server.lease(name, "holderIdentity").await, *holder);
+        let renewed = server.lease(name, "renewTime").await;
+        let renews = async || server.lease(name, "renewTime").await != renewed;
+        eventually("the leader renews", renews).await.unwrap();
+    }
+    // The controller manager creates this account only if its watch of the namespaces still works.
+    server.kubectl("create namespace shop").unwrap();
+    server.retry("get serviceaccount default -n shop").await;
+    let later = server.cache_lists().await;
+    let is_changed = |line: &&String| !later.contains(line);
+    let changed: Vec<_> = lists.iter().filter(is_changed).collect();
+    assert!(changed.is_empty(), "these have listed anew: {changed:?}");
 }
