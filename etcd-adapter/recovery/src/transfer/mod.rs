@@ -213,7 +213,21 @@ impl Content {
                     .map(|it| it.0.to_vec()),
             );
         }
-        if keys.is_empty() {
+        let put = |key: Vec<u8>| {
+            Command::Put(Put {
+                key: key.into(),
+                ignore_value: true,
+                ignore_lease: true,
+                ..Put::default()
+            })
+        };
+        // No client keeps a copy of a fence, or of a key behind it, and apply would refuse the put.
+        let puts: Vec<Command> = keys
+            .into_iter()
+            .map(put)
+            .filter(|put| self.state.check_command_place(put).is_ok())
+            .collect();
+        if puts.is_empty() {
             return Ok(());
         }
         let Content { state, store, .. } = self;
@@ -222,16 +236,8 @@ impl Content {
         let raise = generation::first_entry(state.generation() + 1, state.revision(), now_ms);
         apply(state, state.applied(), &raise, store)?;
         let raised = state.revision();
-        let count = keys.len();
-        let put = |key: Vec<u8>| Put {
-            key: key.into(),
-            ignore_value: true,
-            ignore_lease: true,
-            ..Put::default()
-        };
-        let puts = keys
-            .into_iter()
-            .map(|key| anyhow::Ok(Command::Put(put(key))));
+        let count = puts.len();
+        let puts = puts.into_iter().map(anyhow::Ok);
         self.follow(puts, Done::default(), &mut |_, _| ()).await?;
         ensure!(
             self.state.revision() == raised + count as Revision,

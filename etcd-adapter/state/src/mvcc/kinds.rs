@@ -98,7 +98,8 @@ impl State {
         met.map(|(_, revision)| revision + 1).max().unwrap_or(0)
     }
 
-    pub(super) fn check_command_place(&self, command: &Command) -> Result<(), Refusal> {
+    /// Like [`State::check_place`], for all keys of a command.
+    pub fn check_command_place(&self, command: &Command) -> Result<(), Refusal> {
         match command {
             Command::Put(put) => self.check_put_place(put, None),
             Command::DeleteRange(delete) => self.check_delete_place(delete, None),
