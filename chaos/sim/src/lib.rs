@@ -30,6 +30,7 @@ mod retention;
 mod run;
 mod scenarios;
 mod slowness;
+mod spread;
 mod stage;
 mod trace;
 mod wire;

@@ -30,6 +30,7 @@ use super::node::End;
 use super::profile::{DiskSpeed, Profile};
 use super::repair;
 use super::retention;
+use super::spread;
 use super::stage::{cut, cut_off, group, heal, leads, roles};
 use super::wire::{Host, Latency};
 use super::zones;
@@ -70,6 +71,8 @@ pub enum Scenario {
     ResumedLeader,
     /// The cluster is founded, and all its nodes restart at once.
     Starts,
+    /// The nodes restart one after the other, while they hold four journals of adapters.
+    Spread,
     /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works
     /// again.
     ReadsFail,
@@ -118,7 +121,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 77] = [
+    pub const ALL: [(&'static str, Scenario); 78] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -132,6 +135,7 @@ impl Scenario {
         ("deaf-leader", Scenario::DeafLeader),
         ("resumed-leader", Scenario::ResumedLeader),
         ("starts", Scenario::Starts),
+        ("spread", Scenario::Spread),
         ("reads-fail", Scenario::ReadsFail),
         ("old-backup", Scenario::OldBackup),
         ("lost-voter", Scenario::LostVoter),
@@ -352,6 +356,7 @@ impl Scenario {
             Scenario::DeafLeader => failover::deaf_leader(cluster, rng).await,
             Scenario::ResumedLeader => failover::resumed_leader(cluster, rng).await,
             Scenario::Starts => failover::starts(cluster, rng).await,
+            Scenario::Spread => spread::after_restarts(cluster, rng).await,
             Scenario::ReadsFail => reads_fail(cluster, rng).await,
             Scenario::OldBackup => old_backup(cluster, rng).await,
             Scenario::LostVoter => lost_voter(cluster, rng).await,

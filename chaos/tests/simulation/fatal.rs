@@ -55,6 +55,11 @@ fn a_founding_and_a_full_restart_wait_for_no_lease() {
 }
 
 #[test]
+fn leaders_spread_after_a_rolling_restart_and_then_stay() {
+    run_scenario("spread", 4);
+}
+
+#[test]
 fn no_minority_deposes_a_leader() {
     run_scenario("deaf-follower", 2);
 }

@@ -44,8 +44,8 @@ impl Exchange {
 }
 
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides
-/// readiness, and transfers leaderships away when the disk is slow or short of space, or a link is
-/// broken. Runs until the node stops.
+/// readiness, and transfers leaderships away when the disk is slow or short of space, a link is
+/// broken, or this node leads too many journals. Runs until the node stops.
 pub async fn run(
     node: Arc<Node>,
     groups: Arc<Groups>,
@@ -122,6 +122,7 @@ pub async fn run(
         node.transfer_when_short_of_space(&groups).await;
         node.transfer_around_broken_link(&groups).await;
         node.transfer_as_last_resort(&groups).await;
+        node.transfer_to_spread_leaders(&groups).await;
         // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that
         // moment there may be no other node that is fit to lead, and the monitor repeats its
         // request only rarely. So keep the request pending for as long as the disk stays slow.

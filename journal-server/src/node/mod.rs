@@ -21,6 +21,7 @@ pub mod reach;
 mod readiness;
 pub mod retention;
 pub mod retirement;
+mod spread;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,11 +45,13 @@ use crate::node::history::History;
 use crate::node::last_resort::LastResort;
 use crate::node::links::Links;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
+use crate::node::spread::{Counts, Spread};
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::env::WallClock;
 use crate::process::health::{Check, Health};
 use crate::process::metrics::{self, Counter};
 use crate::refusal::{self, Reason, Refusal};
+use crate::state::{Stage, TrimPolicy};
 
 pub struct Node {
     name: String,
@@ -56,6 +59,7 @@ pub struct Node {
     zone: String,
     /// Set if this node leads only as a last resort.
     last_resort: Option<Mutex<LastResort>>,
+    spread: Mutex<Spread>,
     address: String,
     identity: Identity,
     pub disk: Disk,
@@ -148,6 +152,7 @@ impl Node {
             kind: config.kind,
             zone: config.zone.clone(),
             last_resort: config.leads_last.then(Mutex::default),
+            spread: Mutex::default(),
             address: address.to_owned(),
             identity,
             disk,
@@ -376,6 +381,46 @@ impl Node {
         }
     }
 
+    /// If this node leads too many of the adapters' journals, transfers one of them.
+    async fn transfer_to_spread_leaders(&self, groups: &Groups) {
+        let own = groups.shared().node();
+        let journals = adapters_journals(groups);
+        let mut counts = Counts::new();
+        for (leader, _) in journals.iter().filter_map(|group| group.status().leader) {
+            *counts.entry(leader).or_default() += 1;
+        }
+        let fit = self.fit_to_share(groups);
+        let now = Instant::now();
+        let successor = self.spread.lock().successor(own, &counts, &fit, now);
+        // The newest journal goes first, so that the main journal's writes seldom pause.
+        let newest = journals
+            .iter()
+            .rfind(|group| group.transferable_term().is_some());
+        let (Some(successor), Some(group)) = (successor, newest) else {
+            return;
+        };
+        let journal = group.name();
+        let may_lead = |node| self.may_lead(node);
+        match group.transfer(Some(successor), may_lead).await {
+            Ok(_) => tracing::info!(journal, "leadership transferred to spread the leaders"),
+            Err(refusal) => tracing::info!(journal, "the leaders could not be spread: {refusal}"),
+        }
+    }
+
+    /// The other voters that no rule would make give a leadership away again. There are none during
+    /// a change of the members, because any voter may be the one that leaves.
+    fn fit_to_share(&self, groups: &Groups) -> BTreeSet<u64> {
+        if groups.with_catalogue(|catalogue| catalogue.change.is_some()) {
+            return BTreeSet::new();
+        }
+        let own = groups.shared().node();
+        let as_good = self.links.lock().as_good(own, Instant::now());
+        let disks = self.peer_disks.lock();
+        let mut fit = disks.willing();
+        fit.retain(|id| disks.is_sound(*id) && as_good.contains(id));
+        fit
+    }
+
     /// Fails unless the node `id` answers at `address`.
     pub async fn check_address(&self, id: u64, address: &str) -> Result<(), Refusal> {
         let advice = "check the address, and start the node there first";
@@ -461,6 +506,22 @@ impl Node {
         };
         Ok((joining.node_id.0, member))
     }
+}
+
+/// The journals that adapters write and that run on this node, the oldest first. Checkpoints and
+/// fillings are left out, because they are written only for a short time.
+fn adapters_journals(groups: &Groups) -> Vec<Arc<Group>> {
+    let mut journals = groups.all();
+    groups.with_catalogue(|catalogue| {
+        journals.retain(|group| {
+            catalogue.journals.get(&group.id()).is_some_and(|record| {
+                record.policy == TrimPolicy::Checkpointed
+                    && record.stage == Stage::Published
+                    && record.checkpoint.is_none()
+            })
+        });
+    });
+    journals
 }
 
 impl Admission for Node {

@@ -183,8 +183,13 @@ impl PeerDisks {
     pub fn is_better(&self, node: u64, own: DiskHealth) -> bool {
         match own {
             DiskHealth::Failed => self.may_lead(node),
-            _ => self.disk(node) == Some(DiskHealth::Ok) && self.has_space_to_lead(node),
+            _ => self.is_sound(node),
         }
+    }
+
+    /// Whether the disk of `node` is `Ok` and has space.
+    pub fn is_sound(&self, node: u64) -> bool {
+        self.disk(node) == Some(DiskHealth::Ok) && self.has_space_to_lead(node)
     }
 
     /// Whether the other voters for which `counts` is true form a majority without this node.
