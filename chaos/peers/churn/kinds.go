@@ -22,6 +22,8 @@ const (
 // The writes in flight while a kind's first objects are created.
 const createdAtOnce = 64
 
+var errChanged = errors.New("a key did not have the revision of its last write")
+
 // An object is what an API server knows of one key. It is locked during each write.
 type object struct {
 	sync.Mutex
@@ -55,7 +57,7 @@ type kind struct {
 }
 
 func newKind(prefix string, objects int, isEncrypted bool) *kind {
-	k := &kind{prefix: prefix, clients: connect(), isEncrypted: isEncrypted, objects: make([]object, objects)}
+	k := &kind{prefix: prefix, clients: connect(storeOf(prefix)), isEncrypted: isEncrypted, objects: make([]object, objects)}
 	for i := range k.objects {
 		k.objects[i].replace()
 	}
@@ -109,7 +111,7 @@ func (k *kind) commit(server int, o *object, change clientv3.Op) error {
 		return err
 	}
 	if !response.Succeeded {
-		return errors.New("a key did not have the revision of its last write")
+		return errChanged
 	}
 	o.revision = response.Header.Revision
 	k.bytes.Add(int64(len(key) + len(change.ValueBytes())))

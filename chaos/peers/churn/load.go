@@ -9,6 +9,8 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -21,13 +23,15 @@ const renewalSeconds = 10
 
 type loadReport struct {
 	// The length of the measured time, and what was acknowledged in it.
-	Seconds   float64 `json:"seconds"`
-	Writes    int64   `json:"writes"`
-	PodWrites int64   `json:"pod_writes"`
-	Bytes     int64   `json:"bytes"`
+	Seconds     float64 `json:"seconds"`
+	Writes      int64   `json:"writes"`
+	PodWrites   int64   `json:"pod_writes"`
+	LeaseWrites int64   `json:"lease_writes"`
+	Bytes       int64   `json:"bytes"`
 	// The latency of the writes of all kinds that began in that time.
-	P99  float64 `json:"p99_ms"`
-	P999 float64 `json:"p999_ms"`
+	P99     float64 `json:"p99_ms"`
+	P999    float64 `json:"p999_ms"`
+	Longest float64 `json:"longest_ms"`
 	// What went wrong, and how often. This includes the warm-up.
 	Problems map[string]int `json:"problems"`
 }
@@ -38,7 +42,10 @@ func load() func() {
 	podClients := flag.Int("pod-clients", 0, "closed loop: the writes of pods in flight")
 	podRate := flag.Int("pod-rate", 0, "open loop: the writes of pods a second, nine in the life of each")
 	leaseRate := flag.Int("lease-rate", 0, "the renewals of node leases a second")
+	nodes := flag.Int("nodes", 0, "instead of --lease-rate: the nodes whose leases are renewed, with a cheap client and without TLS")
 	eventRate := flag.Int("event-rate", 0, "the new events a second; they expire after two intervals of --compact-every")
+	mixedClients := flag.Int("mixed-clients", 0, "closed loop: the writes in flight, of all kinds in the proportions of --mix")
+	mixText := flag.String("mix", "1:1:1", "the writes of `PODS:LEASES:EVENTS` in each round of --mixed-clients")
 	isEncrypted := flag.Bool("encrypt", false, "encrypt all values")
 	usesOneServer := flag.Bool("one-server", false, "write all pods through one API server, as a scheduler or a controller does")
 	isWatched := flag.Bool("watch", false, "each API server watches each kind, with prev_kv")
@@ -46,30 +53,41 @@ func load() func() {
 	warmUp := flag.Duration("warm-up", 2*time.Second, "the time of load before the measured time")
 	duration := flag.Duration("duration", 10*time.Second, "the measured time")
 	return func() {
-		if *podClients <= 0 && *podRate <= 0 {
-			check(errors.New("give --pod-clients or --pod-rate"))
+		if *podClients <= 0 && *podRate <= 0 && *mixedClients <= 0 {
+			check(errors.New("give --pod-clients, --pod-rate or --mixed-clients"))
 		}
-		if *eventRate > 0 && *compactEvery < time.Second {
-			check(errors.New("--event-rate needs --compact-every of a second or more"))
+		if *nodes > 0 && (*leaseRate > 0 || *mixedClients > 0 || *isEncrypted) {
+			check(errors.New("--nodes excludes --lease-rate, --mixed-clients and --encrypt"))
+		}
+		hasEvents := *eventRate > 0 || *mixedClients > 0
+		if hasEvents && *compactEvery < time.Second {
+			check(errors.New("events need --compact-every of a second or more"))
 		}
 		recorded := readRecording()
-		clients := connect()
-		markAsKubernetes(clients)
+		markAsKubernetes(connect(*endpoints))
 		r := &run{}
 
-		servers := len(clients)
+		servers := strings.Count(storeOf(podPrefix), ",") + 1
 		if *usesOneServer {
 			servers = 1
 		}
 		// There are so many pods that a write seldom has to wait for the previous write of its pod.
-		podCount := max(*podRate, 4**podClients)
+		podCount := max(*podRate, 4**podClients, *mixedClients)
 		r.pods = newPods(recorded.podsOf(*podKB), podCount, servers, *isEncrypted, &r.problems)
 		rates := map[*kind]int{r.pods: *podRate}
-		if *leaseRate > 0 {
-			rates[newLeases(recorded.Lease, *leaseRate*renewalSeconds, *isEncrypted)] = *leaseRate
+		var events *kind
+		var renewals *kubelets
+		if *nodes > 0 {
+			renewals = newKubelets(recorded.Lease, *nodes)
+			r.leases = renewals.leases
+			rates[r.leases] = 0
+		} else if count := max(*leaseRate*renewalSeconds, 2**mixedClients); count > 0 {
+			r.leases = newLeases(recorded.Lease, count, *isEncrypted)
+			rates[r.leases] = *leaseRate
 		}
-		if *eventRate > 0 {
-			rates[newEvents(recorded.Event, 2**compactEvery, *isEncrypted)] = *eventRate
+		if hasEvents {
+			events = newEvents(recorded.Event, 2**compactEvery, *isEncrypted)
+			rates[events] = *eventRate
 		}
 		r.kinds = slices.Collect(maps.Keys(rates))
 		var watches []*watch
@@ -78,13 +96,20 @@ func load() func() {
 		}
 
 		for range *podClients {
-			r.writers.Go(func() { r.closedLoop(r.pods) })
+			r.writers.Go(func() { r.closedLoop([]*kind{r.pods}) })
+		}
+		for range *mixedClients {
+			round := newRound(*mixText, r.pods, r.leases, events)
+			r.writers.Go(func() { r.closedLoop(round) })
 		}
 		for k, rate := range rates {
 			r.writers.Go(func() { r.openLoop(k, rate) })
 		}
+		if renewals != nil {
+			r.writers.Go(func() { renewals.renew(r) })
+		}
 		if *compactEvery > 0 {
-			go r.compact(clients[0], *compactEvery)
+			r.startCompactions(*compactEvery)
 		}
 		time.Sleep(*warmUp)
 		report := r.measure(*duration)
@@ -95,13 +120,13 @@ func load() func() {
 }
 
 type run struct {
-	pods     *kind
-	kinds    []*kind
-	writers  sync.WaitGroup
-	problems problems
+	pods, leases *kind
+	kinds        []*kind
+	writers      sync.WaitGroup
+	problems     problems
 
-	isMeasured, hasEnded atomic.Bool
-	writes, podWrites    atomic.Int64
+	isMeasured, hasEnded           atomic.Bool
+	writes, podWrites, leaseWrites atomic.Int64
 
 	latenciesLock sync.Mutex
 	latencies     []time.Duration
@@ -117,10 +142,28 @@ func (r *run) startWatches() []*watch {
 	return watches
 }
 
-// closedLoop begins each write when the previous one is answered.
-func (r *run) closedLoop(k *kind) {
-	for !r.hasEnded.Load() {
-		r.write(k, time.Now())
+// newRound returns the kinds of one client's writes, in a random order. Every client writes every kind, so the
+// proportions hold however fast each store is, and the slowest store sets the pace.
+func newRound(mix string, kinds ...*kind) []*kind {
+	counts := strings.Split(mix, ":")
+	if len(counts) != len(kinds) {
+		check(errors.New("--mix needs three numbers, such as 1:4:4"))
+	}
+	var round []*kind
+	for i, count := range counts {
+		round = append(round, slices.Repeat(kinds[i:i+1], int(must(strconv.ParseUint(count, 10, 16))))...)
+	}
+	if len(round) == 0 {
+		check(errors.New("--mix needs a number above zero"))
+	}
+	rand.Shuffle(len(round), func(i, j int) { round[i], round[j] = round[j], round[i] })
+	return round
+}
+
+// closedLoop writes the kinds of a round in turn. It begins each write when the previous one is answered.
+func (r *run) closedLoop(round []*kind) {
+	for i := 0; !r.hasEnded.Load(); i++ {
+		r.write(round[i%len(round)], time.Now())
 	}
 }
 
@@ -136,26 +179,47 @@ func (r *run) openLoop(k *kind, rate int) {
 	}
 }
 
-// write counts its latency from the time at which it was due, so that a stall counts for every write that it delays.
 func (r *run) write(k *kind, due time.Time) {
 	isTimed := r.isMeasured.Load()
-	if err := k.writeNext(); err != nil {
-		r.problems.add("a write failed: "+err.Error(), 1)
+	err := k.writeNext()
+	r.count(k, due, isTimed, err)
+	if err != nil {
 		// A closed loop would otherwise spin while a server refuses every write.
 		time.Sleep(10 * time.Millisecond)
+	}
+}
+
+// count takes a write's latency from the time at which it was due, so that a stall counts for every write that it delays.
+func (r *run) count(k *kind, due time.Time, isTimed bool, err error) {
+	if err != nil {
+		r.problems.add("a write failed: "+err.Error(), 1)
 		return
 	}
 	latency := time.Since(due)
 	if r.isMeasured.Load() {
 		r.writes.Add(1)
-		if k == r.pods {
+		switch k {
+		case r.pods:
 			r.podWrites.Add(1)
+		case r.leases:
+			r.leaseWrites.Add(1)
 		}
 	}
 	if isTimed {
 		r.latenciesLock.Lock()
 		r.latencies = append(r.latencies, latency)
 		r.latenciesLock.Unlock()
+	}
+}
+
+// startCompactions gives each store one compactor.
+func (r *run) startCompactions(every time.Duration) {
+	clients := map[string]*clientv3.Client{}
+	for _, k := range r.kinds {
+		clients[storeOf(k.prefix)] = k.clients[0]
+	}
+	for _, client := range clients {
+		go r.compact(client, every)
 	}
 }
 
@@ -186,10 +250,11 @@ func (r *run) measure(duration time.Duration) loadReport {
 	time.Sleep(duration)
 	r.isMeasured.Store(false)
 	report := loadReport{
-		Seconds:   time.Since(began).Seconds(),
-		Writes:    r.writes.Load(),
-		PodWrites: r.podWrites.Load(),
-		Bytes:     r.bytes() - bytesBefore,
+		Seconds:     time.Since(began).Seconds(),
+		Writes:      r.writes.Load(),
+		PodWrites:   r.podWrites.Load(),
+		LeaseWrites: r.leaseWrites.Load(),
+		Bytes:       r.bytes() - bytesBefore,
 	}
 	fmt.Println("end")
 
@@ -201,6 +266,7 @@ func (r *run) measure(duration time.Duration) loadReport {
 	slices.Sort(r.latencies)
 	report.P99 = percentile(r.latencies, 0.99)
 	report.P999 = percentile(r.latencies, 0.999)
+	report.Longest = percentile(r.latencies, 1)
 	return report
 }
 

@@ -36,6 +36,13 @@ var (
 	recordingFile = flag.String("recording", "", "the `FILE` that the command record writes, and that the other commands read")
 )
 
+// The stores of the kinds that are split off, as in an API server's --etcd-servers-overrides.
+var overrides = map[string]*string{
+	podPrefix:   flag.String("pods-endpoints", "", "the `URL`s of the storage of pods, if they have their own"),
+	leasePrefix: flag.String("leases-endpoints", "", "the `URL`s of the storage of leases, if they have their own"),
+	eventPrefix: flag.String("events-endpoints", "", "the `URL`s of the storage of events, if they have their own"),
+}
+
 // Each command defines its own flags, and returns the function that runs it.
 var commands = map[string]func() func(){"record": record, "load": load, "stream": stream}
 
@@ -72,10 +79,18 @@ func callContext() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), callTimeout)
 }
 
-// connect opens one connection to each endpoint. An API server has a connection for each kind.
-func connect() []*clientv3.Client {
+// storeOf returns the URLs of the store that holds the keys with this prefix.
+func storeOf(prefix string) string {
+	if urls := overrides[prefix]; urls != nil && *urls != "" {
+		return *urls
+	}
+	return *endpoints
+}
+
+// connect opens one connection to each URL. An API server has a connection for each kind.
+func connect(urls string) []*clientv3.Client {
 	var clients []*clientv3.Client
-	for endpoint := range strings.SplitSeq(*endpoints, ",") {
+	for endpoint := range strings.SplitSeq(urls, ",") {
 		config := clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()}
 		if *authorityFile != "" {
 			files := transport.TLSInfo{TrustedCAFile: *authorityFile, CertFile: *certFile, KeyFile: *keyFile}

@@ -29,7 +29,7 @@ func stream() func() {
 	newerBytes := flag.Int64("newer-bytes", 0, "the bytes of other pods that are written between that and the lists")
 	return func() {
 		lives := readRecording().podsOf(*podKB)
-		clients := connect()
+		clients := connect(*endpoints)
 		markAsKubernetes(clients)
 
 		old := newKind(oldPodPrefix, *count, false)
