@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use tempfile::TempDir;
 
+use crate::node::Node;
 use crate::server::Server;
 
 /// Under cgroup v2 this is the only hierarchy. Under v1 it has one for each controller.
@@ -51,10 +52,19 @@ impl Cgroup {
     /// Moves all processes of the server into the cgroup. Their future children inherit it.
     pub fn add(&self, server: &Server) -> anyhow::Result<()> {
         for pid in server.pids() {
-            self.set("cgroup.procs", &pid.to_string())
-                .with_context(|| format!("cannot limit a process of {}", server.name()))?;
+            self.add_process(pid, server.name())?;
         }
         Ok(())
+    }
+
+    pub fn add_node(&self, node: &Node) -> anyhow::Result<()> {
+        let pid = node.pid().context("the node is not running")?;
+        self.add_process(pid, node.name())
+    }
+
+    fn add_process(&self, pid: u32, name: &str) -> anyhow::Result<()> {
+        self.set("cgroup.procs", &pid.to_string())
+            .with_context(|| format!("cannot limit a process of {name}"))
     }
 }
 

@@ -5,6 +5,7 @@ use std::io;
 use anyhow::Context;
 
 use crate::cgroup::{Cgroup, Version};
+use crate::node::Node;
 use crate::server::Server;
 
 /// The kernel grants the quota anew after this many microseconds. This is its default, and
@@ -39,5 +40,9 @@ impl CpuQuota {
     /// Puts all processes of the server under the quota. Their future children inherit it.
     pub fn apply_to(&self, server: &Server) -> anyhow::Result<()> {
         self.0.add(server)
+    }
+
+    pub fn apply_to_node(&self, node: &Node) -> anyhow::Result<()> {
+        self.0.add_node(node)
     }
 }

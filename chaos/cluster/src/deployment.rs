@@ -38,6 +38,7 @@ use crate::client::connector;
 use crate::cluster::{Cluster, Options};
 use crate::eventually::eventually;
 use crate::members::{Engine, Program, Stock};
+use crate::node::Node;
 use crate::ports::{NODES_MAX, Ports, local};
 use crate::power::Disk;
 use crate::process::{remove_variables, sibling_program};
@@ -585,6 +586,15 @@ impl Deployment {
         self.cluster.is_some()
     }
 
+    /// The journal nodes that belong to this deployment. Members have none, and a kind has only
+    /// those of [`Setup::kinds_on_own_nodes`].
+    pub fn nodes(&self) -> &[Node] {
+        self.cluster
+            .as_ref()
+            .map(Cluster::nodes)
+            .unwrap_or_default()
+    }
+
     /// The journal nodes. Panics in another shape.
     pub fn cluster(&self) -> &Cluster {
         self.cluster
@@ -685,6 +695,10 @@ impl Deployment {
 
 /// The calls that only members have.
 impl Deployment {
+    pub fn has_members(&self) -> bool {
+        self.setup.has_members
+    }
+
     /// All members, in the format of `--initial-cluster`.
     pub fn initial_cluster(&self) -> String {
         let each = self

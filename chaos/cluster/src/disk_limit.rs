@@ -12,6 +12,7 @@ use anyhow::Context;
 use rustix::fs::{major, minor};
 
 use crate::cgroup::{Cgroup, Version};
+use crate::node::Node;
 use crate::server::Server;
 
 /// A cgroup with a limit on one disk. Dropping it frees its processes from the limit.
@@ -45,6 +46,10 @@ impl DiskLimit {
     /// Puts all processes of the server under the limit. Their future children inherit it.
     pub fn apply_to(&self, server: &Server) -> anyhow::Result<()> {
         self.group.add(server)
+    }
+
+    pub fn apply_to_node(&self, node: &Node) -> anyhow::Result<()> {
+        self.group.add_node(node)
     }
 
     /// The bytes that the processes have written to the disk under this limit.

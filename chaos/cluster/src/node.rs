@@ -33,6 +33,8 @@ pub struct Node {
 struct Overrides {
     flags: Vec<String>,
     environment: BTreeMap<String, String>,
+    /// A program that runs the node in its own process, and that program's first arguments.
+    launcher: Vec<PathBuf>,
 }
 
 /// Timeout for fetching a health page.
@@ -55,6 +57,7 @@ impl Node {
         let overrides = Mutex::new(Overrides {
             flags: Vec::new(),
             environment,
+            launcher: Vec::new(),
         });
         Ok(Node {
             node,
@@ -115,10 +118,15 @@ impl Node {
             .insert(name.to_owned(), value.into());
     }
 
+    pub(crate) fn set_launcher(&self, launcher: Vec<PathBuf>) {
+        self.overrides.lock().launcher = launcher;
+    }
+
     /// Starts the process. The node is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
-        let mut command = Command::new(&self.server);
         let overrides = self.overrides.lock();
+        let mut command = Command::new(overrides.launcher.first().unwrap_or(&self.server));
+        command.args(overrides.launcher.iter().chain([&self.server]).skip(1));
         let is_kept = |flag: &&String| {
             !overrides
                 .flags

@@ -150,14 +150,6 @@ impl Deployment {
         nodes.chain(self.iter().map(Server::log)).collect()
     }
 
-    fn nodes(&self) -> &[Node] {
-        if self.has_nodes() {
-            self.cluster().nodes()
-        } else {
-            &[]
-        }
-    }
-
     fn set_variable_everywhere(&self, name: &str, value: &str) {
         self.set_variable(name, value);
         for node in self.nodes() {

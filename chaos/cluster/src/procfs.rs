@@ -27,7 +27,39 @@ pub fn resident_bytes(pid: u32) -> Option<u64> {
 /// The processor time that a process has used, in steps of 10 ms. It includes threads that have
 /// ended.
 pub fn processor_time(pid: u32) -> Option<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    processor_time_in(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// A running thread of a process.
+#[derive(Debug)]
+pub struct Thread {
+    pub id: u32,
+    pub name: String,
+    /// In steps of 10 ms.
+    pub processor_time: Duration,
+}
+
+/// The running threads of a process.
+pub fn threads(pid: u32) -> Vec<Thread> {
+    let read = |entry: fs::DirEntry| {
+        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        let (id, rest) = stat.split_once(" (")?;
+        Some(Thread {
+            id: id.parse().ok()?,
+            name: rest.rsplit_once(')')?.0.to_owned(),
+            processor_time: processor_time_in(&stat)?,
+        })
+    };
+    let tasks = fs::read_dir(format!("/proc/{pid}/task"));
+    tasks
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(read)
+        .collect()
+}
+
+fn processor_time_in(stat: &str) -> Option<Duration> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
     let in_user_mode: u64 = fields.next()?.parse().ok()?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
+use crate::node::Node;
 use crate::server::Server;
 
 const SOURCE: &str = include_str!("../shim/slow_syncs.c");
@@ -48,6 +49,11 @@ impl SlowSyncs {
     /// Runs the server below the launcher, from its next start on.
     pub fn attach(&self, server: &Server) {
         server.settings().launcher = vec![self.launcher(), self.control_file()];
+    }
+
+    /// Runs the node below the launcher, from its next start on.
+    pub fn attach_node(&self, node: &Node) {
+        node.set_launcher(vec![self.launcher(), self.control_file()]);
     }
 
     /// From now on, each sync takes this much longer. That includes the syncs that already wait, so
