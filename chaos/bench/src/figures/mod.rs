@@ -31,6 +31,8 @@ pub async fn measure(plan: &Plan) -> Table {
     let mut table = Table::default();
     let result = pods::measure(plan, &mut table).await;
     table.record_part("pods", result);
+    let result = pods::kinds::measure(plan, &mut table).await;
+    table.record_part("kinds", result);
     if plan.wants(&jetstream::NAMES) {
         let result = jetstream::measure(plan, &mut table).await;
         table.record_part("JetStream", result);

@@ -27,10 +27,12 @@ pub struct LoadReport {
     /// The acknowledged writes of all kinds.
     pub writes: u64,
     pub pod_writes: u64,
+    pub lease_writes: u64,
     /// The keys and values of all those writes.
     pub bytes: u64,
     pub p99_ms: f64,
     pub p999_ms: f64,
+    pub longest_ms: f64,
     pub problems: Problems,
 }
 

@@ -26,7 +26,7 @@ pub fn setup(plan: &Plan, stock: &Stock) -> Setup {
     scene::etcd_setup(plan, stock).tls().flags(FLAGS)
 }
 
-/// Starts members on cloud disks, one cluster at a time.
+/// Gives members and nodes cloud disks, for one run at a time.
 pub struct Cloud {
     dir: PathBuf,
     syncs: SlowSyncs,
@@ -50,28 +50,58 @@ impl Cloud {
         program: Program,
         sync: Duration,
     ) -> anyhow::Result<Machines> {
-        // The file system finishes the deletion of the previous cluster now, and not under the load.
-        File::open(&self.dir)?.sync_all()?;
-        self.syncs.delay(Duration::ZERO)?;
         let members = setup.prepare().await?;
         for member in members.iter() {
             member.install(program)?;
-            self.syncs.attach(member);
         }
+        self.attach(&[&members])?;
         members.start().await?;
-        let mut disks = Vec::new();
-        for member in members.iter() {
-            let disk = DiskLimit::new(&self.dir, DISK_BYTES_PER_SECOND)?;
-            disk.apply_to(member)?;
-            disks.push(disk);
-        }
-        self.syncs.delay(sync)?;
+        let disks = self.limit(&[&members], sync)?;
         let pids = members.iter().flat_map(Server::pids).collect();
         Ok(Machines {
             members,
             disks,
             pids,
         })
+    }
+
+    /// Call this before the deployments start. Their disks stay fast until [`Cloud::limit`].
+    pub fn attach(&self, deployments: &[&Deployment]) -> anyhow::Result<()> {
+        // The file system finishes the deletion of the previous cluster now, and not under the load.
+        File::open(&self.dir)?.sync_all()?;
+        self.syncs.delay(Duration::ZERO)?;
+        for deployment in deployments {
+            for member in deployment.iter().filter(|_| deployment.has_members()) {
+                self.syncs.attach(member);
+            }
+            for node in deployment.nodes() {
+                self.syncs.attach_node(node);
+            }
+        }
+        Ok(())
+    }
+
+    /// Limits the disk of each running member and node, and makes each sync take `sync` longer.
+    pub fn limit(
+        &self,
+        deployments: &[&Deployment],
+        sync: Duration,
+    ) -> anyhow::Result<Vec<DiskLimit>> {
+        let mut disks = Vec::new();
+        for deployment in deployments {
+            for member in deployment.iter().filter(|_| deployment.has_members()) {
+                let disk = DiskLimit::new(&self.dir, DISK_BYTES_PER_SECOND)?;
+                disk.apply_to(member)?;
+                disks.push(disk);
+            }
+            for node in deployment.nodes() {
+                let disk = DiskLimit::new(&self.dir, DISK_BYTES_PER_SECOND)?;
+                disk.apply_to_node(node)?;
+                disks.push(disk);
+            }
+        }
+        self.syncs.delay(sync)?;
+        Ok(disks)
     }
 }
 

@@ -7,6 +7,7 @@
 mod churn;
 mod cloud;
 mod growth;
+pub(super) mod kinds;
 mod scenarios;
 
 use std::collections::BTreeMap;
