@@ -18,6 +18,10 @@ use super::vote::ASK_EVERY;
 use super::{Nodes, RETRY};
 use crate::Replica;
 
+/// How long the leader that clients see counts as fresh. This is far below the duration of an
+/// election, and limits the questions that clients can cause to ten a second.
+const FRESH_FOR: Duration = Duration::from_millis(100);
+
 /// What the own node said when it was last asked.
 #[derive(Default)]
 pub(super) struct Seen {
@@ -25,6 +29,19 @@ pub(super) struct Seen {
     leader: Option<NodeId>,
     /// From the last answer that there was, because counters must not fall while the node hangs.
     disk: DiskStatus,
+    /// When a client's call last made the adapter ask.
+    asked_for_client: Option<Instant>,
+}
+
+impl Seen {
+    /// Whether a client's call should make the adapter ask now. If so, counts that question.
+    fn begin_question(&mut self, now: Instant) -> bool {
+        let is_due = self.asked_for_client.is_none_or(|at| now >= at + FRESH_FOR);
+        if is_due {
+            self.asked_for_client = Some(now);
+        }
+        is_due
+    }
 }
 
 impl Replica {
@@ -80,6 +97,14 @@ impl Nodes {
         let _ = timeout(ASK_EVERY, self.ask_own()).await;
     }
 
+    /// Like [`Nodes::refresh_leader`], unless another call has just done that.
+    pub async fn refresh_stale_leader(&self) {
+        let is_due = self.seen.lock().begin_question(Instant::now());
+        if is_due {
+            self.refresh_leader().await;
+        }
+    }
+
     /// Moves the leadership of the journal, and all others of the own node, to the node `to`.
     /// Repeats a refused transfer for the time `patience`, because the node of a member that was
     /// just promoted cannot lead at once. The error says why the last attempt has failed.
@@ -110,5 +135,18 @@ impl Nodes {
         let leader = self.leader_in(&status).context("no node leads")?;
         ensure!(leader == to, "another node leads");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_status_calls_asks_the_node_ten_times_a_second() {
+        let mut seen = Seen::default();
+        let began = Instant::now();
+        let calls = (0..1000).map(|millis| began + Duration::from_millis(millis));
+        assert_eq!(calls.filter(|now| seen.begin_question(*now)).count(), 10);
     }
 }

@@ -270,7 +270,7 @@ impl Maintenance for MaintenanceService {
             shared.check_known(&client).await?;
         }
         if let Some(nodes) = shared.replica.nodes_of_member() {
-            nodes.refresh_leader().await;
+            nodes.refresh_stale_leader().await;
         }
         let own_alarm = shared.replica.journal_alarm();
         let read = shared.replica.view.published(|state| {
