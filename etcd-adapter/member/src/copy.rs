@@ -19,10 +19,10 @@ use etcd_replica::boot;
 use etcd_replica::env::Env;
 use etcd_replica::record::{Forked, Record};
 use futures::StreamExt;
-use journal_client::{Cluster, Error, ReadJournal, Reason, Stage};
+use journal_client::{Backoff, Cluster, Error, ReadJournal, Reason, Stage, Tail};
 use proto::{Mark, Position};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::begin::wait_for_cluster;
 use super::context::Member;
@@ -31,10 +31,9 @@ use super::peers::nodes_in;
 use super::stock::Pages;
 
 /// Longest wait for the node, after which the adapter starts all the same, because it can hand out
-/// its store. If it then records a fork, the next start waits without a limit.
+/// its store. If it then records a fork, the next start waits for the node's cluster without a
+/// limit, and then this long for the journal.
 const NODE_MAX: Duration = Duration::from_secs(60);
-/// Pause between two attempts to check the journal's tail.
-const CHECK_AGAIN: Duration = Duration::from_millis(50);
 /// Number of positions that are read to find the journal's last entry. Each start of the node adds
 /// a position without an entry.
 const POSITIONS_READ: u64 = 100;
@@ -129,15 +128,34 @@ async fn find_fork(
     }
     let journal = cluster.journal_with_id(record.id);
     journal.remember(last);
-    let fork = loop {
-        match journal.check_tail().await {
-            Ok(_) => break record.fork.clone(),
-            Err(error) if error.is_fork() => break Forked::of(&error),
-            Err(Error::Refused(it)) if it.reason == Reason::Closed => break record.fork.clone(),
-            Err(_) => sleep(CHECK_AGAIN).await,
-        }
+    let fork = match check_tail_until(Instant::now() + NODE_MAX, || journal.check_tail()).await {
+        Ok(()) => record.fork.clone(),
+        Err(error) if error.is_fork() => Forked::of(&error),
+        Err(Error::Refused(it)) if it.reason == Reason::Closed => record.fork.clone(),
+        Err(error) => return Err(error).context("cannot check the journal's tail"),
     };
     Ok(fork.map(|fork| (cluster, fork)))
+}
+
+/// Repeats the check while its error may pass, for example until the node has elected itself.
+async fn check_tail_until<F: Future<Output = Result<Tail, Error>>>(
+    deadline: Instant,
+    check_tail: impl Fn() -> F,
+) -> Result<(), Error> {
+    let may_pass = |error: &Error| match error {
+        Error::Unavailable(_) | Error::Unconfirmed(_) => true,
+        Error::Refused(refusal) => refusal.reason.is_transient(),
+        Error::Protocol(_) | Error::Shorter { .. } => false,
+    };
+    let mut backoff = Backoff::CALL;
+    loop {
+        match check_tail().await {
+            Err(error) if may_pass(&error) && Instant::now() < deadline => {
+                sleep(backoff.next_delay()).await;
+            }
+            checked => return checked.map(drop),
+        }
+    }
 }
 
 /// The position after the journal's last entry, if the adapter with these marks has read that
@@ -162,4 +180,20 @@ async fn end_if_read(
         next = run.to;
     }
     Ok(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_check_of_the_tail_ends_with_its_error() {
+        let lasting = Error::Protocol("wrong".into());
+        let passing = Error::Unavailable("no leader".into());
+        for (error, limit) in [(lasting, 3600), (passing, 0)] {
+            let deadline = Instant::now() + Duration::from_secs(limit);
+            let fails = || std::future::ready(Err(error.clone()));
+            assert_eq!(check_tail_until(deadline, fails).await, Err(error.clone()));
+        }
+    }
 }
