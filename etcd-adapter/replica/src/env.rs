@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use etcd_state::mvcc::{Revision, Row};
+use etcd_state::mvcc::{Revision, Row, State};
 use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::name::Identity;
 use crate::process::liveness::Liveness;
 use crate::record::Record;
-use crate::store::{Memory, Store, StoreError};
+use crate::store::{Memory, Origin, Store, StoreError};
 
 /// The environment of an adapter. Where a field is `None`, the adapter behaves as in production.
 #[derive(Clone, Default)]
@@ -37,6 +37,9 @@ pub struct Env {
     pub wrap_journal: Option<WrapJournal>,
     /// Where the store is, instead of the data directory.
     pub data_directory: Option<Arc<dyn DataDirectory>>,
+    /// A store that this process has filled, and still has open. The first start takes it, and need
+    /// not read it.
+    pub open_store: Arc<Mutex<Option<OpenStore>>>,
     pub random: Random,
     /// The time of day has three uses: timestamps in entries for people to read, the expiry of
     /// users' tokens, and the amount by which a restore raises the revision. Nothing else depends
@@ -48,6 +51,13 @@ pub struct Env {
     pub observer: Option<Arc<dyn Observer>>,
     /// Reports to the supervisor that this process makes progress.
     pub liveness: Liveness,
+}
+
+/// An open store in the data directory, with the state that it holds.
+pub struct OpenStore {
+    pub store: Store,
+    pub origin: Origin,
+    pub state: State,
 }
 
 /// Returns the id of the cluster that a member's node belongs to, once it belongs to one.

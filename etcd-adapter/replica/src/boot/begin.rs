@@ -33,7 +33,7 @@ use super::load::{self, CheckpointError, Mismatch};
 use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{Loading, Progress, Step};
 use crate::end::End;
-use crate::env::{DataDirectory, Drive};
+use crate::env::{DataDirectory, Drive, OpenStore};
 use crate::process::store_space::StoreSpace;
 use crate::record::{Forked, Record};
 use crate::store::{Origin, Store, StoreError};
@@ -107,6 +107,19 @@ impl Sources<'_> {
             self.make_room(old).await?;
         }
         Ok(filled)
+    }
+
+    /// Begins with a store that is open already. If it does not fit the journal, it is closed, and
+    /// treated like any store that a start finds.
+    pub async fn adopt(&self, open: OpenStore) -> Result<(Store, State), End> {
+        if self.check(open.origin, &open.state).await.is_err() {
+            drop(open);
+            return self.begin().await;
+        }
+        let applied = open.state.applied();
+        let revision = open.state.revision();
+        tracing::info!(%applied, revision, "the open store is taken over");
+        Ok((open.store, open.state))
     }
 
     /// Fills a new store. `has_old` says that there is an unusable store, which the new one

@@ -156,7 +156,11 @@ pub async fn boot(
         served,
         store_space: store_space.as_ref(),
     };
-    let (store, state) = sources.begin().await?;
+    let open_store = env.open_store.lock().take();
+    let (store, state) = match open_store {
+        Some(open_store) => sources.adopt(open_store).await?,
+        None => sources.begin().await?,
+    };
     Ok(Boot {
         cluster_id: cluster_id(description),
         store,
