@@ -38,8 +38,8 @@ use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::{
-    At, ContentHash, HashKv, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal, Restore,
-    Revision, Row, State, apply, etcd_row,
+    At, ContentHash, HashKv, Imported, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal,
+    Restore, Revision, Row, State, apply, etcd_row,
 };
 use journal_client::{
     CheckpointWriter, Description, Error, Journal, JournalIdentity, ReadJournal, Registered,
@@ -143,29 +143,14 @@ impl Content {
         store: Store,
         progress: Progress<'_>,
     ) -> anyhow::Result<Content> {
-        let mut restore = Restore::import(reader.imported.clone());
-        let mut part = Vec::new();
-        let mut part_bytes = 0;
+        let imported = reader.imported.clone();
         let mut done = Done::default();
-        loop {
-            let rows = reader.rows()?;
-            let is_last = rows.is_empty();
-            for row in &rows {
-                restore.row(row)?;
-                part_bytes += bytes_of(row);
-            }
-            done.add(&rows, progress);
-            part.extend(rows);
-            if is_last || part_bytes >= PART_BYTES {
-                part_bytes = 0;
-                store.append(std::mem::take(&mut part))?;
-            }
-            if is_last {
-                break;
-            }
-            yield_now().await;
-        }
-        let mut content = Content::new(store, restore.finish()?);
+        let mut count = |rows: u64, bytes: u64| {
+            done = Done { rows, bytes };
+            progress(rows, bytes);
+        };
+        let next_rows = || anyhow::Ok(reader.rows()?);
+        let mut content = Content::of_rows(imported, next_rows, store, &mut count).await?;
         if let Some(mut log) = log {
             content
                 .follow(log.by_ref().map(|command| Ok(command?)), done, progress)
@@ -195,6 +180,38 @@ impl Content {
         }
         content.state.forget(Revision::MAX, usize::MAX);
         Ok(content)
+    }
+
+    /// Builds a state from the rows of an etcd database. `next_rows` returns them in revision
+    /// order, and no row at the end. `store` must be empty.
+    pub async fn of_rows(
+        imported: Imported,
+        mut next_rows: impl FnMut() -> anyhow::Result<Vec<Row>>,
+        store: Store,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<Content> {
+        let mut restore = Restore::import(imported);
+        let mut part = Vec::new();
+        let mut part_bytes = 0;
+        let mut done = Done::default();
+        loop {
+            let rows = next_rows()?;
+            let is_last = rows.is_empty();
+            for row in &rows {
+                restore.row(row)?;
+                part_bytes += bytes_of(row);
+            }
+            done.add(&rows, progress);
+            part.extend(rows);
+            if is_last || part_bytes >= PART_BYTES {
+                part_bytes = 0;
+                store.append(std::mem::take(&mut part))?;
+            }
+            if is_last {
+                return Ok(Content::new(store, restore.finish()?));
+            }
+            yield_now().await;
+        }
     }
 
     /// Gives a revision that no client has seen to each key that was written after `revision`. Ends

@@ -275,6 +275,12 @@ impl State {
         self.hash().wrapping_sub(self.sums.live)
     }
 
+    /// The sum of [`ContentHash::of_row`](super::ContentHash::of_row) over all rows that entries
+    /// have written, including compacted ones. Imported rows do not count.
+    pub fn events_hash(&self) -> u128 {
+        self.sums.events
+    }
+
     /// Lets the index forget the versions that only a read below `floor` could see. Takes at most
     /// `steps` steps, one for each key visited. Returns how many steps were taken: fewer than
     /// `steps` when nothing is left to do.
