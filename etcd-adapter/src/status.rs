@@ -7,6 +7,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use etcd_member::place;
 use etcd_replica::config::{Journal, kind};
 use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
@@ -73,6 +74,14 @@ pub async fn run(
     }: Args,
 ) -> anyhow::Result<()> {
     let names_cluster = journal.journal().is_ok() || !endpoints.is_empty();
+    let switch = match place::switch() {
+        Some(switch) if !switch.is_on_journal && !names_cluster => {
+            print(switch.lines);
+            ensure!(!check, "this member has not switched to the journal");
+            return Ok(());
+        }
+        switch => switch,
+    };
     let mut installed = installed(&[]);
     installed
         .entry("JOURNAL_ENDPOINTS".into())
@@ -117,6 +126,9 @@ pub async fn run(
         (system, is_page) = (page, true);
     }
     print(lines(&system));
+    if let Some(switch) = switch {
+        print([vec![String::new()], switch.lines].concat());
+    }
     if is_page {
         let note = "This is only the status page of this machine's adapter, which lacks the troubles of the others and \
                     the largest kinds. To ask all adapters, set up your shell (status.md).";

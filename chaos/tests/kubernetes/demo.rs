@@ -212,7 +212,7 @@ impl Demo {
             "A real cluster now waits until it has been healthy for five minutes. This one waits for 3 s.",
         );
         say(
-            "Then the members stop etcd together, import its data, compare their hashes, and commit.",
+            "Then the members copy etcd's data while it serves, stop it together, move the last writes, and commit.",
         );
         say(
             "Clients see one pause. As at every restart of etcd, the requests that it has under way can fail.",

@@ -3,8 +3,9 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
+use etcd_state::mvcc::At;
 
-use crate::{Reader, Tail, Unreadable, wal};
+use crate::{Live, Reader, Tail, Unreadable, wal};
 
 /// Reads arbitrary bytes as a write-ahead log, as a single request from such a log, and as a
 /// database. The request decoder is called directly, because random bytes in a log fail the
@@ -22,8 +23,16 @@ pub fn read(bytes: &[u8]) -> &'static str {
 
 fn database(bytes: &[u8]) -> Result<(), Unreadable> {
     let mut reader = Reader::new(Cursor::new(bytes))?;
+    let _ = live(Bytes::copy_from_slice(bytes));
     while !reader.rows()?.is_empty() {}
     Ok(())
+}
+
+fn live(bytes: Bytes) -> Result<(), Unreadable> {
+    let file = Live::opened_by(move || Ok(Cursor::new(bytes.clone())));
+    file.head()?;
+    file.rows(At::start_of(3))?;
+    file.leases().map(drop)
 }
 
 fn log(bytes: &[u8]) -> Result<(), Unreadable> {

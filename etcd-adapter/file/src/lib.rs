@@ -3,9 +3,10 @@
 //! adapter's store.
 //!
 //! [`Writer`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a
-//! real etcd can start from it. [`Reader`] reads a database. [`Tail`] reads a stopped member's
-//! write-ahead log, and returns the entries that the member's database still lacks. Both readers
-//! yield the types of `etcd-state`, so that the result can be imported into a journal.
+//! real etcd can start from it. [`Reader`] reads a database, and [`Live`] reads that of a running
+//! etcd. [`Tail`] reads a stopped member's write-ahead log, and returns the entries that the
+//! member's database still lacks. All readers yield the types of `etcd-state`, so that the result
+//! can be imported into a journal.
 //!
 //! A file may come from anywhere, so no number in it is trusted. A reader uses little memory, even
 //! if the file claims huge sizes. A reader refuses content that the types of `etcd-state` cannot
@@ -16,6 +17,7 @@ mod buckets;
 mod checksum;
 #[cfg(feature = "testing")]
 pub mod fuzz;
+mod live;
 mod reader;
 mod stamp;
 mod wal;
@@ -27,7 +29,8 @@ use bytes::Bytes;
 use prost::Message;
 
 pub use checksum::{CRC_METADATA, Checksum};
-pub use reader::Reader;
+pub use live::{Head, Live, Piece, Records};
+pub use reader::{Compaction, Reader};
 pub use stamp::Stamp;
 pub use wal::{LogEnd, Tail};
 pub use writer::{Differs, Writer};
@@ -39,6 +42,8 @@ pub enum Unreadable {
     Io(#[from] io::Error),
     #[error("a running etcd uses it: stop that etcd, or save a snapshot of it")]
     InUse,
+    #[error("etcd changes it too often for a consistent read")]
+    Busy,
     #[error("it is not an etcd database")]
     NoDatabase,
     #[error("it has {found} bytes and should have {expected}: copy it again")]

@@ -33,6 +33,18 @@ const PIECE_BYTES: usize = 4 << 20;
 /// Size of the buffer for hashing the file, in bytes.
 const HASHED_BYTES: usize = 1 << 20;
 
+pub(crate) const OUT_OF_ORDER: Unreadable =
+    Unreadable::Malformed("history (a revision is out of order)");
+
+/// The last compaction of a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compaction {
+    /// -1 if there was none. etcd commits this revision before it deletes any row.
+    pub revision: Revision,
+    /// etcd is still deleting rows.
+    pub is_running: bool,
+}
+
 /// A database that is being read.
 pub struct Reader<F> {
     /// All of the state except its rows.
@@ -44,8 +56,6 @@ pub struct Reader<F> {
     database: Database<F>,
     rows: Cursor,
     last: At,
-    /// See [`Reader::end_after`].
-    bytes_max: u64,
 }
 
 impl Reader<File> {
@@ -65,22 +75,10 @@ impl<F: Read + Seek> Reader<F> {
     pub fn new(mut file: F) -> Result<Reader<F>, Unreadable> {
         check_sum(&mut file)?;
         let mut database = Database::open(file)?;
-        if let Some(version) = get(&mut database, META, STORAGE_VERSION)? {
-            check_version(&version)?;
-        }
-        let mut compact_revision = -1;
-        for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
-            if let Some(value) = get(&mut database, META, key)? {
-                let (at, _) = place(&value).ok_or(Unreadable::Malformed("compaction"))?;
-                compact_revision = at.main.max(compact_revision);
-            }
-        }
-        let leases = all(&mut database, LEASE, |item| {
-            lease(item).ok_or(Unreadable::Malformed("lease"))
-        })?;
-        let alarms = all(&mut database, ALARM, |item| {
-            alarm(item.key).ok_or(Unreadable::Malformed("alarm"))
-        })?;
+        check_storage_version(&mut database)?;
+        let compact_revision = compaction(&mut database)?.revision;
+        let leases = all(&mut database, LEASE, lease)?;
+        let alarms = alarms(&mut database)?;
         let auth = auth(&mut database)?;
         let index = match get(&mut database, META, CONSISTENT_INDEX)? {
             Some(value) => u64::from_be_bytes(
@@ -115,21 +113,12 @@ impl<F: Read + Seek> Reader<F> {
             database,
             rows,
             last: At::default(),
-            bytes_max: u64::MAX,
         })
     }
 
     /// The members of etcd's cluster, as of [`Reader::index`].
     pub fn members(&mut self) -> Result<Vec<Member>, Unreadable> {
-        all(&mut self.database, MEMBERS, |item| {
-            member(&item.value).ok_or(Unreadable::Malformed("member"))
-        })
-    }
-
-    /// Makes the rows end once this many bytes of pages have been read. The result is a sample for
-    /// measurements, and not the database's state.
-    pub fn end_after(&mut self, bytes: u64) {
-        self.bytes_max = bytes;
+        members(&mut self.database)
     }
 
     /// The next rows, in revision order. They may include rows that the last compaction made
@@ -139,38 +128,74 @@ impl<F: Read + Seek> Reader<F> {
         let mut bytes = 0;
         while rows.len() < PIECE_ROWS
             && bytes < PIECE_BYTES
-            && self.rows.visited_bytes(&self.database) < self.bytes_max
             && let Some(item) = self.rows.next(&mut self.database)?
         {
             bytes += item.value.len();
-            let (at, is_tombstone) = place(&item.key).ok_or(Unreadable::Malformed("revision"))?;
-            if at <= self.last || at.main > self.imported.revision {
-                return Err(Unreadable::Malformed(
-                    "history (a revision is out of order)",
-                ));
+            let row = row_of(item, self.imported.compact_revision)?;
+            if row.at <= self.last || row.at.main > self.imported.revision {
+                return Err(OUT_OF_ORDER);
             }
-            self.last = at;
-            if item.value.is_empty() && !is_tombstone && at.main <= self.imported.compact_revision {
-                // `etcdutl snapshot restore --bump-revision` wrote this empty row to raise the
-                // revision.
-                let key = Key::from(&b""[..]);
-                rows.push(Row {
-                    at,
-                    key,
-                    value: Bytes::new(),
-                    create: at.main,
-                    version: 1,
-                    lease: 0,
-                });
-                continue;
-            }
-            rows.push(
-                row(at, is_tombstone, item.value)
-                    .ok_or(Unreadable::Malformed("version of a key"))?,
-            );
+            self.last = row.at;
+            rows.push(row);
         }
         Ok(rows)
     }
+}
+
+/// Decodes an item of the bucket `key`.
+pub(crate) fn row_of(item: Item, compact_revision: Revision) -> Result<Row, Unreadable> {
+    let (at, is_tombstone) = place(&item.key).ok_or(Unreadable::Malformed("revision"))?;
+    if item.value.is_empty() && !is_tombstone && at.main <= compact_revision {
+        // `etcdutl snapshot restore --bump-revision` wrote this empty row to raise the revision.
+        return Ok(Row {
+            at,
+            key: Key::from(&b""[..]),
+            value: Bytes::new(),
+            create: at.main,
+            version: 1,
+            lease: 0,
+        });
+    }
+    row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version of a key"))
+}
+
+pub(crate) fn compaction<F: Read + Seek>(
+    database: &mut Database<F>,
+) -> Result<Compaction, Unreadable> {
+    let mut revision_of = |key: &[u8]| -> Result<Revision, Unreadable> {
+        let Some(value) = get(database, META, key)? else {
+            return Ok(-1);
+        };
+        let (at, _) = place(&value).ok_or(Unreadable::Malformed("compaction"))?;
+        Ok(at.main)
+    };
+    let scheduled = revision_of(SCHEDULED_COMPACTION)?;
+    let finished = revision_of(FINISHED_COMPACTION)?;
+    Ok(Compaction {
+        revision: scheduled.max(finished),
+        // etcd does not resume a compaction to revision 0, which has nothing to delete.
+        is_running: scheduled > finished.max(0),
+    })
+}
+
+pub(crate) fn members<F: Read + Seek>(
+    database: &mut Database<F>,
+) -> Result<Vec<Member>, Unreadable> {
+    all(database, MEMBERS, |item| {
+        member(&item.value).ok_or(Unreadable::Malformed("member"))
+    })
+}
+
+pub(crate) fn alarms<F: Read + Seek>(database: &mut Database<F>) -> Result<Vec<Alarm>, Unreadable> {
+    all(database, ALARM, |item| {
+        alarm(item.key).ok_or(Unreadable::Malformed("alarm"))
+    })
+}
+
+pub(crate) fn check_storage_version<F: Read + Seek>(
+    database: &mut Database<F>,
+) -> Result<(), Unreadable> {
+    get(database, META, STORAGE_VERSION)?.map_or(Ok(()), |version| check_version(&version))
 }
 
 /// The value of a key. `None` if there is none.
@@ -204,7 +229,7 @@ fn all<F: Read + Seek, T>(
         .collect()
 }
 
-fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> {
+pub(crate) fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> {
     let is_enabled = get(database, AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled[..] == [1]);
     let revision = match get(database, AUTH, AUTH_REVISION)? {
         Some(value) => u64::from_be_bytes(
@@ -297,9 +322,12 @@ fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
     })
 }
 
-fn lease(item: Item) -> Option<(i64, i64)> {
-    let Lease { id, ttl, .. } = decode_lossless(item.value)?;
-    (item.key[..] == id.to_be_bytes()).then_some((id, ttl))
+/// The id and the TTL of a lease.
+pub(crate) fn lease(item: Item) -> Result<(i64, i64), Unreadable> {
+    match decode_lossless::<Lease>(item.value) {
+        Some(Lease { id, ttl, .. }) if item.key[..] == id.to_be_bytes() => Ok((id, ttl)),
+        _ => Err(Unreadable::Malformed("lease")),
+    }
 }
 
 fn user(item: Item) -> Option<(String, mvcc::User)> {

@@ -306,7 +306,7 @@ fn was_formed_with(node: &NodeStatus, token: &str) -> bool {
 /// How a peer port answers the question that stock etcd asks first. A member whose adapter serves
 /// answers with 404.
 pub async fn members_page(member: &Member, url: &Url) -> Option<StatusCode> {
-    let asked = async { stock::get(member.peers.open(url, None).await?, "/members", "").await };
+    let asked = async { stock::get(member.peers.open(url, None).await?, "/members").await };
     Some(timeout(ANSWER_MAX, asked).await.ok()?.ok()?.status())
 }
 

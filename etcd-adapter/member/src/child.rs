@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_replica::config::request_bytes_max;
 use etcd_replica::end::End;
-use etcd_replica::env::{Env as AdapterEnv, KeepPeerUrls};
+use etcd_replica::env::{Env as AdapterEnv, KeepPeerUrls, OpenStore};
 use etcd_replica::process::store_space;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
@@ -28,6 +28,7 @@ use journal_server::process::env::{Accepted, BoxedIo, Env, Listener, Net};
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
 use journal_server::process::metrics::{handle, render};
 use journal_server::server::Server;
+use parking_lot::Mutex;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -52,6 +53,10 @@ const NODE_VARIABLES: [&str; 4] = [
     "JOURNAL_DISK_SLOW",
     "JOURNAL_HISTORY",
 ];
+/// The name of the adapter process.
+const ADAPTER: &str = "etcd-adapter";
+/// The file that says how soon the kernel kills this process when memory runs out.
+const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 pub fn main(assignment: &str) -> ExitCode {
     let read = || {
@@ -69,14 +74,13 @@ pub fn main(assignment: &str) -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    // The name that `top` shows, which would be `exe`.
     let name = match role {
         Role::Node(_) => "etcd-node",
-        Role::Adapter(_) => "etcd-adapter",
+        Role::Adapter(_) => ADAPTER,
         Role::Archiver(_) => "etcd-archiver",
         Role::Job(_) => "etcd-switch",
     };
-    let _ = std::fs::write("/proc/self/comm", name);
+    set_name(name);
     let mut log = settings.config.log.clone();
     // openraft logs dozens of warnings a second while another node is down.
     log.level = format!("openraft=off,{}", log.level);
@@ -92,7 +96,7 @@ pub fn main(assignment: &str) -> ExitCode {
             name,
             log,
             true,
-            run_adapter(settings, plan),
+            run_adapter(settings, plan, None),
             code_of_adapter,
         ),
         Role::Archiver(nodes) => program::run(
@@ -107,12 +111,16 @@ pub fn main(assignment: &str) -> ExitCode {
             log,
             true,
             run_job(settings, order, supervisor),
-            |_| ExitCode::FAILURE,
+            code_of_adapter,
         ),
     }
 }
 
-async fn run_adapter(settings: Settings, plan: AdapterPlan) -> Result<(), End> {
+async fn run_adapter(
+    settings: Settings,
+    plan: AdapterPlan,
+    open_store: Option<OpenStore>,
+) -> Result<(), End> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let peers = Peers::new(&settings)?;
@@ -147,9 +155,15 @@ async fn run_adapter(settings: Settings, plan: AdapterPlan) -> Result<(), End> {
         own_cluster,
         other_metrics,
         keep_peer_urls,
+        open_store: Arc::new(Mutex::new(open_store)),
         ..Default::default()
     };
     adapter_process::run(plan.config(&settings), env).await
+}
+
+/// Sets the name that `top` shows, which would be `exe`.
+fn set_name(name: &str) {
+    let _ = std::fs::write("/proc/self/comm", name);
 }
 
 /// Lets the kernel kill this process when the supervisor dies.
@@ -164,7 +178,7 @@ fn end_with(supervisor: u32) -> anyhow::Result<()> {
 
 /// If memory runs out, the kernel should end this process, and not the engine or the node.
 fn end_first_without_memory() {
-    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    let _ = std::fs::write(OOM_SCORE, "1000");
 }
 
 async fn run_archiver(
@@ -188,14 +202,24 @@ async fn run_archiver(
     .await
 }
 
-async fn run_job(
-    settings: Settings,
-    order: serde_json::Value,
-    supervisor: u32,
-) -> anyhow::Result<()> {
+/// Runs the jobs of a switch. If the switch commits, the process with the copy goes on as the
+/// adapter process.
+async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> Result<(), End> {
     end_with(supervisor)?;
+    let inherited_score = std::fs::read(OOM_SCORE).unwrap_or_default();
     end_first_without_memory();
-    switch::work(serde_json::from_value(order)?, &settings).await
+    // Handlers that are never read make this process ignore the signals. So a stop of the whole
+    // member does not look like a job that was killed.
+    let _signals = [
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::hangup())?,
+    ];
+    let (plan, open_store) = switch::work(serde_json::from_value(order)?, &settings).await?;
+    // A process may always return to the score that it has inherited.
+    let _ = std::fs::write(OOM_SCORE, inherited_score);
+    set_name(ADAPTER);
+    run_adapter(settings, plan, Some(open_store)).await
 }
 
 async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {

@@ -6,6 +6,7 @@
 //! stop before the node. The kernel kills both when the supervisor dies.
 
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +62,7 @@ pub enum Role {
     Adapter(AdapterPlan),
     /// With the addresses of nodes.
     Archiver(Vec<String>),
-    /// A step of a switch.
+    /// The jobs of a switch.
     Job(serde_json::Value),
 }
 
@@ -351,12 +352,21 @@ impl Adapter {
     }
 
     /// Starts the adapter, which accepts clients and tunnels as soon as it can, and restarts it as
-    /// any supervisor does. Does nothing if it runs.
-    pub fn start(&self, plan: &AdapterPlan) -> io::Result<()> {
+    /// any supervisor does. Does nothing if it runs. `running` is the first adapter process, if that
+    /// exists already.
+    pub fn start(
+        &self,
+        plan: &AdapterPlan,
+        running: Option<(Child, UnixStream)>,
+    ) -> io::Result<()> {
         let ports = self.ports.clone();
         let command = Box::new(commands(&self.settings, Role::Adapter(plan.clone()))?);
         let queues = vec![ports.to_node.try_clone()?, ports.to_archiver.try_clone()?];
-        let launch = Launch::of_member(MemberLaunch { command, queues });
+        let launch = Launch::of_member(MemberLaunch {
+            command,
+            queues,
+            running,
+        });
         let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
         let is_ready = ports.adapter_serves.clone();
         let has_users = self.has_users.clone();

@@ -1,5 +1,6 @@
 //! The parts of a member's supervisor that outlive its engines.
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use super::own_url;
 use super::peers::{Nodes, Peers};
 use super::ports::Ports;
 use super::settings::{Engine, Settings};
+use super::switch::Process;
 
 pub struct Member {
     pub settings: Arc<Settings>,
@@ -38,9 +40,22 @@ pub struct Member {
     pub was_ready: CancellationToken,
     /// The lines that `/readyz?verbose` shows.
     pub notes: watch::Sender<String>,
-    /// The engine, and what a switch waits for.
-    status: Mutex<(Option<Engine>, String)>,
+    /// The process that has filled the store in a switch, until it has become the adapter process.
+    pub successor: Mutex<Option<Process>>,
+    status: Mutex<Status>,
     _lock: File,
+}
+
+/// The content of the notes. An empty text says nothing.
+#[derive(Default)]
+struct Status {
+    engine: Option<Engine>,
+    /// What a switch does, or waits for.
+    switch: String,
+    /// What an attempt needs.
+    needs: String,
+    /// Why the last attempt has ended.
+    failure: String,
 }
 
 impl Member {
@@ -77,6 +92,7 @@ impl Member {
             archiver: Archiver::new(settings.clone(), ports.clone()),
             stop,
             was_ready: CancellationToken::new(),
+            successor: Mutex::default(),
             status: Mutex::default(),
             settings,
             program,
@@ -113,30 +129,76 @@ impl Member {
 
     /// Says in the log and in `/readyz?verbose` which engine runs from now on.
     pub fn set_engine(&self, engine: Engine) {
-        if self.status.lock().0.replace(engine) != Some(engine) {
+        if self.status.lock().engine != Some(engine) {
             tracing::info!(%engine, "this member runs on the engine {engine}");
         }
-        self.show();
+        self.change_status(|status| status.engine = Some(engine));
     }
 
-    /// Says in the log and in `/readyz?verbose` what a switch waits for. An empty text says
-    /// nothing.
+    /// Says in the log and in `/readyz?verbose` what a switch waits for.
     pub fn set_switch_status(&self, text: &str) {
-        if std::mem::replace(&mut self.status.lock().1, text.to_owned()) != text && !text.is_empty()
-        {
+        if self.status.lock().switch != text {
             tracing::info!("switch: {text}");
         }
-        self.show();
+        self.show_switch_step(text);
     }
 
-    fn show(&self) {
-        let (engine, switch) = self.status.lock().clone();
-        let mut notes = engine
+    /// Like [`Member::set_switch_status`], for progress that changes too often for the log.
+    pub fn show_switch_step(&self, text: &str) {
+        self.change_status(|status| status.switch = text.to_owned());
+    }
+
+    pub fn set_switch_needs(&self, text: &str) {
+        self.change_status(|status| status.needs = text.to_owned());
+    }
+
+    pub fn set_switch_failure(&self, text: &str) {
+        self.change_status(|status| status.failure = text.to_owned());
+    }
+
+    pub fn clear_switch_status(&self) {
+        self.change_status(|status| {
+            *status = Status {
+                engine: status.engine,
+                ..Status::default()
+            };
+        });
+    }
+
+    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+        let mut status = self.status.lock();
+        change(&mut status);
+        let mut notes = status
+            .engine
             .map(|engine| format!("[+]engine {engine}\n"))
             .unwrap_or_default();
-        if !switch.is_empty() {
-            notes.push_str(&format!("[+]switch {switch}\n"));
+        for (start, text) in [
+            ("", &status.switch),
+            ("needs ", &status.needs),
+            ("last failure: ", &status.failure),
+        ] {
+            if !text.is_empty() {
+                notes.push_str(&format!("[+]switch {start}{text}\n"));
+            }
         }
-        self.notes.send_replace(notes);
+        if *self.notes.borrow() != notes {
+            self.notes.send_replace(notes);
+        }
+    }
+
+    /// Keeps the notes in a file while they concern a switch, because stock etcd cannot tell
+    /// `etcd status` about it.
+    pub async fn record_notes(&self) -> Infallible {
+        let mut notes = self.notes.subscribe();
+        loop {
+            let text = notes.borrow_and_update().clone();
+            let text = text.contains("[+]switch ").then_some(text);
+            let directory = self.directory.clone();
+            let keep = move || directory.keep_switch_status(text.as_deref());
+            // The switch does not depend on the file, and a full disk has no room for it.
+            let _ = tokio::task::spawn_blocking(keep).await;
+            // This cannot fail, because the member holds the sender.
+            let _ = notes.changed().await;
+        }
     }
 }

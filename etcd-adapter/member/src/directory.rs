@@ -9,6 +9,7 @@
 //! member/access.json     the addresses and the certificates' paths, for the commands
 //! member/peer-tls        for each member's address, whether its peer URLs demand TLS
 //! member/has-users       whether authentication is enabled
+//! member/switch-status   what `/readyz?verbose` says about a switch, for `etcd status`
 //! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
 //! member/adapter/        the adapter's store (or ETCD_STORE_DIR)
 //! member/snap.etcd/      etcd's `snap` directory, while the guard file has its place
@@ -40,6 +41,7 @@ const GUARD_FILE: &str = "snap";
 pub const ETCD_SNAP: &str = "snap.etcd";
 const RECORD: &str = "member.json";
 pub const ACCESS: &str = "access.json";
+pub const SWITCH_STATUS: &str = "switch-status";
 const PEER_TLS: &str = "peer-tls";
 const HAS_USERS: &str = "has-users";
 
@@ -234,6 +236,18 @@ impl Directory {
             return Ok(());
         }
         self.write(HAS_USERS, &has_users)
+    }
+
+    /// Replaces or deletes the status of a switch. This change is not durable, because each start
+    /// repeats it. A directory that was emptied stays empty.
+    pub fn keep_switch_status(&self, text: Option<&str>) -> io::Result<()> {
+        let path = self.member.join(SWITCH_STATUS);
+        let Some(text) = text else {
+            return fs::remove_file(path);
+        };
+        let new = path.with_extension("new");
+        fs::write(&new, text)?;
+        fs::rename(new, path)
     }
 
     /// Reads the JSON file `member/NAME`. `None` if there is no such file.

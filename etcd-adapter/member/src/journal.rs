@@ -1,9 +1,11 @@
 //! The engine `journal`: the member's node and its adapter serve.
 
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::ensure;
 use etcd_replica::config;
+use tokio::process::Child;
 use tokio::time::sleep;
 
 use super::begin::lost_data;
@@ -60,7 +62,7 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
             }
         }
         let plan = adapter_plan(member, &record)?;
-        adapter.start(&plan)?;
+        adapter.start(&plan, take_successor(member, &plan).await)?;
         member.archiver.start(plan.endpoints)?;
         let ready = async {
             adapter.ready().await;
@@ -75,6 +77,19 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
         error = node.failed() => Err(error),
         error = adapter.failed() => Err(error),
         ended = serving => ended,
+    }
+}
+
+/// After a switch, the process that has filled the store serves it, because a new process would
+/// first read the whole store.
+async fn take_successor(member: &Member, plan: &AdapterPlan) -> Option<(Child, UnixStream)> {
+    let successor = member.successor.lock().take()?;
+    match successor.into_adapter(plan).await {
+        Ok(running) => Some(running),
+        Err(error) => {
+            tracing::warn!("the process that has filled the store cannot serve it: {error:#}");
+            None
+        }
     }
 }
 

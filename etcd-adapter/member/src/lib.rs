@@ -187,6 +187,7 @@ async fn supervise(
         () = signals => Ok(()),
         () = notify => Ok(()),
         ended = run => ended,
+        never = member.record_notes() => match never {},
     }
 }
 

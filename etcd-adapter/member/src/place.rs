@@ -1,5 +1,5 @@
-//! What `etcd recover` learns from the data directories of members. Nothing here takes a lock, or
-//! changes a file.
+//! What commands learn from the data directories of members. Nothing here takes a lock, or changes
+//! a file.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +7,7 @@ use journal_log::disk::real::RealFs;
 use journal_server::identity::NodeFile;
 use proto::NodeKind;
 
+use super::directory::SWITCH_STATUS;
 use super::peers::nodes_in;
 
 /// The data directory that kubeadm and most other installers choose.
@@ -15,6 +16,28 @@ const USUAL_DATA_DIR: &str = "/var/lib/etcd";
 /// Where commands look for this machine's member.
 pub(crate) fn own_data_dir() -> String {
     std::env::var("ETCD_DATA_DIR").unwrap_or_else(|_| USUAL_DATA_DIR.into())
+}
+
+/// What this machine's member has last said about a switch.
+pub struct Switch {
+    pub lines: Vec<String>,
+    /// If not, the member has no adapter.
+    pub is_on_journal: bool,
+}
+
+/// `None` unless this machine has a member that waits for a switch, or takes part in one.
+pub fn switch() -> Option<Switch> {
+    let member = Path::new(&own_data_dir()).join("member");
+    let file = member.join(SWITCH_STATUS);
+    let notes = std::fs::read_to_string(&file).ok()?;
+    let age = file.metadata().ok()?.modified().ok()?.elapsed();
+    let seconds = age.unwrap_or_default().as_secs();
+    let mut lines = vec![format!("This machine's member said {seconds} s ago:")];
+    lines.extend(notes.lines().map(|line| line.replacen("[+]", "  ", 1)));
+    Some(Switch {
+        lines,
+        is_on_journal: member.join("member.json").is_file(),
+    })
 }
 
 /// The directories of the node and the store, if the place is a member's data directory, or the

@@ -92,6 +92,8 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
         );
         if to == Engine::Journal {
             assert_eq!(member_ids(&members[1]).await, ids);
+            let taken_over = members[1].wait_log("the open store is taken over");
+            taken_over.await.unwrap();
             assert!(members.iter().all(|member| {
                 member
                     .data_dir()

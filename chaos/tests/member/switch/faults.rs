@@ -4,17 +4,36 @@ use local_cluster::members::{Engine, Member, Program};
 use local_cluster::{Deployment, Signal, Unsynced, let_pass};
 use tokio::time::timeout;
 
-use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, three, tried};
-use super::{switch, three_on_disks, wait_engine, wait_reason};
+use super::{AFTER, COPY, HOLDING_MIB, JOB, Log, begin_switch, first_at, is_undecided, other};
+use super::{outcome, pause_at, switch, three, three_on_disks, tried, wait_engine, wait_reason};
 
-/// The lines that a member logs before and after each step. Only the switch to the journal imports,
-/// and only the way back releases.
-const STEPS: [&str; 11] = [
+/// The lines that members log before and after each step, on the way to the journal.
+const TO_JOURNAL: [&str; 18] = [
+    "beginning",
+    "comparing",
+    "importing",
+    "feeding",
+    "imported",
+    "loading",
+    "warm",
+    "fed",
     "joining",
     "stopping",
     "stopped",
-    "importing",
-    "imported",
+    "sealing",
+    "sealed",
+    "checking",
+    "guarding",
+    "checked",
+    "committed",
+    "settled",
+];
+/// The same for the way back.
+const TO_ETCD: [&str; 10] = [
+    "beginning",
+    "joining",
+    "stopping",
+    "stopped",
     "checking",
     "guarding",
     "checked",
@@ -43,14 +62,8 @@ async fn kill_at_each_step(kill: Kill) {
         three(1).await
     };
     let Some(members) = members else { return };
-    let mut to_journal: Vec<_> = STEPS
-        .into_iter()
-        .filter(|step| *step != "releasing")
-        .collect();
-    let mut to_etcd: Vec<_> = STEPS
-        .into_iter()
-        .filter(|step| !step.starts_with("import"))
-        .collect();
+    let mut to_journal = TO_JOURNAL.to_vec();
+    let mut to_etcd = TO_ETCD.to_vec();
     let mut engine = Engine::Etcd;
     let mut written = Vec::new();
     while !to_journal.is_empty() || !to_etcd.is_empty() {
@@ -156,21 +169,15 @@ async fn power_cuts_at_each_step_lose_no_write() {
 
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn the_others_return_to_etcd_if_the_importer_dies() {
+async fn the_others_return_to_etcd_if_the_sealer_dies() {
     let Some(members) = three(4).await else {
         return;
     };
     let writer = members.record();
+    let mut logs = begin_switch(&members, Engine::Journal).await;
+    pause_copies(&members, &mut logs).await;
     let mut others = members.to_vec();
-    others
-        .remove(
-            first_at(
-                &mut begin_switch(&members, Engine::Journal).await,
-                "importing",
-            )
-            .await,
-        )
-        .kill9();
+    others.remove(first_at(&mut logs, "sealing").await).kill9();
     assert_eq!(outcome(&others, Engine::Journal).await, Engine::Etcd);
     writer.check(&others).await.unwrap();
 }
@@ -178,43 +185,68 @@ async fn the_others_return_to_etcd_if_the_importer_dies() {
 /// The kernel ends a process that runs out of memory with the same signal.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn a_killed_import_costs_one_pause_and_no_second() {
-    let Some(members) = three(4).await else {
+async fn a_killed_import_costs_no_pause_and_is_not_repeated() {
+    let Some(members) = three(HOLDING_MIB).await else {
         return;
     };
     let writer = members.record();
     let mut logs = begin_switch(&members, Engine::Journal).await;
-    let importer = first_at(&mut logs, "importing").await;
-    Signal::Kill.send_to(job_of(&members[importer], &mut logs[importer]));
+    let number = first_at(&mut logs, "importing").await;
+    let feeder = &members[number];
+    Signal::Kill.send_to(job_of(feeder, &mut logs[number]));
     assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
-    wait_reason(&members[0], "SIGKILL").await;
-    members[0].replace(Program::Ours).await.unwrap();
-    let_pass(5 * AFTER, "no second switch may begin meanwhile").await;
-    assert!(logs.iter_mut().all(|log| log.count("stopping") == 1));
+    wait_reason(feeder, "SIGKILL").await;
+    let attempts = logs[number].count("beginning");
+    let_pass(5 * AFTER, "no second attempt may begin meanwhile").await;
+    feeder.replace(Program::Ours).await.unwrap();
+    let_pass(5 * AFTER, "nor after a restart").await;
+    assert_eq!(logs[number].count("beginning"), attempts);
+    assert!(logs.iter_mut().all(|log| log.count("stopping") == 0));
 
-    members
-        .iter()
-        .for_each(|member| std::fs::remove_file(tried(member)).unwrap());
+    std::fs::remove_file(tried(feeder)).unwrap();
     wait_engine(&members, Engine::Journal).await;
     writer.check(&members).await.unwrap();
 }
 
-/// Returns when the first two members have said `Checked`. The job of the last is paused, and its
-/// process is returned.
-async fn two_have_checked(members: &Deployment, to: Engine) -> u32 {
+/// Pauses each member's copy between its last job before the stop and its first job afterwards.
+async fn pause_copies(members: &Deployment, logs: &mut [Log]) -> Vec<u32> {
+    let mut copies = Vec::new();
+    for (member, log) in members.iter().zip(logs) {
+        copies.push(pause_at(member, log, "joining", COPY).await);
+    }
+    copies
+}
+
+/// Returns the members once the first two of them have said `Checked`. The job of the last is
+/// paused, and its process is returned, too.
+async fn two_have_checked(members: &Deployment, to: Engine) -> (Vec<Member>, u32) {
     let mut logs = begin_switch(members, to).await;
-    first_at(&mut logs[2..], "checking").await;
-    let job = job_of(&members[2], &mut logs[2]);
-    Signal::Stop.send_to(job);
+    let mut order = members.to_vec();
+    let job = if to == Engine::Journal {
+        let mut copies = pause_copies(members, &mut logs).await;
+        // All wait for the seal, so its member must not be the last.
+        let sealer = first_at(&mut logs, "sealing").await;
+        order.swap(0, sealer);
+        logs.swap(0, sealer);
+        copies.swap(0, sealer);
+        Signal::Continue.send_to(copies[0]);
+        Signal::Continue.send_to(copies[1]);
+        copies[2]
+    } else {
+        first_at(&mut logs[2..], "checking").await;
+        let job = job_of(&members[2], &mut logs[2]);
+        Signal::Stop.send_to(job);
+        job
+    };
     first_at(&mut logs[..1], "checked").await;
     first_at(&mut logs[1..2], "checked").await;
     assert_eq!(logs[2].count("checked"), 0, "the check was too fast");
-    job
+    (order, job)
 }
 
 fn job_of(member: &Member, log: &mut Log) -> u32 {
     loop {
-        if let Some(job) = member.child("switch-job") {
+        if let Some(job) = member.child(JOB) {
             return job;
         }
         assert!(
@@ -233,7 +265,7 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
     };
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
-        let job = two_have_checked(&members, to).await;
+        let (members, job) = two_have_checked(&members, to).await;
         members[0].kill9();
         Signal::Continue.send_to(job);
         assert_eq!(outcome(&members[1..], to).await, to);
@@ -271,11 +303,11 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
         if to == Engine::Etcd {
             switch(&members, Engine::Journal).await;
         }
-        let survivor = &members[0];
         let written = members.record().check(&members).await.unwrap();
-        two_have_checked(&members, to).await;
+        let (order, _) = two_have_checked(&members, to).await;
+        let survivor = &order[0];
         survivor.kill9();
-        members[1..].iter().for_each(|lost| lost.wipe().unwrap());
+        order[1..].iter().for_each(|lost| lost.wipe().unwrap());
         survivor.start_as(Program::Ours).unwrap();
         wait_reason(survivor, "see drop-in.md").await;
         survivor.stop().await.unwrap();
@@ -290,8 +322,12 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
         restore
             .arg("--data-dir")
             .arg(survivor.data_dir())
-            .args(["--name", "m0"]);
-        restore.arg(format!("--initial-cluster=m0={}", survivor.peer_url()));
+            .args(["--name", survivor.name()]);
+        restore.arg(format!(
+            "--initial-cluster={}={}",
+            survivor.name(),
+            survivor.peer_url()
+        ));
         restore.arg(format!(
             "--initial-advertise-peer-urls={}",
             survivor.peer_url()
@@ -312,15 +348,15 @@ async fn a_late_check_and_an_abort_lead_to_one_verdict() {
     };
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
-        two_have_checked(&members, to).await;
-        members[2].send(Signal::Stop);
-        assert_eq!(outcome(&members[..2], to).await, other(to));
-        members[2].send(Signal::Continue);
+        let (order, _) = two_have_checked(&members, to).await;
+        order[2].send(Signal::Stop);
+        assert_eq!(outcome(&order[..2], to).await, other(to));
+        order[2].send(Signal::Continue);
         assert_eq!(outcome(&members, to).await, other(to));
 
-        let job = two_have_checked(&members, to).await;
-        members[0].kill9();
-        members[0].start_as(Program::Ours).unwrap();
+        let (order, job) = two_have_checked(&members, to).await;
+        order[0].kill9();
+        order[0].start_as(Program::Ours).unwrap();
         Signal::Continue.send_to(job);
         let engine = outcome(&members, to).await;
         println!("to {to:?}, a check has raced with an abort: {engine:?} serves");

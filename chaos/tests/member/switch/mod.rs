@@ -3,6 +3,7 @@
 //!
 //! The tests find the steps of a switch by the members' log lines `switch: STEP`.
 
+mod beside_etcd;
 mod both_ways;
 mod faults;
 mod space;
@@ -15,7 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use local_cluster::members::{Engine, Member, Program, stock};
-use local_cluster::{Deployment, PATIENCE, Setup, Timers, let_pass};
+use local_cluster::{Deployment, PATIENCE, Setup, Signal, Timers, let_pass};
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 use tokio::time::Instant;
@@ -25,6 +26,12 @@ const AFTER: Duration = Duration::from_secs(1);
 /// The value of `ETCD_SWITCH_PAUSE_MAX`. It is long, so that the estimate on a busy machine holds
 /// no switch back.
 const SWITCH_MAX: Duration = Duration::from_secs(300);
+/// With this many MiB of values, the pace makes each step of the copy last for more than half a
+/// second.
+const HOLDING_MIB: usize = 24;
+/// The first arguments of the process that holds a member's copy, and of that of any other job.
+const COPY: &str = "switch-child";
+const JOB: &str = "switch-job";
 
 fn setup(version: &str, count: usize) -> Option<Setup> {
     let [after, max] = [AFTER, SWITCH_MAX].map(|time| format!("{}s", time.as_secs()));
@@ -227,6 +234,14 @@ impl Log {
         self.steps.extend(steps.map(|(step, _)| step.to_owned()));
         &self.steps
     }
+}
+
+/// Pauses a child of the member once the member has reached the step. Returns that child.
+async fn pause_at(member: &Member, log: &mut Log, step: &str, child: &str) -> u32 {
+    first_at(std::slice::from_mut(log), step).await;
+    let child = member.child(child).expect("the step was too fast");
+    Signal::Stop.send_to(child);
+    child
 }
 
 /// Returns the first of these members that reaches the step, within about a millisecond.

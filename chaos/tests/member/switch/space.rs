@@ -73,7 +73,7 @@ async fn a_switch_commits_only_if_the_journal_has_room_to_run() {
     writer.wait_for_write(member).await.unwrap();
     assert_eq!(log.count("stopping"), 0);
 
-    std::fs::write(&at_stop, disk.leaving(270)).unwrap();
+    std::fs::write(&at_stop, disk.leaving(240)).unwrap();
     disk.leave(2000);
     assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
     wait_reason(

@@ -1,7 +1,7 @@
 //! What keeps a cluster from switching, and changes of the members before a switch.
 
+use local_cluster::let_pass;
 use local_cluster::members::{Engine, Member, Program, stock};
-use local_cluster::{Signal, let_pass};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
@@ -9,7 +9,7 @@ use proto::etcd::{
 };
 
 use super::{
-    AFTER, Log, begin_switch, fill, first_at, outcome, setup, three, tried, wait_engine,
+    AFTER, COPY, HOLDING_MIB, Log, begin_switch, fill, pause_at, setup, three, wait_engine,
     wait_reason,
 };
 
@@ -51,34 +51,21 @@ async fn a_reverted_member_prevents_the_pause() {
 
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn a_member_added_just_before_the_stop_aborts_the_switch() {
+async fn a_member_added_during_an_attempt_ends_it() {
     let Some(setup) = setup("3.6", 3) else { return };
     let members = setup
         .flags(["--strict-reconfig-check=false"])
         .start_as(Program::Stock)
         .await
         .unwrap();
-    // A member hashes its data before it joins, which gives the test time to pause it.
-    fill(&members[0], 24).await;
+    fill(&members[0], HOLDING_MIB).await;
     let writer = members.record();
     let mut logs = begin_switch(&members, Engine::Journal).await;
-    let first = first_at(&mut logs, "joining").await;
-    let supervisor = members[first].pid().unwrap();
-    Signal::Stop.send_to(supervisor);
-    for log in logs.chunks_mut(1) {
-        first_at(log, "joining").await;
-    }
-    let next = &members[(first + 1) % 3];
-    // The paused member may have been etcd's leader.
-    writer.wait_for_write(next).await.unwrap();
-    let added = add(next, "http://127.0.0.1:1").await;
-    Signal::Continue.send_to(supervisor);
-    assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
-    let why = std::fs::read_to_string(tried(next)).unwrap();
-    assert!(
-        why.contains(&format!("member {added:x} has no node")),
-        "{why}"
-    );
+    pause_at(&members[0], &mut logs[0], "loading", COPY).await;
+    let added = add(&members[0], "http://127.0.0.1:1").await;
+    wait_reason(&members[0], "etcd's members have changed").await;
+    wait_reason(&members[0], &format!("member {added:x} has not started")).await;
+    assert!(logs.iter_mut().all(|log| log.count("stopping") == 0));
     writer.check(&members).await.unwrap();
 }
 

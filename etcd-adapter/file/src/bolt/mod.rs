@@ -18,7 +18,7 @@
 mod read;
 mod write;
 
-pub use read::{Cursor, Database, Item};
+pub use read::{Cursor, Database, Item, Window};
 pub use write::{Differs, FIRST, Items, Layout, PAGE_BYTES, Tree, bucket, root};
 
 const MAGIC: u32 = 0xed0c_daed;

@@ -26,6 +26,16 @@ pub struct Database<F> {
     root: u64,
 }
 
+/// One transaction of a file that bbolt may be writing.
+///
+/// bbolt writes a meta after the pages of its transaction, and overwrites a page only after it has
+/// written the meta that frees the page. So whatever was read before [`Window::is_open`] returned
+/// true belongs to this transaction. Anything else may be torn, and so may an error.
+pub struct Window<F> {
+    pub database: Database<F>,
+    metas: [Meta; 2],
+}
+
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
@@ -49,19 +59,57 @@ struct Page {
     is_leaf: bool,
 }
 
+impl<F: Read + Seek> Window<F> {
+    /// `None` unless both metas are valid. An invalid one is being written, and the other one alone
+    /// would not show when its transaction is replaced.
+    pub fn open(mut file: F) -> Result<Option<Window<F>>, Unreadable> {
+        let Some(metas @ [first, second]) = both_metas(&mut file)? else {
+            return Ok(None);
+        };
+        let meta = std::cmp::max_by_key(first, second, |meta| meta.transaction);
+        let page_bytes = u64::from(meta.page_bytes);
+        let pages_in_file = file.seek(SeekFrom::End(0))? / page_bytes;
+        let database = Database {
+            file,
+            page_bytes,
+            pages: meta.pages.min(pages_in_file),
+            root: meta.root,
+        };
+        Ok(Some(Window { database, metas }))
+    }
+
+    /// Whether no transaction has been committed since the window was opened.
+    pub fn is_open(&mut self) -> Result<bool, Unreadable> {
+        Ok(both_metas(&mut self.database.file)? == Some(self.metas))
+    }
+}
+
+fn both_metas(file: &mut (impl Read + Seek)) -> Result<Option<[Meta; 2]>, Unreadable> {
+    let Some(first) = read_meta(file, 0)? else {
+        return Ok(None);
+    };
+    let second = read_meta(file, first.page_bytes.into())?;
+    Ok(second.map(|second| [first, second]))
+}
+
+/// The meta in the page that begins at this offset, if it is valid.
+fn read_meta(file: &mut (impl Read + Seek), page: u64) -> Result<Option<Meta>, Unreadable> {
+    let mut bytes = [0; META];
+    file.seek(SeekFrom::Start(page + HEADER as u64))?;
+    file.read_exact(&mut bytes)?;
+    Ok(Meta::decode(&bytes).filter(|meta| PAGE_BYTES.contains(&meta.page_bytes)))
+}
+
 impl<F: Read + Seek> Database<F> {
     /// Opens a database, and checks that the file is long enough to hold all its pages.
     pub fn open(mut file: F) -> Result<Database<F>, Unreadable> {
         let found = file.seek(SeekFrom::End(0))?;
         let mut meta_at = |page_bytes: u32, number: u64| -> Result<Option<Meta>, Unreadable> {
-            let at = number * u64::from(page_bytes) + HEADER as u64;
-            if at + META as u64 > found {
+            let page = number * u64::from(page_bytes);
+            if page + (HEADER + META) as u64 > found {
                 return Ok(None);
             }
-            let mut bytes = [0; META];
-            file.seek(SeekFrom::Start(at))?;
-            file.read_exact(&mut bytes)?;
-            Ok(Meta::decode(&bytes).filter(|meta| PAGE_BYTES.contains(&meta.page_bytes)))
+            read_meta(&mut file, page)
         };
         let meta = match meta_at(0, 0)? {
             Some(first) => {
@@ -190,6 +238,24 @@ impl Page {
         })
     }
 
+    /// The key of an item, or the first key below a child.
+    fn key(&self, element: usize) -> Option<Bytes> {
+        let at = HEADER + ELEMENT * element + if self.is_leaf { 4 } else { 0 };
+        let offset = u32_at(&self.bytes, at)?;
+        self.slice(element, offset, u32_at(&self.bytes, at + 4)?)
+    }
+
+    /// The number of elements at the start of the page whose keys fulfil a condition.
+    fn count_while(&self, holds: impl Fn(&[u8]) -> bool) -> Result<usize, Unreadable> {
+        for element in 0..self.count {
+            let key = self.key(element).ok_or(Unreadable::Malformed("key"))?;
+            if !holds(&key[..]) {
+                return Ok(element);
+            }
+        }
+        Ok(self.count)
+    }
+
     fn child(&self, element: usize) -> Option<u64> {
         u64_at(&self.bytes, HEADER + ELEMENT * element + 8)
     }
@@ -218,9 +284,44 @@ impl Cursor {
         Ok(None)
     }
 
-    /// The bytes of the pages that this cursor has visited.
-    pub fn visited_bytes<F>(&self, database: &Database<F>) -> u64 {
-        (database.pages - self.left) * database.page_bytes
+    /// The next items up to the end of their leaf. Empty after the last item.
+    pub fn next_leaf<F: Read + Seek>(
+        &mut self,
+        database: &mut Database<F>,
+    ) -> Result<Vec<Item>, Unreadable> {
+        let mut items = Vec::new();
+        while let Some(item) = self.next(database)? {
+            items.push(item);
+            if self
+                .path
+                .last()
+                .is_none_or(|(page, next)| *next == page.count)
+            {
+                break;
+            }
+        }
+        Ok(items)
+    }
+
+    /// Skips the items whose keys are below `key`. Call it only on a cursor that has not been
+    /// advanced.
+    pub fn seek<F: Read + Seek>(
+        &mut self,
+        key: &[u8],
+        database: &mut Database<F>,
+    ) -> Result<(), Unreadable> {
+        while let Some((page, next)) = self.path.last_mut()
+            && page.count > 0
+        {
+            if page.is_leaf {
+                *next = page.count_while(|other| other < key)?;
+                break;
+            }
+            let child = page.count_while(|first| first <= key)?.saturating_sub(1);
+            *next = child + 1;
+            self.enter(child, database)?;
+        }
+        Ok(())
     }
 
     /// The last item of the bucket. Call it only on a cursor that has not been advanced.

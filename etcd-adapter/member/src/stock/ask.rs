@@ -77,6 +77,9 @@ pub struct Status {
     pub is_leader: bool,
     /// The size of the database without its free pages.
     pub bytes_in_use: u64,
+    /// About the number of versions: one for each key, and one for each revision since the last
+    /// compaction.
+    pub versions: u64,
     pub release: Release,
 }
 
@@ -95,34 +98,15 @@ impl Status {
         let id = after("etcd_server_id{server_id=\"")
             .and_then(|id| u64::from_str_radix(id.split_once('"')?.0, 16).ok());
         let release = after("etcd_server_version{server_version=\"").and_then(Release::of);
+        // etcd does not promise to keep these metrics.
+        let of_store = |name: &str| value(&format!("etcd_debugging_mvcc_{name}")).unwrap_or(0);
+        let revisions = of_store("current_revision").saturating_sub(of_store("compact_revision"));
         Ok(Status {
             id: id.context("etcd's metrics lack etcd_server_id")?,
             is_leader: value("etcd_server_is_leader")? == 1,
             bytes_in_use: value("etcd_mvcc_db_total_size_in_use_in_bytes")?,
+            versions: of_store("keys_total").saturating_add(revisions),
             release: release.context("etcd's metrics lack etcd_server_version")?,
-        })
-    }
-}
-
-/// etcd's `HashKV` of all versions up to `revision`.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct Hash {
-    pub revision: i64,
-    pub compact_revision: i64,
-    pub hash: u32,
-}
-
-impl Hash {
-    /// Reads the page `/members/hashkv`. It omits fields whose value is 0.
-    pub fn of(page: Response<Bytes>) -> anyhow::Result<Hash> {
-        let page: serde_json::Value =
-            serde_json::from_slice(&body_of(page)?).context("etcd's hash is malformed")?;
-        Ok(Hash {
-            revision: page["header"]["revision"]
-                .as_i64()
-                .context("etcd's hash names no revision")?,
-            compact_revision: page["compact_revision"].as_i64().unwrap_or(0),
-            hash: page["hash"].as_u64().unwrap_or(0).try_into()?,
         })
     }
 }
@@ -139,13 +123,9 @@ pub fn body_of(page: Response<Bytes>) -> anyhow::Result<Bytes> {
 }
 
 /// Sends one GET request over this connection. The caller sets the time limit.
-pub async fn get(
-    connection: impl Io,
-    path: &str,
-    body: &'static str,
-) -> anyhow::Result<Response<Bytes>> {
+pub async fn get(connection: impl Io, path: &str) -> anyhow::Result<Response<Bytes>> {
     let request = Request::get(path)
         .header(header::HOST, "localhost")
-        .body(Bytes::from(body))?;
+        .body(Bytes::new())?;
     client::send(connection, request, PAGE_BYTES_MAX).await
 }

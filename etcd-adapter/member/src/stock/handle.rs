@@ -18,16 +18,13 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::ask::{self, Hash, Members, Status};
+use super::ask::{self, Members, Status};
 use super::command::{PAGES, PEERS};
 
 /// Bytes that a connection buffers in each direction. A TLS record has at most 16 KiB.
 const BUFFER_BYTES: usize = 32 << 10;
 /// Interval between checks whether etcd has opened a socket.
 const OPEN_CHECK_EVERY: Duration = Duration::from_millis(10);
-/// How long etcd may take to hash its database. It reads some hundred MB per second, and holds at
-/// most 8 GiB.
-const HASH_MAX: Duration = Duration::from_secs(300);
 
 /// Access to one process of stock etcd. Cheap to clone.
 #[derive(Clone)]
@@ -125,24 +122,18 @@ impl Handle {
         .map(drop)
     }
 
-    async fn get(
-        &self,
-        socket: &str,
-        path: &str,
-        body: &'static str,
-        max: Duration,
-    ) -> anyhow::Result<Response<Bytes>> {
+    async fn get(&self, socket: &str, path: &str) -> anyhow::Result<Response<Bytes>> {
         let connection = UnixStream::connect(self.path(socket))
             .await
             .context("etcd does not listen")?;
-        timeout(max, ask::get(connection, path, body))
+        timeout(ask::TIMEOUT, ask::get(connection, path))
             .await
             .context("etcd does not answer")?
     }
 
     /// One of etcd's health and metrics pages.
     pub async fn page(&self, path: &str) -> anyhow::Result<Response<Bytes>> {
-        self.get(PAGES, path, "", ask::TIMEOUT).await
+        self.get(PAGES, path).await
     }
 
     /// Fails unless etcd has a leader, answers a linearizable read, and has no alarm.
@@ -155,11 +146,6 @@ impl Handle {
     }
 
     pub async fn members(&self) -> anyhow::Result<Members> {
-        Members::of(self.get(PEERS, "/members", "", ask::TIMEOUT).await?)
-    }
-
-    /// The hash at etcd's current revision.
-    pub async fn hash(&self) -> anyhow::Result<Hash> {
-        Hash::of(self.get(PEERS, "/members/hashkv", "{}", HASH_MAX).await?)
+        Members::of(self.get(PEERS, "/members").await?)
     }
 }

@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use ask::{Hash, Member as Listed, Release, get};
+pub use ask::{Member as Listed, Release, Status, get};
 pub use handle::Handle;
 pub use pages::Pages;
 

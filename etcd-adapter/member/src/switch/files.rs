@@ -15,6 +15,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_replica::boot;
@@ -34,7 +35,7 @@ const UNDECIDED: &str = "undecided: ";
 const TAKEN_OVER: &str = "taken over: ";
 /// The plan of a provisional node: one that holds nothing of value, because etcd has the data.
 const PROVISIONAL: &str = "switch-node.json";
-/// Why the last attempt has failed.
+/// Why the last attempt has failed, or that one is under way.
 const TRIED: &str = "switch-tried";
 /// The files that stock etcd gets when the way back commits.
 const NEXT: &str = "etcd-next";
@@ -42,6 +43,8 @@ const NEXT: &str = "etcd-next";
 const KEPT: &str = "switch-kept.json";
 /// Temporary copies of the data.
 const WORK: &str = "switch-work";
+/// The rate at which a copy is deleted beside a running etcd, in bytes per second.
+const DELETED_BYTES_PER_SECOND: f64 = 400e6;
 
 /// The attempt in which this member may have said `Checked`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,6 +198,10 @@ impl<'a> Files<'a> {
             file.set_len(written as u64)?;
             Ok(file.sync_all()?)
         })
+    }
+
+    pub fn forget_tried(&self) -> anyhow::Result<()> {
+        self.directory.remove(TRIED)
     }
 
     pub fn why_tried(&self) -> Option<String> {
@@ -363,6 +370,18 @@ impl<'a> Files<'a> {
             .try_for_each(|dir| remove(dir))?)
     }
 
+    /// Like [`Files::tidy`], beside a running etcd.
+    pub fn tidy_slowly(&self) -> anyhow::Result<()> {
+        remove_slowly(&self.work())?;
+        // A store with a record has served, so it is not the copy of an attempt.
+        if self.store_key()?.is_none() && self.kept()?.is_none() {
+            for name in ["store.new", "store"] {
+                remove_slowly(&self.settings.config.data_dir.join(name))?;
+            }
+        }
+        self.tidy()
+    }
+
     /// Fails unless a guard file can be set. That needs a file system that can exchange two names.
     pub fn check_exchange(&self) -> anyhow::Result<()> {
         let file = self.work().join("file");
@@ -392,6 +411,22 @@ fn unless_absent(result: io::Result<()>) -> io::Result<()> {
 
 pub fn remove(dir: &Path) -> io::Result<()> {
     unless_absent(fs::remove_dir_all(dir))
+}
+
+/// Deletes a directory file by file, with pauses. A file system that discards gigabytes at once
+/// stalls the syncs of etcd.
+pub fn remove_slowly(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            remove_slowly(&entry.path())?;
+        } else {
+            unless_absent(fs::remove_file(entry.path()))?;
+            let seconds = metadata.len() as f64 / DELETED_BYTES_PER_SECOND;
+            std::thread::sleep(Duration::from_secs_f64(seconds));
+        }
+    }
+    remove(dir)
 }
 
 #[cfg(test)]

@@ -1,30 +1,26 @@
-//! The steps of a switch that handle the data. Each runs in a child process, so that it can be
-//! killed at a roll-back, and so that the supervisor survives to roll back if the step runs out of
-//! memory.
+//! The steps of a switch that handle the data. They run in child processes
+//! ([`process`](super::process)), so that they can be killed at a roll-back, and so that the
+//! supervisor survives to roll back if a step runs out of memory.
 //!
-//! No adapter runs on the new journal before the commit, because it would serve clients and let
-//! leases expire. The check only fills the adapter's store, which the adapter later reopens.
+//! No adapter runs on the new journal before the commit, because it would serve clients, answer
+//! health checks, and let leases expire. The process that holds the member's copy becomes the first
+//! adapter process only afterwards.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use etcd_file::Reader;
+use etcd_file::{Live, Reader};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination};
-use etcd_replica::boot::progress::Progress;
-use etcd_replica::boot::{self, Boot};
+use etcd_replica::boot;
 use etcd_replica::config::Source;
-use etcd_replica::end::End;
-use etcd_replica::env::Env;
+use etcd_replica::env::{Env, OpenStore};
 use etcd_replica::store::{RocksOptions, Store};
-use etcd_server::front::passed;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{ContentHash, Imported, Member, State};
 use journal_client::transport::ChannelOptions;
@@ -33,100 +29,111 @@ use proto::{JournalId, JournalName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::io::AsyncReadExt;
+use tempfile::TempDir;
+use tokio::time::sleep;
 
+use super::base::{self, BaseRows};
+use super::copy::LocalCopy;
+use super::feed::Feeder;
 use super::files::{self, Files};
-use super::rule::Node;
-use super::{reader, space};
-use crate::children::{Role, commands};
+use super::pace::{Pace, Report, bytes_of, pass_seconds, rate_for};
+use super::process::{Answer, JOB, Link, Process};
+use super::rule::{Base, Fed, Import, Node};
+use super::{blocking, space};
+use crate::children::AdapterPlan;
 use crate::context;
 use crate::directory::{Directory, create_dir};
-use crate::peers::{Nodes, PLAIN, Peers};
+use crate::peers::{Nodes, Peers};
 use crate::settings::Settings;
-use crate::stock::{Hash, Listed, PROGRAM, try_out};
+use crate::stock::{Listed, PROGRAM, try_out};
 
-/// The sample of a rehearsal has this many bytes, or this part of the database if that is more. The
-/// result is multiplied by at most that part, and so is its error.
-const SAMPLE_BYTES: u64 = 16 << 20;
-const SAMPLE_PART: u64 = 6;
-/// A database below this size in bytes takes no longer than an empty one.
-const SMALL_BYTES: u64 = 2 << 20;
-/// How often a sample is read before the rehearsal fails. etcd may overwrite a page while it is
-/// read.
-const SAMPLE_TRIES: u32 = 8;
 /// How often a filling is begun before the job fails. A change of the journal's leader ends a
 /// filling.
 const FILLING_TRIES: u32 = 3;
 /// How long a job waits for a node. It may keep its own thread and the nodes busy for seconds, and
 /// the supervisor notices a member that is gone.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Limit on the bytes of a job's result.
-const RESULT_BYTES_MAX: u64 = 64 << 10;
 /// The part of a pause that no rehearsal includes: the old engine stops, and the new one finds its
 /// leader.
-const RESTART: Duration = Duration::from_millis(700);
+pub const RESTART: Duration = Duration::from_millis(700);
 /// The cluster token of the etcd directory that a rehearsal makes.
 const REHEARSAL: &str = "rehearsal";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Job {
-    /// Fills the journal from this member's stopped etcd, which has `listed` these members. Returns
-    /// the journal's id.
-    Import { listed: Vec<Listed> },
-    /// Fills the adapter's store from that journal, and compares it with etcd's hash. Returns the
-    /// state hash.
-    Check { journal: u64, etcd: Hash },
+    // The jobs of the feeder's process, in their order.
+    /// Returns a [`Base`].
+    ChooseBase,
+    /// Fills the journal from this member's etcd, which has `listed` these members. Returns an
+    /// [`Import`].
+    Import { base: Base, listed: Vec<Listed> },
+    /// Appends etcd's new writes. Returns whether etcd is compacting.
+    Round,
+    /// Returns a [`Fed`].
+    EndFeeding,
+
+    // The jobs of the process that holds the copy, in their order.
+    /// Returns the sum of the base's rows in this member's etcd.
+    Sum(Base),
+    /// Fills the adapter's store from the journal's checkpoint.
+    Load { journal: u64 },
+    /// Applies the journal up to its tail.
+    Follow,
+    /// Applies all that the feeder has appended, and checks the sum.
+    Reach(Fed),
+    /// Appends the last writes of this member's stopped etcd. Returns a [`Fed`].
+    Seal,
+    /// Applies those, and compares the copy with this member's etcd. Returns the state hash.
+    Check(Fed),
+    /// Makes the process an adapter process.
+    Serve(AdapterPlan),
+
+    // The jobs of the way back, each in a process of its own.
     /// Makes `etcd-next` from the stopped adapter's store and the journal. Returns the state hash.
     Export { etcdutl: PathBuf, token: String },
-    /// Returns the seconds that a switch to the journal would pause the cluster, with a database of
-    /// this size.
-    RehearseImport { bytes: u64, listed: Vec<Listed> },
-    /// The same for the way back.
+    /// Returns an [`Estimate`].
     RehearseExport { etcdutl: PathBuf, stock: PathBuf },
 }
 
-/// A job with the members of its attempt.
+/// What all jobs of a process have in common.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
-    pub job: Job,
     pub node: Node,
+    /// The members of the attempt.
     pub nodes: BTreeMap<Node, String>,
+    /// The size of etcd's database, which decides the pace. 0 on the way back.
+    pub database_bytes: u64,
 }
 
-/// Runs a job in a child process. Dropping the future kills it.
-pub async fn run<T: DeserializeOwned>(member: &context::Member, order: Order) -> anyhow::Result<T> {
-    // The child's standard input brings it the way to the own node, and takes the result back. Its
-    // output may carry the log.
-    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-    passed::send(&ours, &member.ports.to_node, PLAIN)?;
-    let command = commands(&member.settings, Role::Job(serde_json::to_value(order)?))?;
-    let process = command()
-        .arg("switch-job")
-        .stdin(OwnedFd::from(theirs))
-        .spawn();
-    let mut process = process.context("cannot start a process")?;
-    let mut result = Vec::new();
-    ours.set_nonblocking(true)?;
-    // After an error, the exit status tells more.
-    let _ = tokio::net::UnixStream::from_std(ours)?
-        .take(RESULT_BYTES_MAX)
-        .read_to_end(&mut result)
-        .await;
-    let status = process.wait().await?;
+/// What a switch will take.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Estimate {
+    pub pause_seconds: f64,
+    /// The size of the data without compression. Only the way back knows it.
+    pub logical_bytes: u64,
+}
+
+/// Runs one job in a child process. Dropping the future kills it.
+pub async fn run<T: DeserializeOwned>(
+    member: &context::Member,
+    order: &Order,
+    job: &Job,
+) -> anyhow::Result<T> {
+    let mut process = Process::start(member, order, JOB)?;
+    let result = process.run::<T>(job).await;
+    process.end().await;
     // An error only wastes space, until the next job or start.
-    let work = Files::of(&member.settings).work();
-    tokio::task::spawn_blocking(move || files::remove(&work))
-        .await?
-        .ok();
-    let result: Result<T, String> = serde_json::from_slice(&result)
-        .ok()
-        .with_context(|| format!("it ended ({status})"))?;
-    result.map_err(anyhow::Error::msg)
+    let _ = blocking(member, |settings| {
+        Ok(files::remove(&Files::of(settings).work())?)
+    })
+    .await;
+    result
 }
 
-/// The main function of that child process.
-pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<()> {
-    let (own, _) = passed::receive(io::stdin())?;
+/// The main function of a child process. It runs jobs until it is killed, or until it must become
+/// an adapter process.
+pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterPlan, OpenStore)> {
+    let (link, own) = Link::inherited()?;
     let peers = Peers::patient(settings)?;
     let directory = Directory::of(settings);
     let nodes = Arc::new(Nodes {
@@ -152,18 +159,35 @@ pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<()> {
     let Source::Cluster(journal) = &settings.config.source else {
         bail!("a member has no ephemeral journal")
     };
-    let name = journal.name.clone();
-    let worker = Worker {
+    let files = Files::of(settings);
+    let progress = link.clone();
+    // If this fails, so does the job's answer.
+    let report = move |percent: u64| drop(progress.send(&Answer::Progress(percent)));
+    let mut worker = Worker {
         order,
         settings,
-        name,
+        name: journal.name.clone(),
         cluster,
-        files: Files::of(settings),
+        database: Live::at(files.database()),
+        files,
+        report: Arc::new(report),
+        feeder: None,
+        copy: None,
     };
-    let result = worker.run().await.map_err(|error| format!("{error:#}"));
-    Ok(File::from(io::stdin().as_fd().try_clone_to_owned()?)
-        .write_all(&serde_json::to_vec(&result)?)?)
+    loop {
+        let job = link.next_job().await?;
+        link.send(&match worker.run(&job).await {
+            Ok(result) => Answer::Done(result),
+            Err(error) => Answer::Failed(format!("{error:#}")),
+        })?;
+        if let Job::Serve(plan) = job {
+            return Ok((plan, worker.copy.context(NO_COPY)?.open));
+        }
+    }
 }
+
+const NO_COPY: &str = "this process has no copy";
+const NO_FEEDER: &str = "this process has imported nothing";
 
 /// What a job works with.
 struct Worker<'a> {
@@ -173,70 +197,122 @@ struct Worker<'a> {
     name: JournalName,
     cluster: Cluster,
     files: Files<'a>,
+    /// The database of this member's etcd.
+    database: Live,
+    report: Report,
+    feeder: Option<Feeder>,
+    copy: Option<LocalCopy>,
 }
 
 impl Worker<'_> {
-    async fn run(&self) -> anyhow::Result<Value> {
-        create_dir(&self.files.work())?;
-        // A directory of its own, because the `etcdutl` of a killed job may still write to that
-        // job's directory.
-        let work = tempfile::tempdir_in(self.files.work())?;
-        let work = work.path();
-        Ok(match &self.order.job {
-            Job::Import { listed } => json!(self.import(listed, work).await?.0),
-            Job::Check { journal, etcd } => json!(self.check(JournalId(*journal), *etcd).await?),
+    async fn run(&mut self, job: &Job) -> anyhow::Result<Value> {
+        let rate = rate_for(self.order.database_bytes);
+        Ok(match job {
+            Job::ChooseBase => json!(base::choose(&self.database).await?),
+            Job::Import { base, listed } => json!(self.import(*base, listed).await?),
+            Job::Round => {
+                let feeder = self.feeder.as_mut().context(NO_FEEDER)?;
+                let compaction = feeder.round(&self.database, &mut Pace::new(rate)).await?;
+                json!(compaction.is_running)
+            }
+            Job::EndFeeding => {
+                let feeder = self.feeder.take().context(NO_FEEDER)?;
+                json!(feeder.end().await?)
+            }
+            Job::Sum(base) => json!(self.sum(*base).await?),
+            Job::Load { journal } => {
+                self.copy = Some(self.load(JournalId(*journal)).await?);
+                Value::Null
+            }
+            Job::Follow => {
+                let copy = self.copy.as_mut().context(NO_COPY)?;
+                // Faster than the feeder, so that the copy always catches up.
+                copy.follow(&mut Pace::new(2.0 * rate)).await?;
+                Value::Null
+            }
+            Job::Reach(fed) => {
+                self.copy.as_mut().context(NO_COPY)?.reach(*fed).await?;
+                Value::Null
+            }
+            Job::Seal => {
+                let copy = self.copy.as_mut().context(NO_COPY)?;
+                json!(copy.seal(&self.database).await?)
+            }
+            Job::Check(sealed) => {
+                let copy = self.copy.as_mut().context(NO_COPY)?;
+                json!(copy.check(*sealed, &self.database).await?)
+            }
+            Job::Serve(_) => Value::Null,
             Job::Export { etcdutl, token } => {
-                let hash = self
-                    .export(&self.settings.config.data_dir, etcdutl, token, work)
-                    .await?
-                    .0;
+                let work = self.new_work_dir()?;
+                let store = &self.settings.config.data_dir;
+                let (hash, _) = self.export(store, etcdutl, token, work.path()).await?;
                 self.files
-                    .set_next(&work.join("restored"))
+                    .set_next(&work.path().join("restored"))
                     .context("cannot move etcd's new files into place")?;
                 json!(hash)
             }
-            Job::RehearseImport { bytes, listed } => {
-                check_records(&self.read_records()?, listed)?;
-                json!((self.rehearse_import(*bytes, work).await? + RESTART).as_secs_f64())
-            }
             Job::RehearseExport { etcdutl, stock } => {
-                json!((self.rehearse_export(etcdutl, stock, work).await? + RESTART).as_secs_f64())
+                let work = self.new_work_dir()?;
+                json!(self.rehearse_export(etcdutl, stock, work.path()).await?)
             }
         })
     }
 
-    async fn import(&self, listed: &[Listed], work: &Path) -> anyhow::Result<JournalId> {
-        let mut reader =
-            Reader::open(&self.files.database()).context("cannot read etcd's database")?;
-        let members = as_listed(reader.members()?, listed);
+    /// A directory of its own, because the `etcdutl` of a killed job may still write to that job's
+    /// directory.
+    fn new_work_dir(&self) -> anyhow::Result<TempDir> {
+        create_dir(&self.files.work())?;
+        Ok(tempfile::tempdir_in(self.files.work())?)
+    }
+
+    /// The pace of a job that passes over the database this often.
+    fn pace(&self, passes: u64) -> Pace {
+        let bytes = self.order.database_bytes;
+        Pace::new(rate_for(bytes)).reporting(passes * bytes, self.report.clone())
+    }
+
+    /// Reads the base into a temporary store, and publishes it as the journal's checkpoint.
+    async fn import(&mut self, base: Base, listed: &[Listed]) -> anyhow::Result<Import> {
+        let records = self.database.records()?;
+        let members = as_listed(records.members, listed);
         check_members(&members, &self.order.nodes)?;
-        let mut content = read(&mut reader, new_store(work)?)
-            .await
-            .context("cannot read etcd's database")?;
+        let work = self.files.work().join("base");
+        files::remove(&work)?;
+        create_dir(&work)?;
+        let store = Store::rocks(&work, &RocksOptions::default())?;
+        let mut pace = self.pace(2);
+        let mut counted = 0;
+        // A rest blocks this process, which has nothing else to do.
+        let mut rest = |_: u64, bytes: u64| {
+            let more = bytes.saturating_sub(std::mem::replace(&mut counted, bytes));
+            std::thread::sleep(pace.rest_after(more));
+        };
+        let read = base::import(&self.database, base, records.auth, store, &mut rest).await;
+        let (mut content, sum) = read.context("cannot read etcd's database")?;
         content.members = members;
-        self.publish(&mut content, &self.name).await
+        let id = self.publish(&mut content, &mut rest).await?;
+        let journal = Arc::new(self.cluster.journal_with_id(id));
+        self.feeder = Some(Feeder::begin(journal, content.state()).await?);
+        drop(content);
+        // The rounds must not wait for this. The supervisor deletes what is left.
+        tokio::task::spawn_blocking(move || files::remove_slowly(&work));
+        Ok(Import { journal: id.0, sum })
     }
 
-    /// The members in the database of the running etcd.
-    fn read_records(&self) -> anyhow::Result<Vec<Member>> {
-        let read = || Reader::new(File::open(self.files.database())?)?.members();
-        (1..SAMPLE_TRIES)
-            .fold(read(), |found, _| found.or_else(|_| read()))
-            .context("cannot read etcd's members")
-    }
-
-    /// Replaces what an earlier attempt has left under this name.
+    /// Replaces what an earlier attempt has left under the journal's name.
     async fn publish(
         &self,
         content: &mut Content,
-        name: &JournalName,
+        progress: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<JournalId> {
-        let destination = Destination::new(self.cluster.clone(), name.clone(), FillingKind::Import);
+        let destination =
+            Destination::new(self.cluster.clone(), self.name.clone(), FillingKind::Import);
         let mut tries = 0;
         loop {
             tries += 1;
-            delete(&self.cluster, name.as_str()).await?;
-            match destination.publish(content, now_ms(), &mut |_, _| ()).await {
+            delete(&self.cluster, self.name.as_str()).await?;
+            match destination.publish(content, now_ms(), &mut *progress).await {
                 Ok(published) => return Ok(published.description.id),
                 Err(error) if tries == FILLING_TRIES => return Err(error),
                 Err(error) => tracing::info!("the filling begins anew: {error:#}"),
@@ -244,46 +320,28 @@ impl Worker<'_> {
         }
     }
 
-    async fn check(&self, journal: JournalId, etcd: Hash) -> anyhow::Result<String> {
+    async fn sum(&self, base: Base) -> anyhow::Result<u64> {
+        base::wait_for(&self.database, base).await?;
+        let mut pace = self.pace(1);
+        let mut rows = BaseRows::new(&self.database, base);
+        loop {
+            let piece = rows.read()?;
+            if piece.is_empty() {
+                return Ok(rows.sum);
+            }
+            sleep(pace.rest_after(bytes_of(&piece))).await;
+        }
+    }
+
+    async fn load(&self, journal: JournalId) -> anyhow::Result<LocalCopy> {
         self.files
             .clear_adapter()
             .context("cannot empty the adapter's directory")?;
-        let content = self.load(journal, &self.settings.config.data_dir).await?;
-        let state = content.state();
-        let revision = state.revision();
-        let seen = etcd.revision;
-        ensure!(
-            revision >= seen,
-            "the import ends at revision {revision}, but this member's etcd has reached {seen}"
-        );
-        // A compaction since etcd's hash has changed which rows a hash covers.
-        if state.compact_revision() == etcd.compact_revision {
-            let ours = content.hash_kv(seen)?.hash;
-            let etcds = etcd.hash;
-            ensure!(
-                ours == etcds,
-                "at revision {seen} the import has the hash {ours}, but this member's etcd {etcds}"
-            );
-        }
-        Ok(format!("{:032x}", state.hash()))
-    }
-
-    /// Opens the store in `dir`. If there is none, fills it from the journal's checkpoint.
-    async fn load(&self, journal: JournalId, dir: &Path) -> anyhow::Result<Content> {
-        let journal: Arc<dyn ReadJournal> = Arc::new(self.cluster.journal_with_id(journal));
-        // This call, unlike the next one, waits until the journal has a leader.
-        journal.check_tail().await?;
-        let description = journal.describe().await?;
-        let booted = boot::boot(
-            &self.settings.config,
-            &env_in(dir),
-            &journal,
-            &description,
-            &Progress::default(),
-        )
-        .await;
-        let Boot { store, state, .. } = booted.map_err(End::into_error)?;
-        Ok(Content::of_store(description.identity(), store, state))
+        let config = &self.settings.config;
+        let env = env_in(&config.data_dir);
+        let journal = Arc::new(self.cluster.journal_with_id(journal));
+        let seconds = pass_seconds(self.order.database_bytes);
+        LocalCopy::load(config, &env, journal, seconds, self.report.clone()).await
     }
 
     /// Brings the store in `dir` to the journal's end.
@@ -330,8 +388,7 @@ impl Worker<'_> {
         content.disarm();
         let state = content.state();
         let snapshot = work.join("snapshot.db");
-        // The snapshot and etcd's database are not compressed.
-        space::check_free(self.settings, work, 2 * state.logical_bytes())?;
+        space::check_export(self.settings, state.logical_bytes())?;
         let written = content.write_file(&mut File::create(&snapshot)?, &mut |_, _| ());
         written.context("cannot write etcd's database")?;
         // Partitions and tiers may allow more than etcd does, which would refuse all writes.
@@ -396,56 +453,6 @@ impl Worker<'_> {
         Ok((hash, replayed))
     }
 
-    /// Takes an empty sample and a real one through the steps of a switch, and extends the line
-    /// through both times.
-    async fn rehearse_import(&self, bytes: u64, work: &Path) -> anyhow::Result<Duration> {
-        let (fixed, _) = self.time_sample(0, &work.join("empty")).await?;
-        if bytes < SMALL_BYTES {
-            return Ok(fixed);
-        }
-        // etcd keeps rewriting the pages of the newest rows.
-        let sample = SAMPLE_BYTES.max(bytes / SAMPLE_PART).min(bytes / 2);
-        let (took, sample) = self.time_sample(sample, &work.join("sample")).await?;
-        Ok(fixed
-            + took
-                .saturating_sub(fixed)
-                .mul_f64(bytes as f64 / sample as f64))
-    }
-
-    /// The sample is the oldest rows of the running etcd's database, so its sizes and compression
-    /// are the real ones. Returns the time, and the bytes of the sample.
-    async fn time_sample(&self, mut bytes: u64, work: &Path) -> anyhow::Result<(Duration, u64)> {
-        let name: JournalName = format!("{}-sample-{:x}", reader::NAME, self.order.node).parse()?;
-        let mut tries = 0;
-        let (began, mut content) = loop {
-            tries += 1;
-            let began = Instant::now();
-            let store = new_store(&work.join(tries.to_string()))?;
-            let sample = async {
-                let mut reader = Reader::new(File::open(self.files.database())?)?;
-                reader.end_after(bytes);
-                read(&mut reader, store).await
-            };
-            match sample.await {
-                Ok(content) => break (began, content),
-                Err(error) if tries == SAMPLE_TRIES => {
-                    return Err(error.context("cannot sample etcd's database"));
-                }
-                Err(_) => bytes -= bytes / 4,
-            }
-        };
-        let journal = self.publish(&mut content, &name).await?;
-        drop(content);
-        let content = self.load(journal, work).await?;
-        content.hash_kv(content.state().revision())?;
-        drop(content);
-        // As the adapter does after the commit.
-        self.load(journal, work).await?;
-        let took = began.elapsed();
-        delete(&self.cluster, name.as_str()).await?;
-        Ok((took, bytes))
-    }
-
     /// Exports a second store, because the adapter's is in use. That also shows that `etcdutl` and
     /// stock etcd work, which would be too late to find out after the commit.
     async fn rehearse_export(
@@ -453,15 +460,18 @@ impl Worker<'_> {
         etcdutl: &Path,
         stock: &Path,
         work: &Path,
-    ) -> anyhow::Result<Duration> {
-        drop(self.replay(work).await?);
+    ) -> anyhow::Result<Estimate> {
+        let logical_bytes = self.replay(work).await?.state().logical_bytes();
         let began = Instant::now();
         let (_, replayed) = self.export(work, etcdutl, REHEARSAL, work).await?;
         // etcd builds its index at its start, which takes about as long as the replay took to build
         // ours.
-        let pause = began.elapsed() + replayed;
+        let pause = began.elapsed() + replayed + RESTART;
         try_out(stock, self.settings, &work.join("restored")).await?;
-        Ok(pause)
+        Ok(Estimate {
+            pause_seconds: pause.as_secs_f64(),
+            logical_bytes,
+        })
     }
 }
 
@@ -511,15 +521,6 @@ fn env_in(dir: &Path) -> Env {
     }
 }
 
-fn new_store(dir: &Path) -> anyhow::Result<Store> {
-    std::fs::create_dir_all(dir)?;
-    Ok(Store::rocks(dir, &RocksOptions::default())?)
-}
-
-async fn read(reader: &mut Reader<File>, store: Store) -> anyhow::Result<Content> {
-    Content::read(reader, None::<etcd_file::Tail<File>>, store, &mut |_, _| ()).await
-}
-
 /// Deletes the journal of this name, and its unfinished fillings.
 pub async fn delete(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     let filling = format!("{name}.filling-");
@@ -544,8 +545,7 @@ fn label(member: &Member) -> String {
 /// never update a record, so there a member that was added has no name, and one that was promoted
 /// is still a learner.
 ///
-/// Ids and peer URLs stay those of the database, because they may have changed between the list and
-/// etcd's stop.
+/// Ids and peer URLs stay those of the database, because they may have changed since the list.
 fn as_listed(mut records: Vec<Member>, listed: &[Listed]) -> Vec<Member> {
     for record in &mut records {
         if let Some(Listed {
@@ -563,7 +563,7 @@ fn as_listed(mut records: Vec<Member>, listed: &[Listed]) -> Vec<Member> {
 }
 
 /// Fails if the records are outdated in a way that [`as_listed`] does not repair.
-fn check_records(records: &[Member], listed: &[Listed]) -> anyhow::Result<()> {
+pub fn check_records(records: &[Member], listed: &[Listed]) -> anyhow::Result<()> {
     let records: BTreeMap<_, _> = records.iter().map(|it| (it.id, &it.peer_urls)).collect();
     ensure!(
         records == listed.iter().map(|it| (it.id, &it.peer_urls)).collect(),

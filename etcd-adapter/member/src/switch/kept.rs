@@ -13,8 +13,8 @@ use journal_client::Cluster;
 use tokio::time::{sleep, timeout};
 
 use super::files::{Files, Kept};
-use super::job;
 use super::reader::Reader;
+use super::{blocking, job};
 use crate::context::Member;
 use crate::stock::{Handle, until_ready};
 
@@ -43,10 +43,11 @@ pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
     member.set_switch_status("keeps the journal until etcd has served");
     until_ready(stock).await;
     tracing::info!("switch: releasing");
-    // On another thread, because this one carries etcd's connections.
-    let settings = member.settings.clone();
     let store = kept.store;
-    tokio::task::spawn_blocking(move || Files::of(&settings).clear_kept_store(store)).await??;
+    blocking(member, move |settings| {
+        Ok(Files::of(settings).clear_kept_store(store)?)
+    })
+    .await?;
     let delete = async {
         while let Err(error) = delete_journal(member, &kept).await {
             tracing::debug!("cannot delete the journal yet: {error:#}");

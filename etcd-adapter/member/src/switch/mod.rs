@@ -2,11 +2,17 @@
 //! the journal or back.
 //!
 //! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all
-//! are ready, they stop, move the data ([`job`]), and commit or roll back ([`steps`]). The entries
-//! of the small journal `switch` decide which ([`rule`], [`reader`]). The member's directory
-//! survives a crash at any point ([`files`]). A single member that has no stock etcd needs none of
-//! that, and imports its directory at once ([`takeover`]). The journal needs more disk [`space`]
-//! than etcd, and after the way back it is [`kept`] until etcd has served.
+//! are ready, an attempt begins. On the way to the journal, the members first copy the data while
+//! etcd serves ([`warm`]): they import a [`base`], [`feed`] etcd's later writes to the journal, and
+//! each fills its own [`copy`], at a [`pace`] that spares etcd. Then they stop, move the last
+//! writes, and commit or roll back ([`steps`]). The way back moves all data after the stop. Each
+//! [`job`] on the data runs in a child [`process`].
+//!
+//! The entries of the small journal `switch` decide the outcome ([`rule`], [`reader`]). The member's
+//! directory survives a crash at any point ([`files`]). A single member that has no stock etcd needs
+//! none of that, and imports its directory at once ([`takeover`]). An attempt needs [`memory`], and
+//! the journal needs more disk [`space`] than etcd. After the way back, the journal is [`kept`]
+//! until etcd has served.
 //!
 //! There are never two histories:
 //!
@@ -19,28 +25,53 @@
 //!    etcd exits at the guard file.
 //! 4. A member without such a guard file may restart its old engine at any time. The attempt then
 //!    lacks its `Checked`.
+//!
+//! The copy is complete, and an attempt does no harm to the etcd that serves:
+//!
+//! 5. No compaction passes a reader of etcd's file, because it could delete a tombstone, and a
+//!    deleted key would return. etcd commits the revision of a compaction before it deletes. Each
+//!    read of the base must find the base's compaction. Each later read must find a compaction at or
+//!    below the last revision that is appended.
+//! 6. The seal covers every acknowledged write, because it reads the file with the highest index.
+//! 7. Impatience causes no outage. Before the stop, a member ends an attempt by `Withdraw`, which
+//!    has no effect once all have joined.
+//! 8. A crash is not repeated. A member writes `switch-tried` when an attempt begins, and deletes it
+//!    only at a commit, or after an orderly end before the stop. Otherwise an attempt that exhausts
+//!    the memory would kill etcd again and again.
+//! 9. Nothing is resumed. The end of an attempt kills its processes, and deletes its copy.
 
+mod base;
+mod copy;
+mod feed;
 pub mod files;
 mod job;
 mod kept;
+mod memory;
 #[cfg(test)]
 mod model;
+mod pace;
+mod process;
 mod reader;
 mod rule;
 pub mod space;
 mod steps;
 mod takeover;
+#[cfg(test)]
+mod tests;
 mod validate;
+mod warm;
 
 use std::sync::Arc;
 
 pub use job::work;
+pub use process::Process;
 pub use takeover::take_over;
 
 use super::MemberError;
 use super::context::Member;
 use super::directory::Record;
 use super::journal;
+use super::settings::Settings;
 use super::stock::{Pages, Stock};
 use files::Files;
 use steps::UNDER_WAY;
@@ -72,6 +103,23 @@ fn warn_if_left(deleted: anyhow::Result<()>) {
     }
 }
 
+/// Runs work on files on another thread, because this one carries etcd's connections.
+async fn blocking<T: Send + 'static>(
+    member: &Member,
+    work: impl FnOnce(&Settings) -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let settings = member.settings.clone();
+    tokio::task::spawn_blocking(move || work(&settings)).await?
+}
+
+/// A member that is stopped while its engine still serves may begin another attempt by itself.
+fn leave_if_stopping(member: &Member) {
+    let files = Files::of(&member.settings);
+    if member.stop.is_cancelled() && files.why_tried().is_some_and(|why| why == UNDER_WAY) {
+        warn_if_left(files.forget_tried());
+    }
+}
+
 /// Lets stock etcd serve until the member must stop, or an attempt to switch has stopped it.
 pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), MemberError> {
     // Another member may be guarded, and need a majority of the nodes for its verdict.
@@ -84,25 +132,33 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), Me
         warn_if_left(kept::release(member, &handle).await);
         validate::until_all_have_joined(member, Some(handle.clone())).await
     };
-    let (part, last) = tokio::select! {
+    let (part, joined) = tokio::select! {
         biased;
-        error = stock.ended() => return Err(error),
+        error = stock.ended() => {
+            // systemd sends its signal to etcd, too.
+            leave_if_stopping(member);
+            return Err(error);
+        }
         () = member.stop.cancelled() => {
+            leave_if_stopping(member);
             stock.shut_down().await;
             return Ok(());
         }
         joined = validate => joined,
     };
-    Ok(part.switch(Some(stock), last).await?)
+    Ok(part.switch(Some(stock), joined).await?)
 }
 
 /// Lets the adapter serve until the member must stop, or an attempt to switch has stopped it.
 pub async fn serve_journal(member: &Arc<Member>, record: Record) -> anyhow::Result<()> {
-    let (part, last) = tokio::select! {
+    let (part, joined) = tokio::select! {
         biased;
-        () = member.stop.cancelled() => return Ok(()),
+        () = member.stop.cancelled() => {
+            leave_if_stopping(member);
+            return Ok(());
+        }
         ended = journal::serve(member, record) => return ended,
         joined = validate::until_all_have_joined(member, None) => joined,
     };
-    part.switch(None, last).await
+    part.switch(None, joined).await
 }

@@ -1,15 +1,26 @@
 //! A model of three members that switch back and forth, under the real [`Rule`]. At any step a
 //! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
-//! repeated. After the way back, a member keeps the journal, and deletes it once etcd has served.
+//! repeated. On the way in, the feeder's copy lags behind etcd, and its rounds may arrive late.
+//! After the way back, a member keeps the journal, and deletes it once etcd has served.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::rule::{Action, Done, Entry, Rule, Step, Terms, Verdict};
+use super::rule::{Action, Attempt, Base, Done, Entry, Fed, Import, Rule, Step, Terms, Verdict};
 use crate::settings::Engine;
 
 const MEMBERS: usize = 3;
-const RUNS: u64 = 400;
-const STEPS: usize = 600;
+const RUNS: u64 = 200;
+const STEPS: usize = 2000;
+const FEEDER: usize = 0;
+/// Why a member ends an attempt while its engine serves.
+const IMPATIENT: &str = "impatient";
+/// The rule only passes these values on.
+const BASE: Base = Base {
+    revision: 1,
+    compact_revision: -1,
+};
+const IMPORT: Import = Import { journal: 1, sum: 0 };
+const FED: Fed = Fed { tail: 1, sum: 0 };
 
 /// A defect that the model must find.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -19,6 +30,18 @@ enum Defect {
     GoesOnAfterACrash,
     ReleasesAtTheCommit,
     ReleasesAfterACrash,
+    SealsTheFeedersFile,
+    AcceptsALateRound,
+    AbortsWhenImpatient,
+}
+
+/// How far a member has got before it joins. Only the feeder is ever `Imported` or `Fed`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Warming {
+    Begun,
+    Imported,
+    Warm,
+    Fed,
 }
 
 /// A member's directory, by its guard file.
@@ -34,6 +57,7 @@ struct Member {
     /// The number of switches that the directory's data has been through.
     era: usize,
     serves: bool,
+    warming: Option<(u64, Warming)>,
     part: Option<(u64, Done)>,
     /// The member is between setting the guard file and saying `Checked`.
     is_checking: bool,
@@ -50,6 +74,10 @@ struct World {
     /// The rule after each entry.
     journal: Vec<Rule>,
     in_flight: Vec<Entry>,
+    /// For each attempt on the way in, the number of writes that its journal has.
+    copies: BTreeMap<u64, u64>,
+    /// Repeated appends of the feeder's last round, each with its attempt and its number of writes.
+    late_rounds: Vec<(u64, u64)>,
     /// For each era, the number of acknowledged writes.
     writes: Vec<u64>,
     /// The eras in which a majority has served at the same time.
@@ -79,11 +107,12 @@ impl World {
 
     fn step(&mut self) -> Result<(), &'static str> {
         let node = self.below(MEMBERS);
-        match self.below(200) {
+        match self.below(400) {
             0..=1 => self.crash(node),
-            2 => self.give_up(node),
-            3..=69 if !self.in_flight.is_empty() => self.deliver(),
-            70..=109 => self.members[node].read = self.journal.len() - 1,
+            2..=3 => self.give_up(node),
+            4..=5 => self.deliver_late_round(),
+            6..=139 if !self.in_flight.is_empty() => self.deliver()?,
+            140..=239 => self.members[node].read = self.journal.len() - 1,
             _ => self.act(node)?,
         }
         let eras: BTreeSet<_> = self
@@ -119,16 +148,44 @@ impl World {
         2 * self.members.iter().filter(|member| member.serves).count() > MEMBERS
     }
 
-    fn deliver(&mut self) {
+    /// The feeder's producer has ended before it says `Fed`, so the round has no effect.
+    fn deliver_late_round(&mut self) {
+        if let Some((attempt, writes)) = self.late_rounds.pop()
+            && self.defect == Some(Defect::AcceptsALateRound)
+        {
+            self.copies.insert(attempt, writes);
+        }
+    }
+
+    fn deliver(&mut self) -> Result<(), &'static str> {
         let which = self.below(self.in_flight.len());
-        let entry = match self.below(30) {
-            0 => return drop(self.in_flight.swap_remove(which)),
+        let entry = match self.below(60) {
+            0 => {
+                self.in_flight.swap_remove(which);
+                return Ok(());
+            }
             1..=3 => self.in_flight[which].clone(),
             _ => self.in_flight.swap_remove(which),
         };
         let mut rule = self.journal.last().unwrap().clone();
+        let stopping = rule.open().filter(|open| open.have_all_joined());
+        let stopping = stopping.map(|open| open.id);
+        if let Entry::Step {
+            attempt,
+            step: Step::Withdraw { .. },
+            ..
+        } = &entry
+            && stopping == Some(*attempt)
+        {
+            self.seen.insert("a withdrawal after the last join".into());
+        }
         rule.apply(self.journal.len() as u64, entry);
+        let verdict = stopping.and_then(|id| rule.attempt(id)?.verdict.clone());
+        if matches!(verdict, Some(Verdict::Aborted(why)) if why.contains(IMPATIENT)) {
+            return Err("impatience has caused an outage");
+        }
         self.journal.push(rule);
+        Ok(())
     }
 
     fn say(&mut self, node: usize, attempt: u64, step: Step) {
@@ -151,6 +208,9 @@ impl World {
             Disk::Of(engine) => format!("crash on {engine:?} after {done:?}"),
             Disk::Undecided { to, .. } => format!("crash guarded for {to:?} after {done:?}"),
         });
+        if let Some((_, warming)) = member.warming {
+            self.seen.insert(format!("crash while {warming:?}"));
+        }
         if member.kept.is_some() {
             self.seen.insert("crash while the journal is kept".into());
         }
@@ -161,6 +221,7 @@ impl World {
         let part = member.part.filter(|_| goes_on);
         let serves = is_reverted && disk == Disk::Of(Engine::Etcd);
         *member = Member {
+            warming: None,
             part,
             serves,
             is_checking: false,
@@ -173,15 +234,66 @@ impl World {
     }
 
     fn give_up(&mut self, node: usize) {
-        self.members[node].is_checking = false;
-        if let Some((attempt, _)) = self.members[node].part.take() {
-            self.say(node, attempt, Step::Abort { why: String::new() });
+        let member = &mut self.members[node];
+        member.is_checking = false;
+        let why = IMPATIENT.to_owned();
+        let withdraw = if self.defect == Some(Defect::AbortsWhenImpatient) {
+            Step::Abort { why }
+        } else {
+            Step::Withdraw { why }
+        };
+        match (member.warming.take(), member.part) {
+            // A member that has joined goes on until it has read the outcome.
+            (Some((attempt, _)), _) | (None, Some((attempt, Done::Joined))) => {
+                self.say(node, attempt, withdraw);
+            }
+            (None, Some((attempt, _))) => {
+                member.part = None;
+                self.say(node, attempt, Step::Abort { why: String::new() });
+            }
+            (None, None) => {}
         }
+    }
+
+    /// A step while etcd serves.
+    fn warm_up(&mut self, node: usize, attempt: &Attempt, warming: Warming) {
+        let id = attempt.id;
+        let is_feeder = node == FEEDER;
+        let may_load = attempt.base.is_some() && attempt.import.is_some();
+        let next = match warming {
+            Warming::Begun if is_feeder && attempt.have_all_begun() => {
+                self.say(node, id, Step::Base(BASE));
+                self.say(node, id, Step::Imported(IMPORT));
+                Warming::Imported
+            }
+            Warming::Begun | Warming::Imported if may_load => {
+                self.say(node, id, Step::Warm);
+                Warming::Warm
+            }
+            Warming::Warm if is_feeder && attempt.are_all_warm() => {
+                let era = self.members[node].era;
+                let writes = self.writes.get(era).copied().unwrap_or(0);
+                self.copies.insert(id, writes);
+                self.late_rounds.push((id, writes));
+                self.say(node, id, Step::Fed(FED));
+                Warming::Fed
+            }
+            Warming::Warm | Warming::Fed if attempt.fed.is_some() => return self.join(node, id),
+            unchanged => unchanged,
+        };
+        self.members[node].warming = Some((id, next));
+    }
+
+    fn join(&mut self, node: usize, attempt: u64) {
+        self.members[node].warming = None;
+        self.members[node].part = Some((attempt, Done::Joined));
+        self.say(node, attempt, Step::Joined);
     }
 
     fn act(&mut self, node: usize) -> Result<(), &'static str> {
         let Member {
             disk,
+            warming,
             part,
             read,
             era,
@@ -189,6 +301,13 @@ impl World {
             ..
         } = self.members[node];
         let rule = self.journal[read].clone();
+        if let Some((id, warming)) = warming {
+            match rule.open().filter(|open| open.id == id) {
+                Some(attempt) => self.warm_up(node, attempt, warming),
+                None => self.members[node].warming = None,
+            }
+            return Ok(());
+        }
         let Some((id, done)) = part else {
             return self.act_alone(node, &rule);
         };
@@ -214,9 +333,12 @@ impl World {
                 (member.serves, member.part) = (false, Some((id, Done::Stopped)));
                 self.say(node, id, Step::Stopped { index: written });
             }
-            Some(Action::Import) => {
-                member.part = Some((id, Done::Imported));
-                self.say(node, id, Step::Imported { journal: 1 });
+            Some(Action::Seal) => {
+                member.part = Some((id, Done::Sealed));
+                let is_wrong = self.defect == Some(Defect::SealsTheFeedersFile);
+                let file = if is_wrong { FEEDER } else { node };
+                self.copies.insert(id, attempt.stopped[&(file as u64)]);
+                self.say(node, id, Step::Sealed(FED));
             }
             Some(Action::Check) => {
                 if is_checking {
@@ -256,8 +378,11 @@ impl World {
                         self.seen.insert(format!("guard file for {to:?} removed"));
                     }
                     Some(Verdict::Committed) => {
-                        if attempt.stopped[&attempt.importer().unwrap()] != self.writes[member.era]
-                        {
+                        let moved = match to {
+                            Engine::Journal => self.copies[&attempt.id],
+                            Engine::Etcd => attempt.stopped[&attempt.sealer().unwrap()],
+                        };
+                        if moved != self.writes[member.era] {
                             return Err("an acknowledged write is lost");
                         }
                         member.kept = (to == Engine::Etcd).then_some(member.era);
@@ -290,9 +415,13 @@ impl World {
                 .collect(),
         };
         match rule.open() {
-            Some(open) if open.terms == terms && !open.joined.contains(&(node as u64)) => {
-                member.part = Some((open.id, Done::Joined));
-                self.say(node, open.id, Step::Joined);
+            Some(open) if open.terms == terms && !open.begun.contains(&(node as u64)) => {
+                if terms.to == Engine::Etcd {
+                    self.join(node, open.id);
+                } else {
+                    member.warming = Some((open.id, Warming::Begun));
+                    self.say(node, open.id, Step::Alive);
+                }
             }
             Some(open) => self.say(node, open.id, Step::Abort { why: String::new() }),
             None if rule.not_ready(&terms).contains(&(node as u64)) => {
@@ -314,6 +443,7 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
         disk,
         era: 0,
         serves: true,
+        warming: None,
         part: None,
         is_checking: false,
         kept: None,
@@ -332,6 +462,8 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
             members,
             journal,
             in_flight,
+            copies: BTreeMap::new(),
+            late_rounds: Vec::new(),
             writes: vec![0],
             served,
             deleted,
@@ -349,7 +481,12 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
 fn at_most_one_engine_ever_accepts_writes() {
     let seen = explore(None, RUNS).unwrap();
     let others = [
-        "crash on Etcd after Some(Imported)",
+        "crash while Begun",
+        "crash while Imported",
+        "crash while Warm",
+        "crash while Fed",
+        "a withdrawal after the last join",
+        "crash on Etcd after Some(Sealed)",
         "crash while the journal is kept",
         "the journal is released",
     ];
@@ -377,6 +514,9 @@ fn the_model_finds_each_planted_defect() {
         GoesOnAfterACrash,
         ReleasesAtTheCommit,
         ReleasesAfterACrash,
+        SealsTheFeedersFile,
+        AcceptsALateRound,
+        AbortsWhenImpatient,
     ] {
         assert!(
             explore(Some(defect), 10 * RUNS).is_err(),

@@ -2,8 +2,8 @@
 //!
 //! An *attempt* begins when every member has said `Ready` on equal terms. Its id is the position of
 //! the last of these entries. It commits when all members have said `Checked` with equal hashes,
-//! and is aborted by any `Abort` before that. All members read the same entries in the same order,
-//! so they reach the same verdict. A verdict never changes.
+//! and is aborted by any `Abort` before that, or by a `Withdraw` before all have joined. All members
+//! read the same entries in the same order, so they reach the same verdict. A verdict never changes.
 //!
 //! Any entry may arrive twice or late, because a member repeats an append whose outcome is unknown.
 //! A late step names an attempt that has ended, and is ignored. A late `Ready` may begin an
@@ -39,24 +39,59 @@ pub enum Entry {
     },
 }
 
+/// The part of etcd's history that is imported as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    pub revision: i64,
+    pub compact_revision: i64,
+}
+
+/// The journal that holds the base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    pub journal: u64,
+    /// The sum of the hashes of the base's rows.
+    pub sum: u64,
+}
+
+/// How far etcd's writes since the base are in that journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fed {
+    /// The position after their last entry.
+    pub tail: u64,
+    /// The sum of the hashes of their rows in etcd's database.
+    pub sum: u64,
+}
+
+/// `Base`, `Imported`, `Warm`, `Fed` and `Sealed` occur only on the way to the journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
+    /// A heartbeat. It is also each member's first step.
+    Alive,
+    /// The feeder has chosen the base.
+    Base(Base),
+    /// The feeder has published the journal.
+    Imported(Import),
+    /// The member's copy keeps up with that journal.
+    Warm,
+    /// The feeder appends no more.
+    Fed(Fed),
     /// The member is still ready, and stops its engine once all have joined.
     Joined,
-    /// A heartbeat.
-    Alive,
     /// The member's engine has stopped cleanly. `index` is the last Raft entry in etcd's database;
     /// 0 on the way back.
     Stopped {
         index: u64,
     },
-    /// The importer has published the journal with this id.
-    Imported {
-        journal: u64,
-    },
+    /// The journal has every write of the stopped etcd.
+    Sealed(Fed),
     /// The member holds the new engine's data, and its guard file names the attempt.
     Checked {
         hash: String,
+    },
+    /// Aborts the attempt unless all have joined, because the others may have stopped by then.
+    Withdraw {
+        why: String,
     },
     Abort {
         why: String,
@@ -75,7 +110,7 @@ pub enum Verdict {
 pub enum Done {
     Joined,
     Stopped,
-    Imported,
+    Sealed,
     Checked,
 }
 
@@ -83,7 +118,8 @@ pub enum Done {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Stop,
-    Import,
+    /// Append the last writes of the stopped etcd.
+    Seal,
     /// Prepare the new engine's data, set the guard file, and then say `Checked`.
     Check,
     End(Verdict),
@@ -93,9 +129,15 @@ pub enum Action {
 pub struct Attempt {
     pub id: u64,
     pub terms: Terms,
-    pub joined: BTreeSet<Node>,
+    /// The members that have taken any step.
+    pub begun: BTreeSet<Node>,
+    pub base: Option<Base>,
+    pub import: Option<Import>,
+    warm: BTreeSet<Node>,
+    pub fed: Option<Fed>,
+    joined: BTreeSet<Node>,
     pub stopped: BTreeMap<Node, u64>,
-    pub imported: Option<u64>,
+    pub sealed: Option<Fed>,
     checked: BTreeMap<Node, String>,
     pub verdict: Option<Verdict>,
 }
@@ -110,41 +152,57 @@ impl Attempt {
             Done::Joined => self.have_all_joined().then_some(Action::Stop),
             Done::Checked => None,
             _ if self.stopped.len() < self.terms.nodes.len() => None,
-            _ if self.terms.to == Engine::Etcd || self.imported.is_some() => Some(Action::Check),
-            Done::Stopped if self.importer() == Some(node) => Some(Action::Import),
-            Done::Stopped | Done::Imported => None,
+            _ if self.terms.to == Engine::Etcd || self.sealed.is_some() => Some(Action::Check),
+            Done::Stopped if self.sealer() == Some(node) => Some(Action::Seal),
+            Done::Stopped | Done::Sealed => None,
         }
     }
 
     /// The member with the highest index. Its database has every acknowledged write, because etcd
     /// answers only after it has applied a write, and a clean stop writes all that was applied.
-    pub fn importer(&self) -> Option<Node> {
+    pub fn sealer(&self) -> Option<Node> {
         self.stopped
             .iter()
             .max_by_key(|(node, index)| (**index, **node))
             .map(|(node, _)| *node)
     }
 
-    fn have_all_joined(&self) -> bool {
+    pub fn have_all_begun(&self) -> bool {
+        self.begun.len() == self.terms.nodes.len()
+    }
+
+    pub fn are_all_warm(&self) -> bool {
+        self.warm.len() == self.terms.nodes.len()
+    }
+
+    pub fn have_all_joined(&self) -> bool {
         self.joined.len() == self.terms.nodes.len()
     }
 
     fn apply(&mut self, node: Node, step: Step) {
         let address = self.terms.nodes.get(&node);
+        if self.verdict.is_some() {
+            return;
+        }
+        self.begun.extend(address.map(|_| node));
         match step {
-            _ if self.verdict.is_some() => {}
+            Step::Withdraw { .. } if self.have_all_joined() => {}
             // Any node may abort, because the members of an old attempt may all have been replaced.
-            Step::Abort { why } => {
+            Step::Abort { why } | Step::Withdraw { why } => {
                 self.verdict = Some(Verdict::Aborted(format!(
                     "{}: {why}",
                     address.map_or("a new member", |it| it)
                 )));
             }
             _ if address.is_none() => {}
-            Step::Joined => drop(self.joined.insert(node)),
             Step::Alive => {}
+            Step::Base(base) => self.base = self.base.or(Some(base)),
+            Step::Imported(import) => self.import = self.import.or(Some(import)),
+            Step::Warm => drop(self.warm.insert(node)),
+            Step::Fed(fed) => self.fed = self.fed.or(Some(fed)),
+            Step::Joined => drop(self.joined.insert(node)),
             Step::Stopped { index } => drop(self.stopped.entry(node).or_insert(index)),
-            Step::Imported { journal } => self.imported = self.imported.or(Some(journal)),
+            Step::Sealed(sealed) => self.sealed = self.sealed.or(Some(sealed)),
             Step::Checked { hash } if self.checked.values().any(|other| *other != hash) => {
                 self.verdict = Some(Verdict::Aborted("the members' hashes differ".into()));
             }
@@ -216,18 +274,20 @@ impl Rule {
         );
         self.ready.clear();
         self.attempts.retain(|_, attempt| attempt.have_all_joined());
-        let joined = Default::default();
-        let stopped = Default::default();
-        let checked = Default::default();
         self.attempts.insert(
             id,
             Attempt {
                 id,
                 terms,
-                joined,
-                stopped,
-                imported: None,
-                checked,
+                begun: BTreeSet::new(),
+                base: None,
+                import: None,
+                warm: BTreeSet::new(),
+                fed: None,
+                joined: BTreeSet::new(),
+                stopped: BTreeMap::new(),
+                sealed: None,
+                checked: BTreeMap::new(),
                 verdict: None,
             },
         );
@@ -412,6 +472,24 @@ mod tests {
     }
 
     #[test]
+    fn a_withdrawal_stops_no_engine_in_vain_in_any_order() {
+        let mut rule = Rule::default();
+        (1..=3).for_each(|node| rule.apply(7 + node, ready(node)));
+        let withdraw = step(10, 1, Step::Withdraw { why: "no".into() });
+        let mut entries: Vec<_> = (1..=3).map(|node| step(10, node, Step::Joined)).collect();
+        entries.push(withdraw.clone());
+        in_all_orders(&rule, &mut Vec::new(), &entries, &|done, _, after| {
+            let expected = if done.iter().take(3).any(|entry| *entry == withdraw) {
+                Some(Action::End(Verdict::Aborted("m1: no".into())))
+            } else {
+                (done.len() >= 3).then_some(Action::Stop)
+            };
+            let action = after.attempt(10).unwrap().next(2, Done::Joined);
+            assert_eq!(action, expected, "{done:?}");
+        });
+    }
+
+    #[test]
     fn an_attempt_needs_all_members_on_equal_terms() {
         let mut rule = Rule::default();
         rule.apply(1, ready(1));
@@ -433,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn the_furthest_member_imports_once_all_have_stopped() {
+    fn the_furthest_member_seals_once_all_have_stopped() {
         let mut rule = Rule::default();
         begin(&mut rule, 10);
         let stops = [(1, 670), (2, 672), (3, 670)]
@@ -443,7 +521,7 @@ mod tests {
                 [1, 2, 3].map(|node| after.attempt(10).unwrap().next(node, Done::Stopped));
             assert_eq!(
                 actions,
-                [None, (done.len() == 3).then_some(Action::Import), None]
+                [None, (done.len() == 3).then_some(Action::Seal), None]
             );
         });
     }

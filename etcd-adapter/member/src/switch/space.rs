@@ -32,12 +32,30 @@ struct Need<'a> {
 
 /// Fails unless data of this size in bytes can be imported, and the journal then accepts writes.
 pub fn check_way_in(settings: &Settings, bytes: u64) -> anyhow::Result<()> {
+    check(&for_way_in(settings, &Directory::of(settings), bytes)?)
+}
+
+/// The free space that [`check_way_in`] demands, for operators.
+pub fn describe_way_in(settings: &Settings, bytes: u64) -> anyhow::Result<String> {
     let directory = Directory::of(settings);
-    let [mut work, mut node, mut adapter] = for_journal(settings, &directory, bytes)?;
+    let needs = for_way_in(settings, &directory, bytes)?;
+    let describe = |(need, bytes): (&Need<'_>, u64)| {
+        format!("{} MiB of disk at {}", mebibytes(bytes), need.dir.display())
+    };
+    let texts: Vec<String> = by_file_system(&needs).into_iter().map(describe).collect();
+    Ok(texts.join(", "))
+}
+
+fn for_way_in<'a>(
+    settings: &'a Settings,
+    directory: &'a Directory,
+    bytes: u64,
+) -> anyhow::Result<[Need<'a>; 3]> {
+    let [mut work, mut node, mut adapter] = for_journal(settings, directory, bytes)?;
     work.writes += bytes;
     node.writes += bytes + SEGMENTS_BYTES;
     adapter.writes += bytes;
-    check(&[work, node, adapter])
+    Ok([work, node, adapter])
 }
 
 /// Fails unless the journal accepts writes, now that the node and the store hold the data.
@@ -65,11 +83,26 @@ pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Fails unless the way back has room for a second store, etcd's snapshot, and etcd's new files.
-/// The adapter's reserve does not count, because a cluster that has reached it must be able to
-/// leave.
-pub fn check_way_back(settings: &Settings) -> anyhow::Result<()> {
+/// `logical_bytes` is the size of the data without compression, or 0 if that is not known yet.
+pub fn check_way_back(settings: &Settings, logical_bytes: u64) -> anyhow::Result<()> {
+    let store_bytes = store_bytes(settings)?;
+    check_etcd_files(settings, logical_bytes.max(store_bytes), store_bytes)
+}
+
+/// Fails unless etcd's snapshot and etcd's new files fit.
+pub fn check_export(settings: &Settings, logical_bytes: u64) -> anyhow::Result<()> {
+    check_etcd_files(settings, logical_bytes, 0)
+}
+
+/// etcd's files are not compressed. The adapter's reserve does not count, because a cluster that has
+/// reached it must be able to leave.
+fn check_etcd_files(
+    settings: &Settings,
+    logical_bytes: u64,
+    other_bytes: u64,
+) -> anyhow::Result<()> {
     let directory = Directory::of(settings);
-    let writes = 3 * store_bytes(settings)? + ETCD_LOG_BYTES;
+    let writes = 2 * logical_bytes + ETCD_LOG_BYTES + other_bytes;
     check(&[
         Need {
             writes,
@@ -163,33 +196,34 @@ impl<'a> Need<'a> {
     }
 }
 
-/// On one file system the writes add up, but the reserves do not, because all of them look at the
-/// same free space.
-fn check(needs: &[Need<'_>]) -> anyhow::Result<()> {
+/// For each file system, its first need and the bytes that must be free. The writes add up, but the
+/// reserves do not, because all of them look at the same free space.
+fn by_file_system<'a>(needs: &'a [Need<'a>]) -> Vec<(&'a Need<'a>, u64)> {
     let mut sums = BTreeMap::new();
     for need in needs {
         let (_, writes, stays_free) = sums.entry(need.device).or_insert((need, 0, 0));
         (*writes, *stays_free) = (*writes + need.writes, need.stays_free.max(*stays_free));
     }
-    for (Need { dir, space, .. }, writes, stays_free) in sums.into_values() {
-        let bytes = writes + stays_free;
-        // The message has rounded numbers only, because each new text is logged.
-        let mebibytes = bytes.div_ceil(16 << 20) * 16;
+    sums.into_values()
+        .map(|(need, writes, stays_free)| (need, writes + stays_free))
+        .collect()
+}
+
+/// Messages have rounded numbers only, because each new text is logged.
+fn mebibytes(bytes: u64) -> u64 {
+    bytes.div_ceil(16 << 20) * 16
+}
+
+fn check(needs: &[Need<'_>]) -> anyhow::Result<()> {
+    for (need, bytes) in by_file_system(needs) {
         ensure!(
-            space.free >= bytes,
-            "{} needs {mebibytes} MiB of free space: free some, or enlarge it",
-            dir.display()
+            need.space.free >= bytes,
+            "{} needs {} MiB of free space: free some, or enlarge it",
+            need.dir.display(),
+            mebibytes(bytes)
         );
     }
     Ok(())
-}
-
-/// Fails unless this many bytes are free below `dir`.
-pub fn check_free(settings: &Settings, dir: &Path, writes: u64) -> anyhow::Result<()> {
-    check(&[Need {
-        writes,
-        ..Need::at(settings, dir)?
-    }])
 }
 
 #[cfg(test)]
@@ -217,12 +251,19 @@ mod tests {
             why.starts_with("/nonexistent/data/member needs 1088 MiB of free space"),
             "{why}"
         );
-        assert!(check_imported(&short).is_err() && check_way_back(&short).is_ok());
+        assert!(check_imported(&short).is_err() && check_way_back(&short, 0).is_ok());
         assert!(check_way_in(&on_disk::<5120, 1088>(), 0).is_ok());
         assert!(
-            check_way_back(&on_disk::<5120, 400>()).is_err(),
+            check_way_back(&on_disk::<5120, 400>(), 0).is_err(),
             "the node would refuse the steps of the switch"
         );
+    }
+
+    #[test]
+    fn the_way_back_needs_room_for_the_uncompressed_data() {
+        let settings = on_disk::<5120, 2000>();
+        assert!(check_way_back(&settings, 100 << 20).is_ok());
+        assert!(check_way_back(&settings, 1000 << 20).is_err());
     }
 
     #[test]
@@ -230,12 +271,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = load(&format!("--data-dir={}", dir.path().display()), &[]).unwrap();
         settings.config.space = on_disk::<5120, 400>().config.space;
-        assert!(check_way_back(&settings).is_err());
+        assert!(check_way_back(&settings, 0).is_err());
         let kept = Directory::of(&settings).node.join(history::DIR);
         std::fs::create_dir_all(&kept).unwrap();
         let file = std::fs::File::create(kept.join("1.old")).unwrap();
         file.set_len(350 << 20).unwrap();
-        check_way_back(&settings).unwrap();
+        check_way_back(&settings, 0).unwrap();
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! One member's part in an attempt: join, stop, import, check, set the guard file, and carry out
-//! the verdict.
+//! One member's part in an attempt: [warm up](super::warm), join, stop, seal, check, set the guard
+//! file, and carry out the verdict.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -9,23 +9,25 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use journal_client::Cluster;
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::files::{Files, Undecided};
 use super::job::{self, Job, Order};
+use super::process::Process;
 use super::reader::Reader;
-use super::rule::{Action, Done, Entry, Node, Step, Terms, Verdict};
-use super::{kept, space};
+use super::rule::{Action, Attempt, Done, Entry, Fed, Node, Step, Terms, Verdict};
+use super::warm::Processes;
+use super::{blocking, kept, space};
 use crate::context::Member;
 use crate::settings::Engine;
-use crate::stock::{Handle, Hash, Listed, Pages, Stock, beside};
+use crate::stock::{Handle, Pages, Stock, beside};
 
 /// The text of `switch-tried` until the attempt has ended.
 pub const UNDER_WAY: &str = "an attempt is under way";
 /// Interval between a member's heartbeats.
 const ALIVE_EVERY: Duration = Duration::from_secs(1);
-/// An attempt is aborted if a member has been silent for this long.
+/// An attempt ends if a member has been silent for this long. A member also waits this long for the
+/// others to join, because the writes of that time are copied in the pause.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How long etcd's leader waits for its followers to stop. If one still runs, the leader first
 /// tries to hand over to it, which takes 7 s.
@@ -46,58 +48,154 @@ pub struct Part<'a> {
     pub terms: Terms,
 }
 
-/// What a member has learned from its etcd just before the stop.
-#[derive(Default)]
-pub struct LastSeen {
-    hash: Hash,
+/// What a member takes into the pause.
+pub struct Joined {
+    /// Whether the member's etcd leads.
     is_leader: bool,
-    members: Vec<Listed>,
+    /// The process that holds the member's copy. `None` on the way back.
+    copy: Option<Process>,
 }
 
-fn reached(step: &str, attempt: u64) {
+/// Why an attempt has ended before this member has stopped its engine.
+pub struct Failure {
+    pub why: anyhow::Error,
+    pub retry: Retry,
+}
+
+/// When the member may begin another attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    AtOnce,
+    /// After `ETCD_SWITCH_AFTER`, because the attempt may have burdened etcd.
+    Later,
+    /// A job has died, perhaps for lack of memory. The next time, the kernel might kill etcd.
+    Never,
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(why: anyhow::Error) -> Failure {
+        let retry = Retry::AtOnce;
+        Failure { why, retry }
+    }
+}
+
+pub fn reached(step: &str, attempt: u64) {
     tracing::info!(attempt, "switch: {step}");
 }
 
 impl Part<'_> {
     /// Returns once all members have joined. The engine serves meanwhile, so a failure costs no
     /// pause.
-    pub async fn join(&self, stock: Option<&Handle>) -> anyhow::Result<LastSeen> {
-        let join = async {
-            reached("joining", self.attempt);
-            let mut last = LastSeen::default();
-            if let Some(stock) = stock {
-                last.hash = stock.hash().await.context("etcd does not hash its data")?;
+    pub async fn join(&self, stock: Option<&Handle>) -> Result<Joined, Failure> {
+        let mut processes = Processes::default();
+        let joined = match self.get_ready(stock, &mut processes).await {
+            Ok(is_leader) => match self.join_the_others().await {
+                Ok(()) => Ok(is_leader),
+                Err(why) => Err(Failure::from(why)),
+            },
+            Err(failure) => {
+                // If this fails, the member's next round aborts the attempt.
+                let _ = timeout(OPTIONAL_MAX, self.withdraw(&failure.why)).await;
+                Err(failure)
             }
-            self.say(Step::Joined).await;
-            ensure!(
-                self.next(Done::Joined).await? == Action::Stop,
-                "the attempt has ended"
-            );
-            if let Some(stock) = stock {
-                last.is_leader = stock.status().await?.is_leader;
-                last.members = stock.members().await?.members;
-            }
-            self.files
-                .set_tried(UNDER_WAY)
-                .context("cannot write switch-tried")?;
-            Ok(last)
         };
-        let joined = self.with_heartbeats(join).await;
-        if let Err(error) = &joined {
-            self.try_to_abort(error).await;
+        match joined {
+            Ok(is_leader) => Ok(Joined {
+                is_leader,
+                copy: processes.copy,
+            }),
+            Err(mut failure) => {
+                if processes.end().await {
+                    failure.retry = Retry::Never;
+                }
+                Err(failure)
+            }
         }
-        joined
+    }
+
+    /// Does all that can fail before the member joins. Returns whether its etcd leads.
+    async fn get_ready(
+        &self,
+        stock: Option<&Handle>,
+        processes: &mut Processes,
+    ) -> Result<bool, Failure> {
+        // If the member dies from now on, it begins no other attempt by itself.
+        let tried = blocking(self.member, |settings| {
+            Files::of(settings).set_tried(UNDER_WAY)
+        });
+        tried.await.context("cannot write switch-tried")?;
+        reached("beginning", self.attempt);
+        let steps = async {
+            // A successor of this process sees this step, and takes no part in the attempt.
+            self.say(Step::Alive).await;
+            let Some(stock) = stock else {
+                return anyhow::Ok(false);
+            };
+            self.warm_up(stock, processes).await?;
+            Ok(stock.status().await?.is_leader)
+        };
+        let harm = async {
+            match stock {
+                Some(stock) => self.watch(stock).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            is_leader = self.with_heartbeats(steps) => is_leader.map_err(Failure::from),
+            why = harm => Err(Failure { why, retry: Retry::Later }),
+        }
+    }
+
+    /// Says `Joined`, and returns once all members have.
+    async fn join_the_others(&self) -> anyhow::Result<()> {
+        reached("joining", self.attempt);
+        let join = async {
+            self.say(Step::Joined).await;
+            self.until_all_have_joined().await
+        };
+        let why = match timeout(SILENCE_MAX, self.with_heartbeats(join)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(why)) => why,
+            Err(_) => anyhow!("not all members have joined within {SILENCE_MAX:?}"),
+        };
+        // The last member may join before the withdrawal arrives. The others then stop their
+        // engines, so this member must go on with them.
+        let withdraw = async {
+            self.withdraw(&why).await;
+            self.until_all_have_joined().await
+        };
+        let too_late = timeout(SILENCE_MAX, withdraw).await;
+        match too_late {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(why),
+        }
+    }
+
+    async fn until_all_have_joined(&self) -> anyhow::Result<()> {
+        let action = self.next(Done::Joined).await?;
+        ensure!(action == Action::Stop, "the attempt has ended");
+        Ok(())
+    }
+
+    async fn withdraw(&self, why: &anyhow::Error) {
+        let why = format!("{why:#}");
+        self.say(Step::Withdraw { why }).await;
     }
 
     /// The pause. Afterwards no engine runs, and the directory says what comes next.
-    pub async fn switch(&self, stock: Option<Stock>, last: LastSeen) -> anyhow::Result<()> {
+    pub async fn switch(&self, stock: Option<Stock>, joined: Joined) -> anyhow::Result<()> {
+        let Joined {
+            is_leader,
+            mut copy,
+        } = joined;
         let member = self.member;
         let began = Instant::now();
         member.set_switch_status(&format!("to {} is under way", self.terms.to));
         // Nothing interrupts the stop, because a roll-back must not start the engine while it still
         // runs.
         let stopped = tokio::select! {
-            stopped = self.stop(stock, last.is_leader) => stopped,
+            stopped = self.stop(stock, is_leader) => stopped,
             never = self.beat() => match never {},
         };
         let _pages = Pages::open(member)?;
@@ -105,7 +203,7 @@ impl Part<'_> {
             let (index, _lock) = stopped?;
             self.say(Step::Stopped { index }).await;
             reached("stopped", self.attempt);
-            self.prepare(&last).await
+            self.prepare(&mut copy).await
         };
         let ended = tokio::select! {
             biased;
@@ -117,10 +215,15 @@ impl Part<'_> {
         };
         let error = match ended {
             Ok(undecided) => {
-                return settle(member, &self.cluster, &undecided, &Verdict::Committed).await;
+                settle(member, &self.cluster, &undecided, &Verdict::Committed).await?;
+                *member.successor.lock() = copy;
+                return Ok(());
             }
             Err(error) => error,
         };
+        if let Some(copy) = copy {
+            copy.end().await;
+        }
         // If the nodes refuse the heartbeats for lack of space, the error says only that a member
         // is silent.
         let is_short = space::check_steps(&member.settings).err();
@@ -169,7 +272,7 @@ impl Part<'_> {
     }
 
     /// Returns the content of the guard file if the attempt has committed.
-    async fn prepare(&self, last: &LastSeen) -> anyhow::Result<Undecided> {
+    async fn prepare(&self, copy: &mut Option<Process>) -> anyhow::Result<Undecided> {
         let lineage = self.reader.lineage;
         let attempt = self.attempt;
         let node = self.node;
@@ -185,11 +288,8 @@ impl Part<'_> {
         loop {
             let before = done;
             done = match self.next(done).await? {
-                Action::Import => self.import(&last.members).await.map(|()| Done::Imported)?,
-                Action::Check => self
-                    .check(last.hash, &undecided)
-                    .await
-                    .map(|()| Done::Checked)?,
+                Action::Seal => self.seal(copy).await.map(|()| Done::Sealed)?,
+                Action::Check => self.check(copy, &undecided).await.map(|()| Done::Checked)?,
                 Action::End(Verdict::Committed) if done == Done::Checked => return Ok(undecided),
                 Action::End(Verdict::Aborted(why)) => bail!(why),
                 action => bail!("the rule has asked for {action:?} after {done:?}"),
@@ -202,42 +302,38 @@ impl Part<'_> {
         }
     }
 
-    async fn import(&self, listed: &[Listed]) -> anyhow::Result<()> {
-        reached("importing", self.attempt);
-        check_provisional(&self.reader)?;
-        let journal = self
-            .job(Job::Import {
-                listed: listed.to_vec(),
-            })
-            .await
-            .context("the import has failed")?;
-        self.say(Step::Imported { journal }).await;
-        reached("imported", self.attempt);
+    async fn seal(&self, copy: &mut Option<Process>) -> anyhow::Result<()> {
+        reached("sealing", self.attempt);
+        let copy = copy.as_mut().context("this member has no copy")?;
+        let sealed = copy.run::<Fed>(&Job::Seal).await;
+        let sealed = sealed.context("cannot append etcd's last writes")?;
+        self.say(Step::Sealed(sealed)).await;
+        reached("sealed", self.attempt);
         Ok(())
     }
 
-    async fn check(&self, etcd: Hash, undecided: &Undecided) -> anyhow::Result<()> {
+    async fn check(&self, copy: &mut Option<Process>, undecided: &Undecided) -> anyhow::Result<()> {
         reached("checking", self.attempt);
         let Undecided {
             lineage, attempt, ..
         } = *undecided;
-        let job = match self.terms.to {
-            Engine::Etcd => Job::Export {
-                etcdutl: etcdutl()?,
-                token: format!("switch-{lineage:x}-{attempt}"),
-            },
+        let hash = match self.terms.to {
+            Engine::Etcd => {
+                let job = Job::Export {
+                    etcdutl: etcdutl()?,
+                    token: format!("switch-{lineage:x}-{attempt}"),
+                };
+                job::run::<String>(self.member, &self.order(), &job).await
+            }
             Engine::Journal => {
-                let journal = self
-                    .reader
-                    .until(|seen| seen.rule.attempt(attempt)?.imported)
-                    .await?;
-                Job::Check { journal, etcd }
+                let sealed = self.until(|attempt| attempt.sealed).await?;
+                let copy = copy.as_mut().context("this member has no copy")?;
+                copy.run::<String>(&Job::Check(sealed)).await
             }
         };
-        let hash = self.job(job).await.context("the check has failed")?;
+        let hash = hash.context("the check has failed")?;
         if self.terms.to == Engine::Journal {
-            // Other programs may have filled the disk since the validation, and the data's size was
-            // an estimate.
+            // Other programs may have filled the disk since the member has joined.
             space::check_imported(&self.member.settings)?;
         }
         reached("guarding", attempt);
@@ -251,16 +347,12 @@ impl Part<'_> {
         Ok(())
     }
 
-    async fn job<T: DeserializeOwned>(&self, job: Job) -> anyhow::Result<T> {
-        job::run(
-            self.member,
-            Order {
-                job,
-                node: self.node,
-                nodes: self.terms.nodes.clone(),
-            },
-        )
-        .await
+    pub fn order(&self) -> Order {
+        Order {
+            node: self.node,
+            nodes: self.terms.nodes.clone(),
+            database_bytes: 0,
+        }
     }
 
     fn entry(&self, step: Step) -> Entry {
@@ -271,7 +363,7 @@ impl Part<'_> {
         }
     }
 
-    async fn say(&self, step: Step) {
+    pub async fn say(&self, step: Step) {
         self.reader.say(&self.entry(step)).await;
     }
 
@@ -287,8 +379,13 @@ impl Part<'_> {
     }
 
     async fn next(&self, done: Done) -> anyhow::Result<Action> {
+        self.until(|attempt| attempt.next(self.node, done)).await
+    }
+
+    /// Waits until `find` finds something in the attempt.
+    pub async fn until<T>(&self, find: impl Fn(&Attempt) -> Option<T>) -> anyhow::Result<T> {
         self.reader
-            .until(|seen| seen.rule.attempt(self.attempt)?.next(self.node, done))
+            .until(|seen| find(seen.rule.attempt(self.attempt)?))
             .await
     }
 

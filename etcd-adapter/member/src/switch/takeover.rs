@@ -134,7 +134,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         was_forced,
         ..Record::new(Origin::Joined, Some(plan), Vec::new())
     })?;
-    member.set_switch_status("");
+    member.clear_switch_status();
     tracing::info!("etcd's data is taken over: {summary}");
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use etcd_file::Live;
 use etcd_replica::config;
 use futures::future::join_all;
 use http::StatusCode;
@@ -17,16 +18,16 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::files::Files;
-use super::job::{self, Job, Order};
+use super::job::{self, Estimate, Job, Order};
 use super::reader::{self, Reader};
-use super::rule::{Entry, Node, Step, Terms};
-use super::space;
-use super::steps::{self, LastSeen, Part};
+use super::rule::{Attempt, Entry, Node, Step, Terms};
+use super::steps::{self, Failure, Joined, Part, Retry};
+use super::{blocking, memory, pace, space, warn_if_left};
 use crate::begin::members_page;
 use crate::context::Member;
 use crate::directory::NodePlan;
 use crate::settings::{Engine, Settings};
-use crate::stock::{self, Handle, Release};
+use crate::stock::{self, Handle, Release, Status};
 
 /// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
 const ROUND_MIN: Duration = Duration::from_millis(250);
@@ -39,6 +40,9 @@ const ESTIMATE_LASTS: Duration = Duration::from_secs(600);
 /// The next rehearsal waits at least this many times as long as the last one took, to leave the
 /// machine to the clients.
 const REHEARSAL_REST: u32 = 4;
+/// After this many attempts that have ended without a pause, the member waits for its operator,
+/// because each attempt writes the data several times.
+const FAILURES_MAX: u32 = 5;
 /// The oldest etcd that can be switched. Older ones have no `etcdutl`, and so no way back.
 const RELEASE_MIN: Release = Release(3, 5);
 /// Time limit for `etcdutl version`.
@@ -49,7 +53,7 @@ const VERSION_MAX: Duration = Duration::from_secs(30);
 pub async fn until_all_have_joined(
     member: &Arc<Member>,
     stock: Option<Handle>,
-) -> (Part<'_>, LastSeen) {
+) -> (Part<'_>, Joined) {
     let from = if stock.is_some() {
         Engine::Etcd
     } else {
@@ -63,7 +67,7 @@ pub async fn until_all_have_joined(
         known: Known::default(),
     };
     let pause = (member.settings.switch_after / 10).clamp(ROUND_MIN, ROUND_MAX);
-    member.set_switch_status("");
+    member.clear_switch_status();
     validation.end_attempt(pause).await;
     if member.settings.engine == from {
         return std::future::pending().await;
@@ -73,8 +77,8 @@ pub async fn until_all_have_joined(
             Err(why) => why,
             Ok(None) => continue,
             Ok(Some(part)) => match part.join(validation.stock.as_ref()).await {
-                Ok(last) => return (part, last),
-                Err(why) => why,
+                Ok(joined) => return (part, joined),
+                Err(failure) => validation.clean_up(failure).await,
             },
         };
         validation.waits(&format!("{why:#}"));
@@ -100,8 +104,12 @@ struct Known {
     apart_since: Option<Instant>,
     /// The journal `switch`, with the id of its cluster.
     opened: Option<(String, Cluster, Arc<Reader>)>,
-    /// The seconds of the pause, and until when that result counts.
-    estimate: Option<(Result<f64, String>, Instant)>,
+    /// The last estimate, and until when it counts.
+    estimate: Option<(Result<Estimate, String>, Instant)>,
+    /// The nodes hold no import of an earlier attempt.
+    has_deleted_import: bool,
+    /// The attempts that have ended without a pause.
+    failures: u32,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -150,11 +158,61 @@ impl<'a> Validation<'a> {
                 })
                 .await?;
         }
-        if self.from == Engine::Etcd && steps::check_provisional(&reader).is_ok() {
-            // Only to free the space. The next import deletes that journal too.
-            let _ = job::delete(&cluster, self.member.journal_name()?.as_str()).await;
-        }
+        self.delete_import().await;
         Ok(())
+    }
+
+    /// Frees the space of an earlier attempt's journal. Returns whether that has succeeded. No other
+    /// attempt can have a journal yet, because a feeder waits for this member's first step.
+    async fn delete_import(&self) -> bool {
+        let delete = async {
+            let (_, cluster) = self.own_node()?;
+            let reader = Reader::open(&cluster).await?;
+            let may_commit = reader
+                .seen
+                .borrow()
+                .rule
+                .open()
+                .is_some_and(Attempt::have_all_joined);
+            ensure!(!may_commit, "the attempt has no verdict yet");
+            steps::check_provisional(&reader)?;
+            job::delete(&cluster, self.member.journal_name()?.as_str()).await
+        };
+        self.from == Engine::Etcd && delete.await.is_ok()
+    }
+
+    /// Deletes what an attempt has left that has ended without a pause, and decides whether another
+    /// one follows. Returns what the member waits for.
+    async fn clean_up(&mut self, Failure { why, retry }: Failure) -> anyhow::Error {
+        let why = format!("{why:#}");
+        self.known.failures += 1;
+        if retry == Retry::Later {
+            self.known.healthy = None;
+        }
+        let is_last = retry == Retry::Never || self.known.failures == FAILURES_MAX;
+        if is_last {
+            self.known.failures = 0;
+        } else {
+            tracing::warn!("the attempt to switch has ended without a pause: {why}");
+        }
+        self.member.set_switch_failure(&why);
+        self.waits("the last attempt's copy is being deleted");
+        let from = self.from;
+        let tidied = blocking(self.member, move |settings| {
+            let files = Files::of(settings);
+            if is_last {
+                steps::give_up(&files, &why);
+            } else {
+                files.forget_tried()?;
+            }
+            match from {
+                Engine::Etcd => files.tidy_slowly(),
+                Engine::Journal => Ok(()),
+            }
+        });
+        warn_if_left(tidied.await);
+        self.known.has_deleted_import = self.delete_import().await;
+        anyhow!("an attempt has just ended")
     }
 
     /// The id of this member's node, and a client that begins with that node.
@@ -187,6 +245,13 @@ impl<'a> Validation<'a> {
     /// `pause`.
     async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<Part<'a>>> {
         let member = self.member;
+        // First of all, so that the operator sees this during `ETCD_SWITCH_AFTER`.
+        if let Some(stock) = &self.stock
+            && let Ok(status) = stock.status().await
+            && let Ok(needs) = blocking(member, move |it| describe_needs(it, &status)).await
+        {
+            member.set_switch_needs(&needs);
+        }
         let healthy = match self.stable().await {
             Ok(healthy) => healthy,
             Err(why) => return Err(self.left_behind().await.unwrap_or(why)),
@@ -204,19 +269,25 @@ impl<'a> Validation<'a> {
             to: member.settings.engine,
             nodes,
         };
-        // In each round, unlike the rehearsal, so that these conditions still hold just before the
-        // pause.
+        if !self.known.has_deleted_import {
+            self.known.has_deleted_import = self.delete_import().await;
+        }
+        // In each round, unlike the estimate, so that these conditions still hold when an attempt
+        // begins.
         if let Some(stock) = &self.stock {
             check_v2(&member.settings)?;
-            space::check_way_in(&member.settings, stock.status().await?.bytes_in_use)?;
+            check_way_in(member, stock).await?;
         } else {
-            space::check_way_back(&member.settings)?;
+            space::check_way_back(&member.settings, 0)?;
         }
         let (cluster, reader) = self.open(&own.cluster_id, &healthy).await?;
         if self.from == Engine::Journal {
             check_journals(&cluster, member.journal_name()?.as_str()).await?;
         }
-        let seconds = self.estimate(node, &terms, &reader).await?;
+        let estimate = self.estimate(node, &terms).await?;
+        if self.from == Engine::Journal {
+            space::check_way_back(&member.settings, estimate.logical_bytes)?;
+        }
 
         let rule = reader.seen.borrow().rule.clone();
         let Some(open) = rule.open() else {
@@ -234,9 +305,9 @@ impl<'a> Validation<'a> {
             let _ = timeout(pause, reader.until(|seen| seen.rule.open().map(drop))).await;
             return Ok(None);
         };
-        // An earlier process of this member may have stopped its engine for this attempt, and the
-        // engine has run since.
-        if open.terms != terms || open.joined.contains(&node) {
+        // No attempt is resumed. An earlier process of this member may even have stopped its engine
+        // for this one, and the engine has run since.
+        if open.terms != terms || open.begun.contains(&node) {
             let step = Step::Abort {
                 why: "the member was restarted, or the cluster has changed".into(),
             };
@@ -251,7 +322,7 @@ impl<'a> Validation<'a> {
         }
         tracing::info!(
             attempt = open.id,
-            estimate_s = seconds,
+            estimate_s = estimate.pause_seconds,
             "all members are ready to switch to {}",
             terms.to
         );
@@ -434,42 +505,21 @@ impl<'a> Validation<'a> {
         Ok((cluster, reader))
     }
 
-    /// The seconds that the pause will take, by a rehearsal on this machine. Fails if that is too
-    /// long.
-    async fn estimate(
-        &mut self,
-        node: Node,
-        terms: &Terms,
-        reader: &Reader,
-    ) -> anyhow::Result<f64> {
+    /// Fails if this machine cannot take part in a switch, or if the pause would be too long.
+    async fn estimate(&mut self, node: Node, terms: &Terms) -> anyhow::Result<Estimate> {
         let member = self.member;
         let began = Instant::now();
-        let allows = |seconds: &f64| *seconds <= member.settings.switch_pause_max.as_secs_f64();
-        let estimate = match self
-            .known
-            .estimate
-            .clone()
-            .filter(|(_, until)| began < *until)
-        {
+        let pause_max = member.settings.switch_pause_max.as_secs_f64();
+        let allows = |estimate: &Estimate| estimate.pause_seconds <= pause_max;
+        let known = self.known.estimate.clone();
+        let estimate = match known.filter(|(_, until)| began < *until) {
             Some((estimate, _)) => estimate,
             None => {
-                if let Some(stock) = &self.stock {
-                    check_way_back_exists(stock.status().await?.release, etcdutl_release()).await?;
-                    check_turn(node, terms, reader)?;
-                }
-                let job = self.check_machine().await?;
-                self.waits("a rehearsal measures the pause");
-                let estimate = job::run::<f64>(
-                    member,
-                    Order {
-                        job,
-                        node,
-                        nodes: terms.nodes.clone(),
-                    },
-                )
-                .await;
-                let estimate =
-                    estimate.map_err(|error| format!("the rehearsal has failed: {error:#}"));
+                self.files.check_exchange()?;
+                let estimate = match &self.stock {
+                    Some(stock) => Ok(estimate_way_in(stock).await?),
+                    None => self.rehearse(node, terms).await?,
+                };
                 let lasts = if estimate.as_ref().is_ok_and(allows) {
                     ESTIMATE_LASTS
                 } else {
@@ -480,33 +530,68 @@ impl<'a> Validation<'a> {
                 estimate
             }
         };
-        let seconds = estimate.map_err(anyhow::Error::msg)?;
+        let estimate = estimate.map_err(anyhow::Error::msg)?;
         ensure!(
-            allows(&seconds),
+            allows(&estimate),
             "the switch would take about {} s: raise ETCD_SWITCH_PAUSE_MAX",
-            seconds.ceil()
+            estimate.pause_seconds.ceil()
         );
-        Ok(seconds)
+        Ok(estimate)
     }
 
-    /// Fails unless this machine can take part in a switch. Returns the job that rehearses it.
-    async fn check_machine(&self) -> anyhow::Result<Job> {
-        self.files.check_exchange()?;
-        Ok(match &self.stock {
-            Some(stock) => {
-                let bytes = stock.status().await?.bytes_in_use;
-                let listed = stock.members().await?.members;
-                Job::RehearseImport { bytes, listed }
-            }
-            None => {
-                let stock = stock::beside(stock::PROGRAM).context("stock etcd is gone")?;
-                Job::RehearseExport {
-                    etcdutl: steps::etcdutl()?,
-                    stock,
-                }
-            }
-        })
+    /// Rehearses the way back. The outer error means that no rehearsal has begun.
+    async fn rehearse(
+        &self,
+        node: Node,
+        terms: &Terms,
+    ) -> anyhow::Result<Result<Estimate, String>> {
+        let job = Job::RehearseExport {
+            etcdutl: steps::etcdutl()?,
+            stock: stock::beside(stock::PROGRAM).context("stock etcd is gone")?,
+        };
+        let order = Order {
+            node,
+            nodes: terms.nodes.clone(),
+            database_bytes: 0,
+        };
+        self.waits("a rehearsal measures the pause");
+        let estimate = job::run::<Estimate>(self.member, &order, &job).await;
+        Ok(estimate.map_err(|error| format!("the rehearsal has failed: {error:#}")))
     }
+}
+
+/// The way in needs no rehearsal, because its pause moves only the writes of the last seconds.
+async fn estimate_way_in(stock: &Handle) -> anyhow::Result<Estimate> {
+    check_way_back_exists(stock.status().await?.release, etcdutl_release()).await?;
+    Ok(Estimate {
+        pause_seconds: job::RESTART.as_secs_f64(),
+        logical_bytes: 0,
+    })
+}
+
+/// The memory, the disk space and the time that an attempt needs beside this etcd.
+fn describe_needs(settings: &Settings, etcd: &Status) -> anyhow::Result<String> {
+    let memory = memory::needed(settings, etcd).div_ceil(64 << 20) * 64;
+    let disk = space::describe_way_in(settings, etcd.bytes_in_use)?;
+    // The data is read, written to the journal, and loaded from there.
+    let seconds = (3.0 * pace::pass_seconds(etcd.bytes_in_use)).ceil();
+    Ok(format!(
+        "{memory} MiB of memory beside etcd's database, {disk}, and about {seconds} s while etcd serves"
+    ))
+}
+
+/// Fails unless this machine has room for an attempt, and etcd's database can be imported.
+async fn check_way_in(member: &Member, stock: &Handle) -> anyhow::Result<()> {
+    let etcd = stock.status().await?;
+    let listed = stock.members().await?.members;
+    blocking(member, move |settings| {
+        space::check_way_in(settings, etcd.bytes_in_use)?;
+        memory::check(memory::needed(settings, &etcd), etcd.bytes_in_use)?;
+        let records = Live::at(Files::of(settings).database()).records();
+        let records = records.context("cannot read etcd's database")?;
+        job::check_records(&records.members, &listed)
+    })
+    .await
 }
 
 /// Fails while the v2 API is enabled. Its keys are not in etcd's database, so an import would drop
@@ -643,23 +728,6 @@ async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<
             .context("cannot renew the provisional node")?;
     }
     Ok(member.node.start(&plan)?)
-}
-
-/// The members rehearse an import in the order of their addresses, because in a switch only one of
-/// them fills a journal.
-fn check_turn(node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<()> {
-    let rule = &reader.seen.borrow().rule;
-    let missing = rule.not_ready(terms);
-    match missing
-        .iter()
-        .filter_map(|other| terms.nodes.get(other))
-        .min()
-    {
-        Some(first) if rule.open().is_none() && Some(first) < terms.nodes.get(&node) => {
-            bail!("{first} is not ready for it")
-        }
-        _ => Ok(()),
-    }
 }
 
 /// After the way back, the nodes are provisional and may be deleted. So they must hold no other

@@ -259,7 +259,7 @@ impl Supervised for AdapterProcesses {
         supervisor.forward();
         *policy = policy.next(Instant::now());
         supervisor.children += 1;
-        let next = match AdapterProcess::start(&supervisor.launch, &supervisor.listeners) {
+        let next = match AdapterProcess::start(&mut supervisor.launch, &supervisor.listeners) {
             Ok(mut child) => supervisor.supervise(&mut child, policy, signals).await?,
             Err(error) => Next::After(
                 anyhow::Error::new(error)

@@ -43,6 +43,9 @@ pub struct MemberLaunch {
     /// The queues of connections to the member's other children. They are passed before the
     /// listeners.
     pub queues: Vec<OwnedFd>,
+    /// A child that becomes the first adapter process, with the other end of its standard input. It
+    /// waits there for the queues and the listeners.
+    pub running: Option<(Process, UnixStream)>,
 }
 
 impl Launch {
@@ -86,6 +89,30 @@ impl Launch {
         }
         Ok(())
     }
+
+    /// Passes the sockets that an adapter process begins with.
+    fn give(&self, ours: &UnixStream, listeners: &[Arc<ClientListener>]) -> io::Result<()> {
+        for queue in self.member.iter().flat_map(|member| &member.queues) {
+            passed::send(ours, queue, 0)?;
+        }
+        link::give(ours, listeners)
+    }
+
+    fn spawn(&self, theirs: UnixStream) -> io::Result<Process> {
+        let mut command = match &self.member {
+            Some(member) => (member.command)(),
+            None => Command::new(&self.program),
+        };
+        command
+            .arg(CHILD)
+            .args(&self.args)
+            .stdin(OwnedFd::from(theirs))
+            .kill_on_drop(true);
+        if let Some(file) = &self.file {
+            command.arg(format!("--config-file=/proc/self/fd/{}", file.as_raw_fd()));
+        }
+        command.spawn()
+    }
 }
 
 pub struct AdapterProcess {
@@ -98,29 +125,24 @@ pub struct AdapterProcess {
 impl AdapterProcess {
     /// Must be called by a thread that lives as long as the supervisor, because the kernel kills
     /// the adapter process when the thread that started it ends.
-    pub fn start(launch: &Launch, listeners: &[Arc<ClientListener>]) -> io::Result<AdapterProcess> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let mut command = match &launch.member {
-            Some(member) => {
-                member
-                    .queues
-                    .iter()
-                    .try_for_each(|queue| passed::send(&ours, queue, 0))?;
-                (member.command)()
+    pub fn start(
+        launch: &mut Launch,
+        listeners: &[Arc<ClientListener>],
+    ) -> io::Result<AdapterProcess> {
+        let running = launch.member.as_mut().and_then(|it| it.running.take());
+        let (process, ours) = match running {
+            Some((process, ours)) => {
+                launch.give(&ours, listeners)?;
+                (process, ours)
             }
-            None => Command::new(&launch.program),
+            None => {
+                let (ours, theirs) = UnixStream::pair()?;
+                launch.give(&ours, listeners)?;
+                (launch.spawn(theirs)?, ours)
+            }
         };
-        link::give(&ours, listeners)?;
-        command
-            .arg(CHILD)
-            .args(&launch.args)
-            .stdin(OwnedFd::from(theirs))
-            .kill_on_drop(true);
-        if let Some(file) = &launch.file {
-            command.arg(format!("--config-file=/proc/self/fd/{}", file.as_raw_fd()));
-        }
         Ok(AdapterProcess {
-            process: command.spawn()?,
+            process,
             link: Link::new(ours)?,
             ticks: 0,
         })
@@ -190,11 +212,12 @@ mod tests {
             command.args(["-c", "while :; do :; done"]);
             command
         });
-        let launch = Launch::of_member(MemberLaunch {
+        let mut launch = Launch::of_member(MemberLaunch {
             command,
             queues: Vec::new(),
+            running: None,
         });
-        let mut child = AdapterProcess::start(&launch, &[]).unwrap();
+        let mut child = AdapterProcess::start(&mut launch, &[]).unwrap();
         eventually("the busy process has run", async || {
             child.has_run() && child.ticks > 0
         })

@@ -1,0 +1,133 @@
+//! The base of an attempt: the rows up to one revision, read from the file of a running etcd.
+//!
+//! The feeder imports these rows. Every member reads them from its own etcd's file at the same
+//! time, and compares the sums. No member asks etcd for its hash, because that scan stalls etcd's
+//! writes until requests fail.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use etcd_file::Live;
+use etcd_recovery::transfer::{Content, Progress};
+use etcd_replica::store::Store;
+use etcd_state::mvcc::{At, Auth, ContentHash, Imported, Row};
+use tokio::time::sleep;
+
+use super::rule::Base;
+
+/// The error after a compaction has deleted rows that were still to be read.
+pub const OVERTAKEN: &str = "a compaction of etcd has overtaken the copy";
+/// Interval between two looks at a file that has not reached the base.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Waits until no compaction runs, and returns the file's present end.
+pub async fn choose(file: &Live) -> anyhow::Result<Base> {
+    loop {
+        let head = file.head()?;
+        if !head.compaction.is_running {
+            return Ok(Base {
+                revision: head.revision,
+                compact_revision: head.compaction.revision,
+            });
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Waits until the file has caught up with the one in which the base was chosen.
+pub async fn wait_for(file: &Live, base: Base) -> anyhow::Result<()> {
+    loop {
+        let head = file.head()?;
+        let compaction = head.compaction;
+        ensure!(compaction.revision <= base.compact_revision, OVERTAKEN);
+        if head.revision >= base.revision
+            && compaction.revision == base.compact_revision
+            && !compaction.is_running
+        {
+            return Ok(());
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Reads a base into an empty store. Also returns the sum of its rows.
+pub async fn import(
+    file: &Live,
+    base: Base,
+    auth: Auth,
+    store: Store,
+    progress: Progress<'_>,
+) -> anyhow::Result<(Content, u64)> {
+    let imported = Imported {
+        revision: base.revision,
+        compact_revision: base.compact_revision,
+        // A lease that is missing here was revoked after the base, and a round deletes its keys.
+        leases: file.leases()?.into_iter().collect(),
+        // An alarm ends the attempt in the first round.
+        alarms: Vec::new(),
+        auth,
+    };
+    let mut rows = BaseRows::new(file, base);
+    let content = Content::of_rows(imported, || rows.read(), store, progress).await?;
+    Ok((content, rows.sum))
+}
+
+/// Adds a row to a sum of rows. These sums are the lower halves of those in the state hash.
+pub fn add_to_sum(sum: u64, row: &Row) -> u64 {
+    sum.wrapping_add(ContentHash::of_row(row) as u64)
+}
+
+/// The first place after a row.
+pub fn place_after(row: &Row) -> At {
+    At {
+        main: row.at.main,
+        sub: row.at.sub.saturating_add(1),
+    }
+}
+
+/// Reads the rows of a base from a file that has reached it.
+pub struct BaseRows<'a> {
+    file: &'a Live,
+    base: Base,
+    /// `None` after the last row.
+    next: Option<At>,
+    /// The sum of the rows so far.
+    pub sum: u64,
+}
+
+impl<'a> BaseRows<'a> {
+    pub fn new(file: &'a Live, base: Base) -> BaseRows<'a> {
+        BaseRows {
+            file,
+            base,
+            next: Some(At::default()),
+            sum: 0,
+        }
+    }
+
+    /// The next rows. Empty after the last one.
+    pub fn read(&mut self) -> anyhow::Result<Vec<Row>> {
+        let Some(from) = self.next else {
+            return Ok(Vec::new());
+        };
+        let Base {
+            revision,
+            compact_revision,
+        } = self.base;
+        let piece = self.file.rows(from)?;
+        // A compaction may delete the tombstone of a key whose value was read already. That key
+        // would return.
+        ensure!(
+            piece.compaction.revision == compact_revision && !piece.compaction.is_running,
+            OVERTAKEN
+        );
+        let mut rows = piece.rows;
+        let last = rows.last().filter(|row| row.at.main <= revision);
+        self.next = last.filter(|_| !piece.is_last).map(place_after);
+        rows.retain(|row| row.at.main <= revision);
+        // Releases of etcd differ in whether a compaction keeps the tombstones of its own revision.
+        let counts = |row: &&Row| !row.is_tombstone() || row.at.main > compact_revision;
+        self.sum = rows.iter().filter(counts).fold(self.sum, add_to_sum);
+        Ok(rows)
+    }
+}

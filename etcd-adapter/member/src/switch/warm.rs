@@ -1,0 +1,203 @@
+//! A member's part in an attempt while etcd still serves: it gets a copy of etcd's data, and keeps
+//! that copy up to date. Nothing here pauses a client, and any failure only ends the attempt.
+//!
+//! The member with the lowest node id is the *feeder*. It imports the base, and then appends etcd's
+//! later writes. Every member, also the feeder, compares the base with its own etcd's file, loads
+//! the import, and applies those writes. Meanwhile each member watches its etcd, its disk and its
+//! memory.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::job::{Job, Order};
+use super::process::{self, Process};
+use super::rule::{Base, Fed, Import, Step};
+use super::steps::{Part, check_provisional, reached};
+use super::{blocking, memory, space};
+use crate::stock::Handle;
+
+/// Pause between two rounds of the feeder, and between two looks at the journal's tail.
+const ROUND_EVERY: Duration = Duration::from_millis(200);
+/// A copy is warm once it catches up with the journal within this time.
+const CAUGHT_UP_MAX: Duration = Duration::from_secs(2);
+/// Interval between two checks of etcd, the disk and the memory.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// The attempt ends after this many health checks in a row that fail, or take longer than etcd's
+/// election timeout.
+const SLOW_ANSWERS_MAX: u32 = 3;
+/// Time limit for an attempt, because nothing trims its journal or sweeps its stores.
+const ATTEMPT_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// The processes of a member in an attempt.
+#[derive(Default)]
+pub struct Processes {
+    pub copy: Option<Process>,
+    pub feeder: Option<Process>,
+}
+
+impl Processes {
+    /// Ends both. Returns whether one of them had died before.
+    pub async fn end(self) -> bool {
+        let mut has_died = false;
+        for mut process in [self.copy, self.feeder].into_iter().flatten() {
+            has_died |= process.has_died();
+            process.end().await;
+        }
+        has_died
+    }
+}
+
+impl Part<'_> {
+    /// Returns once this member's copy has all that the feeder has appended, and the member may
+    /// join.
+    pub async fn warm_up(&self, stock: &Handle, processes: &mut Processes) -> anyhow::Result<()> {
+        let order = Order {
+            database_bytes: stock.status().await?.bytes_in_use,
+            ..self.order()
+        };
+        let copy = Process::start(self.member, &order, process::COPY)?;
+        let copy = processes.copy.insert(copy);
+        if self.is_feeder() {
+            let feeder = Process::start(self.member, &order, process::JOB)?;
+            let feeder = processes.feeder.insert(feeder);
+            tokio::try_join!(self.feed(stock, feeder), self.fill(copy))?;
+        } else {
+            self.fill(copy).await?;
+        }
+        // An etcd that defragments does not answer, and would not stop at once either.
+        stock.health().await.context("etcd is not healthy")?;
+        blocking(self.member, space::check_imported).await
+    }
+
+    fn is_feeder(&self) -> bool {
+        self.terms.nodes.keys().next() == Some(&self.node)
+    }
+
+    async fn feed(&self, stock: &Handle, process: &mut Process) -> anyhow::Result<()> {
+        // An old `Ready` may have begun the attempt, and the import would then be in vain.
+        self.until(|attempt| attempt.have_all_begun().then_some(()))
+            .await?;
+        check_provisional(&self.reader)?;
+        self.show("waits until etcd does not compact");
+        let base: Base = process.run(&Job::ChooseBase).await?;
+        self.say(Step::Base(base)).await;
+        reached("importing", self.attempt);
+        let listed = stock.members().await?.members;
+        let job = Job::Import { base, listed };
+        let report = |percent: u64| self.show(&format!("imports etcd's data: {percent} %"));
+        report(0);
+        let imported = process.run_reporting::<Import>(&job, report).await;
+        let import = imported.context("cannot import etcd's data")?;
+        reached("feeding", self.attempt);
+        self.show("appends etcd's writes since the import");
+        // The members load only after the first round, which may be long. So they never get far
+        // behind once they are warm.
+        round(process).await?;
+        self.say(Step::Imported(import)).await;
+        reached("imported", self.attempt);
+        loop {
+            sleep(ROUND_EVERY).await;
+            let is_compacting = round(process).await?;
+            if !is_compacting && self.until(|it| Some(it.are_all_warm())).await? {
+                break;
+            }
+        }
+        let fed: Fed = process.run(&Job::EndFeeding).await?;
+        self.say(Step::Fed(fed)).await;
+        reached("fed", self.attempt);
+        Ok(())
+    }
+
+    /// Fills this member's copy.
+    async fn fill(&self, process: &mut Process) -> anyhow::Result<()> {
+        // Until the import is done, the feeder shows its own steps.
+        let show_unless_feeder = |text: &str| {
+            if !self.is_feeder() {
+                self.show(text);
+            }
+        };
+        show_unless_feeder("waits until etcd does not compact");
+        let base = self.until(|attempt| attempt.base).await?;
+        reached("comparing", self.attempt);
+        let report = |percent: u64| show_unless_feeder(&format!("reads etcd's data: {percent} %"));
+        report(0);
+        let summed = process.run_reporting::<u64>(&Job::Sum(base), report).await;
+        let sum = summed.context("cannot compare etcd's data")?;
+        show_unless_feeder("waits for the import on another member");
+        let import = self.until(|attempt| attempt.import).await?;
+        ensure!(
+            sum == import.sum,
+            "up to revision {}, this member's etcd has other data than the import",
+            base.revision
+        );
+
+        reached("loading", self.attempt);
+        let job = Job::Load {
+            journal: import.journal,
+        };
+        let report = |percent: u64| self.show(&format!("loads the import: {percent} %"));
+        report(0);
+        let loaded = process.run_reporting::<()>(&job, report).await;
+        loaded.context("cannot load the import")?;
+        self.show("follows etcd's writes until all members are warm");
+        while follow(process).await? > CAUGHT_UP_MAX {}
+        self.say(Step::Warm).await;
+        reached("warm", self.attempt);
+        let fed = loop {
+            match timeout(ROUND_EVERY, self.until(|attempt| attempt.fed)).await {
+                Ok(fed) => break fed?,
+                Err(_) => follow(process).await?,
+            };
+        };
+        let reached_end = process.run::<()>(&Job::Reach(fed)).await;
+        reached_end.context("cannot apply etcd's writes")
+    }
+
+    fn show(&self, text: &str) {
+        self.member
+            .show_switch_step(&format!("to {} {text}", self.terms.to));
+    }
+
+    /// Returns when the attempt must end, because it may harm the etcd that serves.
+    pub async fn watch(&self, stock: &Handle) -> anyhow::Error {
+        let began = Instant::now();
+        let slow_from = self.member.settings.config.limits.election_timeout;
+        let status = stock.status().await;
+        let database_bytes = status.map_or(0, |status| status.bytes_in_use);
+        let mut slow_answers = 0;
+        while began.elapsed() < ATTEMPT_MAX {
+            sleep(WATCH_EVERY).await;
+            let has_room = blocking(self.member, move |settings| {
+                space::check_imported(settings)?;
+                memory::check(memory::RESERVE_BYTES, database_bytes)
+            });
+            if let Err(why) = has_room.await {
+                return why;
+            }
+            match timeout(slow_from, stock.health()).await {
+                Ok(Ok(())) => slow_answers = 0,
+                Ok(Err(_)) | Err(_) => slow_answers += 1,
+            }
+            if slow_answers == SLOW_ANSWERS_MAX {
+                return anyhow!("etcd has become slow or unhealthy");
+            }
+        }
+        anyhow!("the attempt has lasted for {ATTEMPT_MAX:?}")
+    }
+}
+
+/// Returns whether etcd is compacting.
+async fn round(feeder: &mut Process) -> anyhow::Result<bool> {
+    let is_compacting = feeder.run::<bool>(&Job::Round).await;
+    is_compacting.context("cannot append etcd's writes")
+}
+
+/// Brings the copy to the journal's tail. Returns how long that took.
+async fn follow(copy: &mut Process) -> anyhow::Result<Duration> {
+    let began = Instant::now();
+    let followed = copy.run::<()>(&Job::Follow).await;
+    followed.context("cannot apply etcd's writes")?;
+    Ok(began.elapsed())
+}
