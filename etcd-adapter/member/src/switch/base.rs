@@ -10,7 +10,7 @@ use anyhow::ensure;
 use etcd_file::Live;
 use etcd_recovery::transfer::{Content, Progress};
 use etcd_replica::store::Store;
-use etcd_state::mvcc::{At, Auth, ContentHash, Imported, Row};
+use etcd_state::mvcc::{At, Auth, ContentHash, Imported, Row, State};
 use tokio::time::sleep;
 
 use super::rule::Base;
@@ -69,7 +69,20 @@ pub async fn import(
     };
     let mut rows = BaseRows::new(file, base);
     let content = Content::of_rows(imported, || rows.read(), store, progress).await?;
+    check_whole(content.state())?;
     Ok((content, rows.sum))
+}
+
+/// Fails if etcd's data has the fence or the label of a kind. A member's adapter refuses such a
+/// state, but only after the commit, when etcd cannot serve any more. No round can add one, because
+/// apply refuses a plain put of these keys.
+pub fn check_whole(state: &State) -> anyhow::Result<()> {
+    ensure!(
+        !state.is_split(),
+        "etcd's database is only a part of a cluster that was split, and a member needs all of it: \
+         restore a snapshot that `etcd-adapter restore --merge --file` has made"
+    );
+    Ok(())
 }
 
 /// Adds a row to a sum of rows. These sums are the lower halves of those in the state hash.

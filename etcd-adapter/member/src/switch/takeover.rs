@@ -16,6 +16,7 @@ use etcd_replica::store::{RocksOptions, Store};
 use journal_client::FillingKind;
 use tokio::time::timeout;
 
+use super::base::check_whole;
 use super::files::{self, Files};
 use super::space;
 use super::validate::check_v2;
@@ -98,6 +99,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         let newer = log(&reader)?;
         let content = Content::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
         let mut content = content.context("cannot read etcd's files")?;
+        check_whole(content.state())?;
         content.members = members.clone();
         // Only now is the size known, because most of etcd's file may be free pages.
         let checked = space::check_way_in(&member.settings, content.state().logical_bytes());

@@ -14,6 +14,7 @@ use etcd_replica::store::{Memory, Store};
 use etcd_state::command::{
     AlarmAction, AlarmKind, AuthCommand, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn,
 };
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::{
     At, Auth, ContentHash, Imported, Member, Restore, Revision, Row, State, Version, apply,
     etcd_row,
@@ -443,6 +444,26 @@ async fn a_copy_with_other_versions_than_etcd_does_not_join() {
     attempt.round(&etcd).await.unwrap();
     let why = attempt.join().await.err().unwrap();
     assert!(why.to_string().contains("other writes"), "{why}");
+}
+
+#[tokio::test]
+async fn a_part_of_a_split_cluster_ends_the_attempt_before_the_stop() {
+    for key in [Kind::Pods.fence_key(), Kind::Pods.label_key()] {
+        let mut etcd = Etcd::new();
+        let mut attempt = Attempt::begin(&etcd).await;
+        etcd.put("renamed", 0);
+        etcd.damage(|row| row.key = key.as_bytes().into());
+        attempt.round(&etcd).await.unwrap();
+        assert!(attempt.join().await.is_err());
+
+        let file = etcd.file();
+        let base = base::choose(&file).await.unwrap();
+        let mut progress = |_: u64, _: u64| ();
+        let imported =
+            base::import(&file, base, Auth::default(), empty_store(), &mut progress).await;
+        let why = imported.err().unwrap();
+        assert!(why.to_string().contains("only a part"), "{why}");
+    }
 }
 
 #[tokio::test]
