@@ -4,7 +4,7 @@
 //! an etcd without it is slow. So the database counts as memory that is in use.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use journal_service::mounts::file_system_of;
@@ -54,10 +54,29 @@ fn check_below(root: &Path, needed_bytes: u64, database_bytes: u64) -> anyhow::R
     Ok(())
 }
 
+/// How many processes of this member's cgroup the kernel has killed for lack of memory. It counts
+/// a kill before it sends the signal, whereas a large process takes a while to end.
+pub fn kills() -> u64 {
+    kills_below(Path::new("/"))
+}
+
+fn kills_below(root: &Path) -> u64 {
+    let mut dirs = cgroups(root).into_iter();
+    let kills = dirs.find_map(|(dir, files)| field(&read(&dir.join(files.events)), "oom_kill"));
+    kills.unwrap_or(0)
+}
+
 /// The bytes that the cgroup of this process and its ancestors still allow. `None` without a limit.
 fn available_in_cgroups(root: &Path) -> Option<u64> {
+    let dirs = cgroups(root).into_iter();
+    dirs.filter_map(|(dir, files)| files.available_in(&dir))
+        .min()
+}
+
+/// The directory of this process's cgroup, and then those of its ancestors.
+fn cgroups(root: &Path) -> Vec<(PathBuf, &'static CgroupFiles)> {
     let lines = read(&root.join("proc/self/cgroup"));
-    let mut available = Vec::new();
+    let mut cgroups = Vec::new();
     for line in lines.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
         let (mount, files) = match parts.next() {
@@ -68,9 +87,9 @@ fn available_in_cgroups(root: &Path) -> Option<u64> {
         // A container may see its own cgroup at the mount point, which is the last ancestor.
         let own = Path::new(parts.next().unwrap_or_default().trim_start_matches('/'));
         let dirs = own.ancestors().map(|dir| root.join(mount).join(dir));
-        available.extend(dirs.filter_map(|dir| files.available_in(&dir)));
+        cgroups.extend(dirs.map(|dir| (dir, files)));
     }
-    available.into_iter().min()
+    cgroups
 }
 
 /// The names in a cgroup's directory.
@@ -79,17 +98,21 @@ struct CgroupFiles {
     usage: &'static str,
     /// The fields of `memory.stat` that the kernel can reclaim.
     caches: &'static [&'static str],
+    /// The file with the field `oom_kill`.
+    events: &'static str,
 }
 
 const V1: CgroupFiles = CgroupFiles {
     limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
     caches: &["total_active_file", "total_inactive_file"],
+    events: "memory.oom_control",
 };
 const V2: CgroupFiles = CgroupFiles {
     limits: &["memory.max", "memory.high"],
     usage: "memory.current",
     caches: &["active_file", "inactive_file", "slab_reclaimable"],
+    events: "memory.events",
 };
 
 impl CgroupFiles {
@@ -122,15 +145,41 @@ fn field(text: &str, name: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Whether a switch fits beside a database of 2000 bytes, on a machine with these files.
-    fn fits(files: &[(&str, &str)], needed_bytes: u64) -> bool {
+    fn root_with(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in files {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        check_below(root.path(), needed_bytes, 2000).is_ok()
+        root
+    }
+
+    /// Whether a switch fits beside a database of 2000 bytes, on a machine with these files.
+    fn fits(files: &[(&str, &str)], needed_bytes: u64) -> bool {
+        check_below(root_with(files).path(), needed_bytes, 2000).is_ok()
+    }
+
+    #[test]
+    fn only_the_kills_in_the_own_cgroup_count() {
+        let service = root_with(&[
+            ("proc/self/cgroup", "0::/slice/etcd\n"),
+            (
+                "sys/fs/cgroup/slice/etcd/memory.events",
+                "oom 3\noom_kill 1\n",
+            ),
+            ("sys/fs/cgroup/slice/memory.events", "oom_kill 9\n"),
+        ]);
+        let container_of_v1 = root_with(&[
+            ("proc/self/cgroup", "4:memory:/pod/etcd\n0::/\n"),
+            (
+                "sys/fs/cgroup/memory/memory.oom_control",
+                "oom_kill_disable 0\noom_kill 2\n",
+            ),
+        ]);
+        assert_eq!(kills_below(service.path()), 1);
+        assert_eq!(kills_below(container_of_v1.path()), 2);
+        assert_eq!(kills_below(root_with(&[]).path()), 0);
     }
 
     #[test]

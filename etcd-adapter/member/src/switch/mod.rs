@@ -113,9 +113,15 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// A member that is stopped while its engine still serves may begin another attempt by itself.
-fn leave_if_stopping(member: &Member) {
+///
+/// But systemd also stops a service as soon as the kernel has killed any of its processes for lack
+/// of memory. So the count of [`memory::kills`] must still be `kills_before`.
+fn leave_if_stopping(member: &Member, kills_before: u64) {
     let files = Files::of(&member.settings);
-    if member.stop.is_cancelled() && files.why_tried().is_some_and(|why| why == UNDER_WAY) {
+    let is_under_way = files.why_tried().is_some_and(|why| why == UNDER_WAY);
+    if is_under_way && memory::kills() > kills_before {
+        steps::give_up(&files, "the kernel has killed a process for lack of memory");
+    } else if is_under_way && member.stop.is_cancelled() {
         warn_if_left(files.forget_tried());
     }
 }
@@ -127,6 +133,7 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), Me
         member.node.start(&plan)?;
     }
     let handle = stock.handle();
+    let kills = memory::kills();
     let validate = async {
         // One after the other, because a new attempt fills the store again.
         warn_if_left(kept::release(member, &handle).await);
@@ -136,11 +143,11 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), Me
         biased;
         error = stock.ended() => {
             // systemd sends its signal to etcd, too.
-            leave_if_stopping(member);
+            leave_if_stopping(member, kills);
             return Err(error);
         }
         () = member.stop.cancelled() => {
-            leave_if_stopping(member);
+            leave_if_stopping(member, kills);
             stock.shut_down().await;
             return Ok(());
         }
@@ -151,10 +158,11 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), Me
 
 /// Lets the adapter serve until the member must stop, or an attempt to switch has stopped it.
 pub async fn serve_journal(member: &Arc<Member>, record: Record) -> anyhow::Result<()> {
+    let kills = memory::kills();
     let (part, joined) = tokio::select! {
         biased;
         () = member.stop.cancelled() => {
-            leave_if_stopping(member);
+            leave_if_stopping(member, kills);
             return Ok(());
         }
         ended = journal::serve(member, record) => return ended,

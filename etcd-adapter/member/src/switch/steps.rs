@@ -17,7 +17,7 @@ use super::process::Process;
 use super::reader::Reader;
 use super::rule::{Action, Attempt, Done, Entry, Fed, Node, Step, Terms, Verdict};
 use super::warm::Processes;
-use super::{blocking, kept, space};
+use super::{blocking, kept, memory, space};
 use crate::context::Member;
 use crate::settings::Engine;
 use crate::stock::{Handle, Pages, Stock, beside};
@@ -88,6 +88,7 @@ impl Part<'_> {
     /// pause.
     pub async fn join(&self, stock: Option<&Handle>) -> Result<Joined, Failure> {
         let mut processes = Processes::default();
+        let kills = memory::kills();
         let joined = match self.get_ready(stock, &mut processes).await {
             Ok(is_leader) => match self.join_the_others().await {
                 Ok(()) => Ok(is_leader),
@@ -105,7 +106,7 @@ impl Part<'_> {
                 copy: processes.copy,
             }),
             Err(mut failure) => {
-                if processes.end().await {
+                if processes.end().await || memory::kills() > kills {
                     failure.retry = Retry::Never;
                 }
                 Err(failure)
