@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::TrimPolicy;
+use journal_client::{ReadJournal, TrimPolicy};
 use proto::JournalName;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -26,6 +26,15 @@ pub async fn after_restarts(cluster: &TestCluster, rng: &mut StdRng) -> anyhow::
         let name: JournalName = name.parse()?;
         let (journal, _) = admin.create(&name, TrimPolicy::Checkpointed, 0).await?;
         journals.push(journal.id.0);
+    }
+    // Restores leave closed journals behind, and these must not count.
+    for name in ["old", "older", "oldest"] {
+        let name: JournalName = name.parse()?;
+        admin.create(&name, TrimPolicy::Checkpointed, 0).await?;
+        let journal = cluster.journals[0].cluster().journal(&name).await?;
+        // This call, unlike the next one, waits until the journal has a leader.
+        journal.check_tail().await?;
+        journal.close().await?;
     }
     let hosts = cluster.operator.used();
     let last = *hosts.last().context("the cluster has no nodes")?;

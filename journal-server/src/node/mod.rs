@@ -509,9 +509,11 @@ impl Node {
 }
 
 /// The journals that adapters write and that run on this node, the oldest first. Checkpoints and
-/// fillings are left out, because they are written only for a short time.
+/// fillings are left out, because they are written only for a short time. So are the closed journals
+/// that restores leave behind, for which the journal in use must not pause.
 fn adapters_journals(groups: &Groups) -> Vec<Arc<Group>> {
     let mut journals = groups.all();
+    journals.retain(|group| group.progress().closed_at.is_none());
     groups.with_catalogue(|catalogue| {
         journals.retain(|group| {
             catalogue.journals.get(&group.id()).is_some_and(|record| {
