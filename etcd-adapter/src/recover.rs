@@ -14,7 +14,6 @@ use async_trait::async_trait;
 use etcd_member::place;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recoverer, Site};
-use etcd_recovery::restore::env;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::config::{Journal, LoadError};
 use etcd_replica::fence::Fence;
@@ -429,13 +428,7 @@ impl Site for Machine {
     }
 
     fn work(&self) -> anyhow::Result<recover::Work> {
-        let dir = self.work.begin()?;
-        let file = Box::new(tempfile::tempfile_in(dir.path())?);
-        Ok(recover::Work {
-            env: env(dir.path()),
-            file,
-            guard: Box::new(dir),
-        })
+        self.work.for_copy()
     }
 
     fn now_ms(&self) -> u64 {
