@@ -50,10 +50,14 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     destination.check().await?;
     let work = args.work.begin()?;
     let mut content = unless_stopped(read(&args.source, args.wal_dir, work.path())).await?;
+    // Only a restore fits such a part to the other journals of its cluster.
+    anyhow::ensure!(
+        !content.state().is_split(),
+        "the source is only a part of a cluster whose kinds were split off: use `etcd-adapter restore`"
+    );
     publish(&destination, &mut content).await?;
     println!("The journal `{name}` has {}.", content.summary());
     print_partitions(&content)?;
-    print_fences(&content)?;
     println!(
         "Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had."
     );

@@ -17,7 +17,7 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{self, env, members_to_keep, read_adapter, read_store};
 use etcd_recovery::split::merge::{Beside, Merge, check_not_before_split};
 use etcd_recovery::split::{Held, Journals, Kind};
-use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped};
+use etcd_recovery::transfer::{Content, Destination, Line, until_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::{Directory, is_data_directory, read_stopped};
 use etcd_replica::config::{Journal, LoadError};
@@ -129,7 +129,15 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         ensure!(!file.exists(), "{} exists already", file.display());
     }
     let form = args.check_flags()?;
-    let read = unless_stopped(args.read_all(form));
+    let interrupted = if args.merges_in_place()? {
+        "interrupted, and the journals may be closed and take no writes: run this command again"
+    } else {
+        "interrupted"
+    };
+    let read = async {
+        let read = until_stopped(args.read_all(form)).await?;
+        read.context(interrupted)?
+    };
     if let Some(file) = &args.file {
         let (mut held, _) = read.await?;
         if args.merge {
@@ -169,32 +177,45 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     // nodes run.
     if args.dry_run {
         let (held, fences) = read.await?;
-        let content = &held.content;
         let replaced = destination.check().await?;
-        destination.check_name(content).await?;
-        args.settle_kinds(&journals, replaced.as_ref(), content, fences)
+        destination.check_name(&held.content).await?;
+        let held = args
+            .settle_kinds(&journals, replaced.as_ref(), held, &fences)
             .await?;
+        let content = &held.content;
         members(replaced.as_ref()).await?;
         destination
             .report_loss(content, replaced.as_ref(), &mut print)
             .await;
-        args.print_commands(&journal, form, content)?;
+        args.print_commands(&journal, form, content, &fences)?;
         println!("{DRY_RUN}");
         return Ok(());
     }
+    let mut source_fences = Fences::new();
     let read = async {
         let replaced = destination.check().await?;
         let members = members(replaced.as_ref()).await?;
-        let (Held { mut content, guard }, fences) = read.await?;
-        content.members = members;
+        let (held, fences) = read.await?;
         // This check comes before the next step closes any journal.
-        destination.check_name(&content).await?;
-        args.settle_kinds(&journals, replaced.as_ref(), &content, fences)
+        destination.check_name(&held.content).await?;
+        let Held { mut content, guard } = args
+            .settle_kinds(&journals, replaced.as_ref(), held, &fences)
             .await?;
+        content.members = members;
+        source_fences = fences;
         Ok((guard, content))
     };
-    let (content, published) = restore::run(&destination, read, import::publish, &print).await?;
-    args.print_commands(&journal, form, &content)?;
+    let publish = async |destination: &Destination, content: &mut Content| {
+        let published = import::publish(destination, content).await;
+        if args.merge && args.replace {
+            return published.context(
+                "the merge has closed journals, which take no writes: run this command again. Its last step failed",
+            );
+        }
+        published
+    };
+    let (content, published) = restore::run(&destination, read, publish, &print).await?;
+    args.print_commands(&journal, form, &content, &source_fences)?;
     if args.merge {
         println!(
             "All kinds are in `{name}`. Remove --etcd-servers-overrides and the probes' exclusions from the API \
@@ -392,49 +413,90 @@ impl Args {
         Ok(())
     }
 
-    /// Makes sure that only one store accepts each kind once the main journal is replaced: closes
-    /// the kinds' journals for a merge, and otherwise refuses a state from before a split.
+    /// Fits a main state to the kinds of the cluster that gets it. Only one store may accept each
+    /// kind, so a merge closes the kinds' journals, and a state from before a split is refused.
+    /// `fences` are those of the source.
     async fn settle_kinds(
         &self,
         journals: &Journals,
         replaced: Option<&Description>,
-        content: &Content,
-        mut fences: Fences,
-    ) -> anyhow::Result<()> {
-        if !self.replace || content.state().label().is_some() {
-            return Ok(());
-        }
-        let present = self.present_fences(replaced).await?;
-        if !self.merge {
-            return check_not_before_split(journals, content, &present).await;
-        }
-        fences.extend(present);
-        if self.dry_run {
-            for (kind, fence) in fences {
-                let nodes = fence.nodes.join(",");
-                let place = if nodes.is_empty() { "" } else { ", on " };
-                println!("The journal of {kind} would be closed{place}{nodes}.");
-            }
-            return Ok(());
+        held: Held,
+        fences: &Fences,
+    ) -> anyhow::Result<Held> {
+        if held.content.state().label().is_some() || self.merges_in_place()? {
+            return Ok(held);
         }
         let merge = Merge {
             work: &|| self.work.for_copy(),
             now_ms: now_ms(),
             print: &print,
         };
-        merge.close_kinds(journals, &fences).await
+        if !self.replace {
+            return merge.place_kinds(held, &Fences::new()).await;
+        }
+        let present = match replaced {
+            Some(replaced) => {
+                self.present_fences(merge, journals, replaced, fences)
+                    .await?
+            }
+            // The main journal's nodes are new, but those of a kind may still run.
+            None => fences.clone(),
+        };
+        if !self.merge {
+            check_not_before_split(journals, &held.content, &present).await?;
+            return merge.place_kinds(held, &present).await;
+        }
+        for (kind, fence) in fences {
+            if !fence.nodes.is_empty() && !present.contains_key(kind) {
+                println!(
+                    "The journal of {kind} on {} is left alone, because the journal in use does not know it. If it \
+                     is this cluster's, stop its adapters.",
+                    fence.nodes.join(",")
+                );
+            }
+        }
+        if self.dry_run {
+            for (kind, fence) in present {
+                let nodes = fence.nodes.join(",");
+                let place = if nodes.is_empty() { "" } else { ", on " };
+                println!("The journal of {kind} would be closed{place}{nodes}.");
+            }
+        } else {
+            merge.close_kinds(journals, &present).await?;
+        }
+        Ok(held)
     }
 
-    /// The fences of the journal in use, if its adapter answers. Only they show a kind that has
-    /// nodes of its own.
-    async fn present_fences(&self, replaced: Option<&Description>) -> anyhow::Result<Fences> {
-        let Some(replaced) = replaced else {
-            return Ok(Fences::new());
-        };
+    /// The fences of the journal in use. Only they show a kind that has nodes of its own. If they
+    /// cannot be read, those of the `source` take their place.
+    async fn present_fences(
+        &self,
+        merge: Merge<'_>,
+        journals: &Journals,
+        replaced: &Description,
+        source: &Fences,
+    ) -> anyhow::Result<Fences> {
         let (address, dialer) = self.access.dialer(&self.endpoint)?;
         let summary = dialer.summary(address, SUMMARY_MAX).await.ok();
-        let summary = summary.filter(|it| it.journal() == replaced.identity());
-        Ok(Fence::by_kind(&summary.unwrap_or_default().fences))
+        if let Some(summary) = summary.filter(|it| it.journal() == replaced.identity()) {
+            return Ok(Fence::by_kind(&summary.fences));
+        }
+        // A replay takes as long as the restore itself, so it needs a sign that there are kinds.
+        if !self.merge && source.values().all(|it| it.nodes.is_empty()) {
+            println!(
+                "No adapter of this journal answers at --endpoint. If a kind was split off onto nodes of its own \
+                 after the source was saved, this restore needs --merge."
+            );
+            return Ok(source.clone());
+        }
+        println!(
+            "No adapter of this journal answers at --endpoint, so the journal is read to find its kinds."
+        );
+        let read = until_stopped(merge.present_fences(journals)).await?;
+        Ok(read.context("interrupted")?.unwrap_or_else(|error| {
+            println!("It cannot be read, so the source says where the kinds are ({error:#}).");
+            source.clone()
+        }))
     }
 
     /// Prints the commands that take the kinds of a main state to the same moment.
@@ -443,6 +505,7 @@ impl Args {
         journal: &Journal,
         form: Form,
         content: &Content,
+        source_fences: &Fences,
     ) -> anyhow::Result<()> {
         for (kind, fence) in content.fences()? {
             if !fence.is_done {
@@ -461,10 +524,9 @@ impl Args {
                 add("from", &format!("SOURCE_OF_{}", kind.name().to_uppercase()));
             } else if from.starts_with(JOURNAL_PREFIX) {
                 add("from", &format!("{from}-{kind}"));
-                let nodes = if fence.nodes.is_empty() {
-                    &self.from_journal_endpoints
-                } else {
-                    &fence.nodes
+                let nodes = match source_fences.get(&kind) {
+                    Some(source) if !source.nodes.is_empty() => &source.nodes,
+                    _ => &self.from_journal_endpoints,
                 };
                 if !nodes.is_empty() {
                     add("from-journal-endpoints", &nodes.join(","));
@@ -475,10 +537,10 @@ impl Args {
             if let Moment::Time(time_ms) = self.moment_of(content) {
                 add("at", &format!("'{}'", time(time_ms)));
             }
-            let nodes = if self.replace && !fence.nodes.is_empty() {
-                &fence.nodes
-            } else {
+            let nodes = if fence.nodes.is_empty() {
                 &journal.endpoints
+            } else {
+                &fence.nodes
             };
             add("journal-endpoints", &nodes.join(","));
             let replace = if self.replace { " --replace" } else { "" };

@@ -68,6 +68,10 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     ] {
         assert_has(&restore(words).unwrap_err(), why);
     }
+    let words = ["import", "main.db", "--journal", "imported"];
+    let mut import = deployment.tool("etcd-adapter", &words);
+    let refused = run(import.current_dir(deployment.dir())).unwrap_err();
+    assert_has(&refused, "only a part of a cluster");
     continues(pods, &mut last).await;
     let printed = restore("--from journal:kubernetes --replace --dry-run").unwrap();
     assert_has(&printed, "--kind pods --from journal:kubernetes-pods");
@@ -92,4 +96,37 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     );
     serves(main, &[OLD], &[NEW]).await;
     continues(main, &mut last).await;
+}
+
+#[tokio::test]
+async fn only_the_original_closes_the_journal_on_a_kinds_nodes() {
+    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let deployment = setup.kinds_on_own_nodes().start().await.unwrap();
+    let main = &deployment[0];
+    let pods = &deployment.kind("pods")[0];
+    let restore = |words: &str| restore(&deployment, words).unwrap();
+    let mut last = put(main, OLD).await;
+    restore("--from journal:kubernetes --file before.db");
+    deployment.split_all().await.unwrap();
+    restore(&format!("--from {} --file pods.db", pods.client_url()));
+
+    // The merge reads `copy-pods`, which only the main journal's nodes have.
+    let printed = restore("--from journal:kubernetes --journal copy");
+    assert_has(&printed, "look for them on the nodes of the main journal");
+    restore("--from pods.db --journal copy --kind pods");
+    let printed = restore("--from journal:copy --journal copy --merge --replace");
+    assert_has(
+        &printed,
+        "`copy-pods` on the nodes of the main journal is closed",
+    );
+    continues(pods, &mut last).await;
+
+    // The source has no fence, and this adapter knows none.
+    let printed = restore(&format!(
+        "--from before.db --merge --replace --endpoint {}",
+        pods.client_url()
+    ));
+    assert_has(&printed, "`kubernetes-pods` on the nodes 127.");
+    assert_has(&printed, "Not restored: all writes of pods");
+    serves(main, &[OLD], &[NEW]).await;
 }

@@ -101,10 +101,63 @@ impl Merge<'_> {
                          its nodes or adapters again ({error:#})."
                     ));
                 }
-                closed => closed?,
+                Err(error) => return Err(error),
+                // The report on the main journal does not count these writes.
+                Ok(()) if fence.is_some() => (self.print)(format!(
+                    "Not restored: all writes of {kind} beyond their source."
+                )),
+                Ok(()) => {}
             }
         }
         Ok(())
+    }
+
+    /// Reads the fences of the main journal in use, when none of its adapters answers.
+    pub async fn present_fences(
+        &self,
+        journals: &Journals,
+    ) -> anyhow::Result<BTreeMap<Kind, Fence>> {
+        let quiet = Merge {
+            print: &drop,
+            ..*self
+        };
+        let main = quiet
+            .replay(&journals.cluster, &journals.main, Moment::Newest)
+            .await?;
+        main.content.fences()
+    }
+
+    /// Gives the fences of a main state the nodes of the `present` fences, which are those of the
+    /// cluster that gets this state. The source's fences may name the nodes of another cluster,
+    /// whose journals a later merge, restore or recovery would close.
+    pub async fn place_kinds(
+        &self,
+        main: Held,
+        present: &BTreeMap<Kind, Fence>,
+    ) -> anyhow::Result<Held> {
+        let mut changed = BTreeMap::new();
+        for (kind, fence) in main.content.fences()? {
+            let nodes = present.get(&kind).map(|it| it.nodes.clone());
+            let nodes = nodes.unwrap_or_default();
+            if nodes != fence.nodes {
+                (self.print)(format!(
+                    "The source has its {kind} on {}, but this cluster will look for them on {}. `etcd-adapter \
+                     split {kind} --to-journal-endpoints NODES --yes` changes that.",
+                    nodes_text(&fence.nodes),
+                    nodes_text(&nodes)
+                ));
+                changed.insert(kind, Fence { nodes, ..fence });
+            }
+        }
+        if changed.is_empty() {
+            return Ok(main);
+        }
+        let work = (self.work)()?;
+        let store = new_store(&work)?;
+        Ok(Held {
+            content: main.content.with_fences(&changed, store).await?,
+            guard: work.guard,
+        })
     }
 
     async fn close(

@@ -126,7 +126,7 @@ impl Split<'_> {
         let name = &journal.name;
         let place = nodes_text(&nodes);
         let next = match (
-            next_step(kind, &journal, &nodes, &stored, &listing)?,
+            next_step(kind, &journal, &nodes, &stored, &listing, keys)?,
             &stored.fence,
         ) {
             (Next::Finish(_), Some(fence))
@@ -329,13 +329,15 @@ impl Split<'_> {
     }
 }
 
-/// Decides from the fence and the nodes whether a kind must be copied.
+/// Decides from the fence and the nodes whether a kind must be copied. The main store has `keys`
+/// keys of the kind.
 fn next_step(
     kind: Kind,
     journal: &KindJournal,
     nodes: &[String],
     stored: &Stored,
     listing: &Listing,
+    keys: i64,
 ) -> anyhow::Result<Next> {
     let name = &journal.name;
     if let Some(fence) = &stored.fence
@@ -345,6 +347,15 @@ fn next_step(
             !published.closed,
             "the journal `{name}` is closed: run the interrupted `etcd-adapter restore` again, or restore {kind}"
         );
+        return Ok(Next::Finish(fence.lineage));
+    }
+    // In a copy of the cluster, the journal has another lineage. No key is left to delete, so it
+    // need not be proved to be this split's. Its adapters check its label.
+    if let Some(fence) = &stored.fence
+        && fence.is_done
+        && keys == 0
+        && listing.open().is_some()
+    {
         return Ok(Next::Finish(fence.lineage));
     }
     let filling = match &listing.holder {

@@ -124,12 +124,44 @@ impl Content {
             assembly.add_live(content, wants, renumber).await?;
         }
         ensure!(last == revision, "the merged state lacks some keys");
-        Ok(Content {
+        Ok(self.with_state_of(assembly.finish()?))
+    }
+
+    /// This state with other values in these `fences`. `store` must be empty.
+    pub async fn with_fences(
+        &self,
+        fences: &BTreeMap<Kind, Fence>,
+        store: Store,
+    ) -> anyhow::Result<Content> {
+        let leases = self.state.leases().iter();
+        let imported = Imported {
+            revision: self.state.revision(),
+            compact_revision: self.state.revision(),
+            leases: leases.map(|(id, it)| (*id, it.ttl)).collect(),
+            alarms: self.state.alarms().collect(),
+            auth: self.state.auth().clone(),
+        };
+        let replace = |mut row: Row| {
+            for (kind, fence) in fences {
+                if &row.key[..] == kind.fence_key().as_bytes() {
+                    row.value = fence.to_value().into();
+                }
+            }
+            row
+        };
+        let mut assembly = Assembly::new(imported, store);
+        assembly.add_live(self, |_| true, replace).await?;
+        Ok(self.with_state_of(assembly.finish()?))
+    }
+
+    /// A state that was built from this one comes from the same source.
+    fn with_state_of(&self, built: Content) -> Content {
+        Content {
             source: self.source,
             journal_name: self.journal_name.clone(),
             generation_above: self.generation_above.max(self.state.generation()),
-            ..assembly.finish()?
-        })
+            ..built
+        }
     }
 
     /// The id and the TTL of each lease that has a key that `wants` accepts.
