@@ -49,6 +49,10 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     assert_has(&unknown.unwrap_err(), "only events, leases and pods");
     assert_has(&split(&[]).unwrap_err(), "pods: 1 keys move");
     assert_has(&split(&["--only-new", "--yes"]).unwrap(), "not split off");
+    assert_has(
+        &split(&["--yes", "--work-dir=/dev/null/x"]).unwrap_err(),
+        "--work-dir",
+    );
     let mut last = created;
     continues(main, &mut last).await;
 

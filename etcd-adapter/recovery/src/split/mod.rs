@@ -183,6 +183,8 @@ impl Split<'_> {
             self.main.summary.members.is_empty() && !self.main.has_users().await?,
             "split needs the separate shape without authentication"
         );
+        // The copy needs this place only once the kinds are fenced, when a failure is an outage.
+        drop((self.work)()?);
         // Events have no watch cache, but every API server watches the namespaces.
         for watched in kinds.into_iter().chain(["namespaces"]) {
             let summaries = self.main.summaries.iter();
