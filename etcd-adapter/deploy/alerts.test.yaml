@@ -514,7 +514,7 @@ tests:
       - {eval_time: 14m, alertname: EtcdUnfinishedSplit, exp_alerts: []}
       - {eval_time: 16m, alertname: EtcdUnfinishedSplit, exp_alerts: [
           {exp_labels: {job: etcd-adapter, severity: critical},
-           exp_annotations: {summary: "a split is unfinished: its kind can be neither read nor written",
+           exp_annotations: {summary: "a split is unfinished: requests for its kind may fail",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
       - {eval_time: 22m, alertname: EtcdUnfinishedSplit, exp_alerts: []}
 

@@ -80,7 +80,7 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "a split is unfinished: its kind can be neither read nor written"
+          summary: "a split is unfinished: requests for its kind may fail"
           runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
       - alert: EtcdWrongPort
         # A store refuses the keys of another journal with this code, which does not count as a failed call. The last

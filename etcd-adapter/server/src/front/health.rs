@@ -133,11 +133,15 @@ impl Health {
                 // standby adapter can be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
                 let fences = Fence::published(&shared.replica.view).unwrap_or_default();
+                // A range of all keys is refused while a fenced kind still has keys here.
+                let view = &shared.replica.view;
+                let has_old_keys =
+                    view.with_state(|state| state.check_place(b"\0", b"\0").is_err());
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
                     (
                         Trouble::UNFINISHED_SPLIT,
-                        fences.values().any(|fence| !fence.is_done),
+                        has_old_keys || fences.values().any(|fence| !fence.is_done),
                     ),
                     (Trouble::CANNOT_CONTINUE, self.refusal(shared).is_some()),
                     (Trouble::STALE, shared.replica.is_behind()),
