@@ -160,7 +160,7 @@ impl Finder {
         mark: Option<Mark>,
     ) -> Result<Result<Found, CannotContinue>, Error> {
         let found = self.latest(past.own()).await?;
-        if let Err(why) = past.admits(&found.description) {
+        if let Err(why) = past.admits(&found.description, self.kind()) {
             return Ok(Err(why));
         }
         if let Some(mark) = mark.filter(|_| past.own() == Some(&found.description.identity())) {
@@ -326,7 +326,7 @@ impl Finder {
                     };
                 }
                 Ok(found) => past
-                    .admits(&found.description)
+                    .admits(&found.description, self.kind())
                     .map_or_else(|why| Step::Refused(why.0), |()| Step::Finding),
                 Err(error) => self.step_after(&past, &error),
             };
@@ -388,9 +388,16 @@ impl Past {
 
     /// Checks that the journal is open, and that it continues the recorded journal, if there is
     /// one.
-    fn admits(&self, description: &Description) -> Result<(), CannotContinue> {
+    fn admits(&self, description: &Description, kind: Option<Kind>) -> Result<(), CannotContinue> {
         if let Past::Recorded(record) = self {
             check_continues(record, description)?;
+        }
+        if let Some(kind) = kind.filter(|_| description.closed) {
+            return Err(CannotContinue(format!(
+                "the journal `{}` is closed: if {kind} were merged back, stop this adapter and remove the API servers' \
+                 override; if a restore was interrupted, run it again",
+                description.name
+            )));
         }
         if description.closed {
             return Err(CannotContinue(format!(
