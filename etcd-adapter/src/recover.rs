@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use etcd_member::place;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recoverer, Site};
+use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::config::{Journal, LoadError};
 use etcd_replica::fence::Fence;
@@ -166,6 +167,11 @@ impl Recovery {
     /// loses nothing of a kind, because a retired directory keeps every log, and each recovery reads
     /// the retired directories.
     async fn all(&mut self, first: &Journal) -> anyhow::Result<Vec<End>> {
+        if let Some(kind) = first.kind {
+            let (dialer, adapters) = self.adapters_for(kind)?;
+            let summaries = kinds::summaries(&dialer, &adapters).await;
+            kinds::check_nodes(first.main_name.as_str(), kind, &first.endpoints, &summaries)?;
+        }
         let (outcome, Kinds { fences, adapters }) = self.one(first).await?;
         self.hints.extend(adapters);
         let is_recovered = matches!(outcome, Outcome::Recovered(_));
@@ -196,12 +202,18 @@ impl Recovery {
             fence.is_done,
             "the split is unfinished: run `etcd-adapter split {kind}` again once the main journal works"
         );
-        let (_, dialer) = self.flags.access.dialer("")?;
-        let mut adapters = [self.flags.addresses()?, self.hints.clone()].concat();
-        adapters.extend(kinds::beside(&adapters, kind));
+        let (dialer, adapters) = self.adapters_for(kind)?;
         let journal = kinds::journal_of(main, (kind, fence), &dialer, &adapters).await?;
         let (outcome, _) = self.one(&journal).await?;
         Ok(outcome)
+    }
+
+    /// The addresses at which the main adapters and those of a kind may listen.
+    fn adapters_for(&self, kind: Kind) -> anyhow::Result<(Dialer, Vec<String>)> {
+        let (_, dialer) = self.flags.access.dialer("")?;
+        let mut adapters = [self.flags.addresses()?, self.hints.clone()].concat();
+        adapters.extend(kinds::beside(&adapters, kind));
+        Ok((dialer, adapters))
     }
 
     async fn one(&mut self, journal: &Journal) -> anyhow::Result<(Outcome, Kinds)> {
