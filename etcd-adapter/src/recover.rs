@@ -20,6 +20,7 @@ use etcd_replica::config::{Journal, LoadError};
 use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
 use etcd_state::kind::Kind;
+use futures::future::try_join_all;
 use journal_client::transport::check_address;
 use journal_service::values::duration;
 use tokio::process::Command;
@@ -175,6 +176,8 @@ impl Recovery {
         let (outcome, Kinds { fences, adapters }) = self.one(first).await?;
         self.hints.extend(adapters);
         let is_recovered = matches!(outcome, Outcome::Recovered(_));
+        // Without an adapter, nothing tells the fences of a journal that works.
+        let are_fences_known = !matches!(outcome, Outcome::Unserved | Outcome::Members);
         let mut ends = vec![(None, Ok(outcome))];
         let wait = self.flags.wait;
         // Events come last, because a cluster works without them.
@@ -194,7 +197,30 @@ impl Recovery {
                 ends.push((Some(kind), Err(why)));
             }
         }
+        if are_fences_known && first.kind.is_none() {
+            let unfenced = Kind::ALL.into_iter().filter(|it| !fences.contains_key(it));
+            let asking = unfenced.map(|kind| self.left_behind(first, kind));
+            ends.extend(try_join_all(asking).await?.into_iter().flatten());
+        }
         Ok(ends)
+    }
+
+    /// The failure for a kind without a fence, if an adapter has a store of that kind. The main
+    /// journal may then be from before the split, and serve old objects that no API server asks for.
+    async fn left_behind(&self, main: &Journal, kind: Kind) -> anyhow::Result<Option<End>> {
+        let (dialer, adapters) = self.adapters_for(kind)?;
+        let name = format!("{}-{kind}", main.name);
+        let mut summaries = kinds::summaries(&dialer, &adapters).await.into_iter();
+        let Some(holder) = summaries.find(|it| it.journal_name == name && it.applied > 0) else {
+            return Ok(None);
+        };
+        let why = anyhow!(
+            "their adapter {} holds them, but the main journal has no fence for them. If you have merged them back, \
+             stop their adapters. Otherwise the main journal is from before the split, and has only older {kind}: \
+             see lost-majority.md",
+            holder.name
+        );
+        Ok(Some((Some(kind), Err(why))))
     }
 
     async fn kind(&mut self, main: &Journal, kind: Kind, fence: &Fence) -> anyhow::Result<Outcome> {
