@@ -59,6 +59,7 @@ pub use self::plan::Mode;
 pub use self::read::{File, Work};
 pub use self::report::{Report, Verdict};
 use self::round::Round;
+use self::survey::is_ahead;
 pub use self::survey::{Archived, Known, Log, Place, Survey};
 use crate::archive::store::{Archive, ReportRecord};
 use crate::blocked::{Blocked, Cause};
@@ -325,10 +326,15 @@ impl Recoverer {
     /// majority returned. Or it has a volume from before an earlier recovery, which no node
     /// remembers. Once it is empty, the working cluster admits it.
     ///
-    /// A node that may hold a later journal than `serving` stays. For the others, the conditions of
-    /// a recovery apply.
+    /// A node that may hold a later journal than `serving` stays. So does one with a later journal
+    /// of a kind, because the recovery of a journal that works reads no retired directories. For the
+    /// others, the conditions of a recovery apply.
     async fn retire_strays(&self, serving: &Known) {
         let nodes = self.cluster.admin().survey().await;
+        let answers = nodes.nodes.values().flatten();
+        let working: Vec<_> = answers
+            .filter(|it| it.cluster_id == serving.cluster_id)
+            .collect();
         for cluster in nodes
             .clusters()
             .into_iter()
@@ -350,6 +356,7 @@ impl Recoverer {
             };
             if !is_dead
                 || !journals.all(|it| serving.continues(&it))
+                || strays().any(|node| is_ahead(node, &working, self.name.as_str()))
                 || self.fence(&lost, Vec::new()).await.is_err()
             {
                 continue;

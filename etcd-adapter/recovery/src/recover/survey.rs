@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use etcd_replica::summary::Summary;
+use etcd_state::kind::Kind;
 use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
 use proto::{JournalId, JournalName, Lineage, Mark, NodeId, NodeKind, Position};
@@ -205,6 +206,25 @@ impl Known {
             replaces: it.replaces.iter().copied().map(Lineage).collect(),
         })
     }
+}
+
+/// The name of the main journal, given that name or the name of a kind's journal.
+pub fn main_of(name: &str) -> &str {
+    let without = |kind: Kind| name.strip_suffix(kind.name())?.strip_suffix('-');
+    Kind::ALL.into_iter().find_map(without).unwrap_or(name)
+}
+
+/// Whether a node holds a later main journal than the `working` nodes, or a later journal of one of
+/// its kinds. `name` is any of these journals.
+pub fn is_ahead(node: &NodeStatus, working: &[&NodeStatus], name: &str) -> bool {
+    let main = main_of(name);
+    let of_kinds = Kind::ALL.map(|kind| format!("{main}-{kind}"));
+    let mut names = of_kinds.iter().map(String::as_str).chain([main]);
+    names.any(|name| {
+        let generation = |node: &NodeStatus| Known::on(node, name).map(|it| it.identity.generation);
+        let latest = working.iter().filter_map(|&it| generation(it)).max();
+        latest.is_some() && generation(node) > latest
+    })
 }
 
 /// The name that a node's data gets when the node retires.

@@ -860,3 +860,27 @@ async fn writes_that_may_be_a_deposed_leaders_are_kept_under_revisions_that_no_c
     assert!(written("new").min(written("again")) > 1_000_000_000);
     assert_eq!(content.state().index().live(), 3);
 }
+
+#[test]
+fn a_stray_node_with_a_later_journal_of_a_kind_is_ahead() {
+    let holder = |name: &str, generation| {
+        let mut node = survivor();
+        let journal = node.groups[0].journal.as_mut().unwrap();
+        journal.name = name.into();
+        journal.generation = generation;
+        node
+    };
+    for (held, recovered, generation, expected) in [
+        ("kubernetes-pods", NAME, 11, true),
+        (NAME, "kubernetes-pods", 11, true),
+        ("kubernetes-pods", NAME, 10, false),
+        ("audit", NAME, 11, false),
+    ] {
+        let stray = holder(held, generation);
+        let working = holder(held, 10);
+        let found = super::survey::is_ahead(&stray, &[&working], recovered);
+        assert_eq!(found, expected, "{held}");
+        // The recovery of a journal that the working cluster lacks reads the retired directories.
+        assert!(!super::survey::is_ahead(&stray, &[], recovered));
+    }
+}
