@@ -161,6 +161,7 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
         let plan = format!("`{name}` continues from");
         assert!(printed.contains(&plan), "{printed}");
     }
+    assert!(!printed.contains("not part of this recovery"), "{printed}");
     let recovery = recover(&deployment, &["--gone=a1"]);
     let printed = recovery.finish().await.unwrap_err();
     assert!(

@@ -10,7 +10,7 @@ use proto::Position;
 
 use super::history::uncompared;
 use super::plan::Source;
-use super::survey::{Place, Survey};
+use super::survey::{Place, Survey, main_of};
 use crate::archive::moment::time;
 use crate::archive::store::ReportRecord;
 
@@ -139,7 +139,11 @@ impl Report {
         }
         let others: BTreeSet<&str> = now
             .logs_of(old)
-            .flat_map(|log| &log.others)
+            .flat_map(|log| {
+                // The main journal and its kinds have recoveries of their own in the same command.
+                let main = main_of(&log.description.name);
+                log.others.iter().filter(move |it| main_of(it) != main)
+            })
             .map(String::as_str)
             .collect();
         let stays = |name: &&str| {
