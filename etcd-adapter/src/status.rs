@@ -52,8 +52,8 @@ Examples:
   etcd-adapter status --journal-endpoints 10.0.0.1:7400 --endpoints 10.0.0.11:2379"
 )]
 pub struct Args {
-    /// Exit with code 1 if anything needs attention or is unknown. Leaves out the kinds, which are
-    /// costly to count
+    /// Exit with code 1 if anything needs attention or is unknown. Leaves out the table of the
+    /// largest kinds, which are costly to count
     #[arg(long)]
     check: bool,
     /// Client addresses of adapters; the others are found through them
