@@ -150,7 +150,8 @@ fn flags(kinds: &BTreeSet<Kind>, scheme: &str, addresses: &[String]) -> String {
         ));
     }
     format!(
-        "start every API server with this flag. If it reaches the kinds' adapters under other addresses, write those.\n\
+        "start every API server with this flag. Write the hosts that it has in --etcd-servers; with Helm, take the flag from \
+         `helm get notes` instead.\n\
          \x20 --etcd-servers-overrides={}\n\
          Give its probes these paths, so that the outage of one kind does not restart it.\n\
          \x20 /livez?{}\n\
