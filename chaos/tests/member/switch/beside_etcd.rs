@@ -95,58 +95,68 @@ async fn members_whose_files_differ_do_not_stop_etcd() {
     assert!(logs.iter_mut().all(|log| log.count("stopping") == 0));
 }
 
-/// One member's copy is paused, so that all the changes fall between the base and the stop.
+/// The members compare their copies only with what our own reader finds in etcd's file. This test
+/// compares them with etcd's hash.
+#[tokio::test]
+async fn etcd_is_copied_exactly_while_it_serves() {
+    check_exact_copy("3.6").await;
+}
+
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn each_version_of_etcd_is_copied_exactly_while_it_serves() {
-    for version in ["3.5", "3.6", "3.7"] {
-        let Some(members) = filled(version, 3).await else {
-            continue;
-        };
-        let member = &members[0];
-        let mut client = member.client();
-        let old = client.put("fill/0", "overwritten").await.unwrap();
-        let writer = members.record();
-        let mut logs = begin_switch(&members, Engine::Journal).await;
-        let copy = pause_at(member, &mut logs[0], "loading", COPY).await;
-        for log in logs.chunks_mut(1) {
-            first_at(log, "loading").await;
-        }
+async fn other_versions_of_etcd_are_copied_exactly() {
+    check_exact_copy("3.5").await;
+    check_exact_copy("3.7").await;
+}
 
-        let mut leases = LeaseClient::new(member.channel());
-        for id in [1, 2, 3] {
-            let grant = LeaseGrantRequest { id, ttl: 600 };
-            leases.lease_grant(grant).await.unwrap();
-        }
-        for lease in [1, 2] {
-            let put = PutRequest {
-                key: format!("leased/{lease}").into(),
-                lease,
-                ..Default::default()
-            };
-            client.kv.put(put).await.unwrap();
-        }
-        let revoke = LeaseRevokeRequest { id: 1 };
-        leases.lease_revoke(revoke).await.unwrap();
-        delete(member, "fill/1", "fill/3").await;
-        compact(member, old).await;
-        for member in members.iter() {
-            let mut maintenance = MaintenanceClient::new(member.channel());
-            maintenance.defragment(DefragmentRequest {}).await.unwrap();
-        }
-        fill(member, 2).await;
-        let last = client.put("last", "write").await.unwrap();
-        let of_etcd = content(member, last).await;
-        assert_eq!(logs[0].count("stopping"), 0, "the copy was paused too late");
-
-        Signal::Continue.send_to(copy);
-        wait_engine(&members, Engine::Journal).await;
-        writer.check(&members).await.unwrap();
-        for member in members.iter() {
-            assert_eq!(content(member, last).await, of_etcd, "etcd {version}");
-        }
-        println!("etcd {version}: {} attempts", logs[0].count("beginning"));
+/// One member's copy is paused, so that all the changes fall between the base and the stop.
+async fn check_exact_copy(version: &str) {
+    let Some(members) = filled(version, 3).await else {
+        return;
+    };
+    let member = &members[0];
+    let mut client = member.client();
+    let old = client.put("fill/0", "overwritten").await.unwrap();
+    let writer = members.record();
+    let mut logs = begin_switch(&members, Engine::Journal).await;
+    let copy = pause_at(member, &mut logs[0], "loading", COPY).await;
+    for log in logs.chunks_mut(1) {
+        first_at(log, "loading").await;
     }
+
+    let mut leases = LeaseClient::new(member.channel());
+    for id in [1, 2, 3] {
+        let grant = LeaseGrantRequest { id, ttl: 600 };
+        leases.lease_grant(grant).await.unwrap();
+    }
+    for lease in [1, 2] {
+        let put = PutRequest {
+            key: format!("leased/{lease}").into(),
+            lease,
+            ..Default::default()
+        };
+        client.kv.put(put).await.unwrap();
+    }
+    let revoke = LeaseRevokeRequest { id: 1 };
+    leases.lease_revoke(revoke).await.unwrap();
+    delete(member, "fill/1", "fill/3").await;
+    compact(member, old).await;
+    for member in members.iter() {
+        let mut maintenance = MaintenanceClient::new(member.channel());
+        maintenance.defragment(DefragmentRequest {}).await.unwrap();
+    }
+    fill(member, 2).await;
+    let last = client.put("last", "write").await.unwrap();
+    let of_etcd = content(member, last).await;
+    assert_eq!(logs[0].count("stopping"), 0, "the copy was paused too late");
+
+    Signal::Continue.send_to(copy);
+    wait_engine(&members, Engine::Journal).await;
+    writer.check(&members).await.unwrap();
+    for member in members.iter() {
+        assert_eq!(content(member, last).await, of_etcd, "etcd {version}");
+    }
+    println!("etcd {version}: {} attempts", logs[0].count("beginning"));
 }
 
 #[tokio::test]
