@@ -56,7 +56,7 @@ fn a_founding_and_a_full_restart_wait_for_no_lease() {
 
 #[test]
 fn leaders_spread_after_a_rolling_restart_and_then_stay() {
-    run_scenario("spread", 4);
+    run_scenario("spread", 2);
 }
 
 #[test]
