@@ -422,6 +422,7 @@ fn only_outages_and_data_at_risk_page() {
         "EtcdRequestsFailing",
         "EtcdNoAdapter",
         "EtcdAllAdaptersStale",
+        "EtcdUnfinishedSplit",
     ];
     let data_at_risk = [
         "EtcdAdapterCannotContinue",
