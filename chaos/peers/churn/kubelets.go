@@ -32,7 +32,7 @@ const (
 	// An adapter takes 10,000 calls on one connection.
 	renewalsInFlight = 8192
 	// etcd refuses writes while 5,000 wait to be applied, and a lease that cannot be created ends the run.
-	createdAtOnce = 2000
+	leasesCreatedAtOnce = 2000
 	// This is longer than the pauses before and after the renewals, in which the program waits for other calls.
 	silenceMax = 3 * callTimeout
 	// A message of gRPC begins with a flag and its length.
@@ -96,7 +96,7 @@ func newKubelets(lease *life, nodes int) *kubelets {
 
 	for i := range k.leases.objects {
 		k.send(&k.leases.objects[i], check)
-		if (i+1)%createdAtOnce == 0 {
+		if (i+1)%leasesCreatedAtOnce == 0 {
 			k.drain()
 		}
 	}
