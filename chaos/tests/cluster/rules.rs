@@ -373,23 +373,21 @@ async fn a_guest_learns_no_name(cluster: &Cluster, audit: JournalId) {
         format!("{:?}", guest.journal(&name.parse().unwrap()).await.err()).replace(name, "")
     };
     assert_eq!(guess("audit").await, guess("absent").await);
-    for (who, is_shown) in [("guest", false), ("writer", false), ("operator", true)] {
+    let sees_name = async |who: &str| {
         let request = http::Request::get("/metrics")
             .body(tonic::body::Body::empty())
             .unwrap();
-        let page = connected(cluster, who)
-            .oneshot(request)
-            .await
-            .unwrap()
-            .into_body()
-            .collect()
-            .await
-            .unwrap();
-        assert_eq!(
-            String::from_utf8_lossy(&page.to_bytes()).contains("\"private\""),
-            is_shown,
-            "{who}"
-        );
+        let response = connected(cluster, who).oneshot(request).await.unwrap();
+        let page = response.into_body().collect().await.unwrap();
+        String::from_utf8_lossy(&page.to_bytes()).contains("\"private\"")
+    };
+    // A new journal takes a moment to appear in the metrics.
+    let is_shown = async || sees_name("operator").await;
+    eventually("the operator sees the name", is_shown)
+        .await
+        .unwrap();
+    for who in ["guest", "writer"] {
+        assert!(!sees_name(who).await, "{who}");
     }
 }
 
