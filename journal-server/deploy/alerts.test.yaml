@@ -247,7 +247,7 @@ tests:
       - {eval_time: 11m, alertname: JournalNodeReplaced, exp_alerts: [
           {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/members.md#what-happens-by-itself"}}]}
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/nodes.md#what-happens-by-itself"}}]}
       - {eval_time: 71m, alertname: JournalNodeReplaced, exp_alerts: []}
 
   - name: a node meets a fork at 5m, which ends at 10m
@@ -313,7 +313,7 @@ tests:
       - {eval_time: 5m, alertname: JournalNodeReplaced, exp_alerts: [
           {exp_labels: {job: journal, cluster: bad, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/members.md#what-happens-by-itself"}}]}
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/nodes.md#what-happens-by-itself"}}]}
 
   - name: the main nodes hide no fault of the nodes for pods, whose journal has the same id, nor of those for leases
     interval: 1m

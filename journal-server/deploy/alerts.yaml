@@ -92,7 +92,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a journal node is replaced automatically: see journal status"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/members.md#what-happens-by-itself
+          runbook_url: file:///usr/share/doc/journal/docs/operations/nodes.md#what-happens-by-itself
       - alert: JournalUpgradeNeeded
         expr: journal_trouble{trouble="upgrade-needed"} > 0
         for: 1m

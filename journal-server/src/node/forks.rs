@@ -39,11 +39,11 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
     match kind {
         NodeKind::Managed => {
             "this node lost what it had acknowledged: once the other members work without it and none reports \
-             `forked`, remove this member, move its data directory away, and add it again (members.md)"
+             `forked`, remove this member, move its data directory away, and add it again (drop-in.md)"
         }
         NodeKind::Separate => {
             "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data \
-             aside and joins under a new id, once a majority works without it (members.md)"
+             aside and joins under a new id, once a majority works without it (nodes.md)"
         }
     }
 }

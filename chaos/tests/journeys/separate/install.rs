@@ -207,7 +207,7 @@ impl Journey {
 
     pub async fn renew_the_certificates(&self) {
         self.operator.run("journal certificates pki").await.unwrap();
-        self.on_all(&page("kubeadm").block("Certificates", "renew"))
+        self.on_all(&page("kubeadm-external").block("Certificates", "renew"))
             .await;
         let presents_the_new_one = r#"cd /etc/kubernetes/pki/etcd-adapter
             files='--cacert ca.crt --cert tls.crt --key tls.key'
