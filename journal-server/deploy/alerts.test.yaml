@@ -82,7 +82,7 @@ tests:
       - {eval_time: 15m, alertname: JournalDiskFilling, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
            exp_annotations: {summary: "n3:7401: less than a third of the disk is free",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/journal-growth.md"}}]}
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/disk-full.md#the-journal-grows"}}]}
       - {eval_time: 14m30s, alertname: JournalDiskLow, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalDiskLow, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
@@ -143,12 +143,12 @@ tests:
       - {eval_time: 26m, alertname: JournalNoCheckpoint, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes: no checkpoint covers the last 1.453GiB of entries",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/journal-growth.md#no-checkpoint-for-long"}}]}
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/disk-full.md#no-checkpoint-for-long"}}]}
       - {eval_time: 34m, alertname: JournalTrimWaits, exp_alerts: []}
       - {eval_time: 35m, alertname: JournalTrimWaits, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes is not trimmed: a node lacks its checkpoint",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/journal-growth.md#a-trim-waits"}}]}
+             runbook_url: "file:///usr/share/doc/journal/docs/operations/disk-full.md#a-trim-waits"}}]}
 
   - name: all nodes are restarted one after the other, and later one of them again and again
     interval: 30s

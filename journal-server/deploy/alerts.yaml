@@ -37,7 +37,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: less than a third of the disk is free"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/journal-growth.md
+          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md#the-journal-grows
       - alert: JournalDiskLow
         expr: journal_space_level > 0
         labels: {severity: warning}
@@ -117,7 +117,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "journal {{ $labels.name }}: no checkpoint covers the last {{ $value | humanize1024 }}B of entries"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/journal-growth.md#no-checkpoint-for-long
+          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md#no-checkpoint-for-long
       - alert: JournalTrimWaits
         expr: >-
           (journal_checkpoint_trim_waits > 0)
@@ -126,7 +126,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "journal {{ $labels.name }} is not trimmed: a node lacks its checkpoint"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/journal-growth.md#a-trim-waits
+          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md#a-trim-waits
       - alert: JournalLeaderChanges
         # A restart of all nodes, one after the other, changes the leader up to three times, and increase() extrapolates
         # that to a little more than 3. Every new checkpoint elects a leader once.
