@@ -20,7 +20,7 @@ const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
     ),
     (
         "Adapter",
-        "For memory, `part` is a part of the [budget for clients](../OPERATIONS.md#memory-of-clients). `client` is\n\
+        "For memory, `part` is a part of the [budget for clients](../REFERENCE.md#memory-of-clients). `client` is\n\
          the user, else the certificate's name, else the address, or `local`; after the first hundred it is `other`.\n\
          While authentication is enabled, the metrics by client and by partition are shown on\n\
          `--listen-metrics-urls` only.",
