@@ -34,7 +34,7 @@ async fn members_work_as_their_pages_say() {
     let writer = cluster.record().await;
     journey.archive().await;
     cluster
-        .on_all(&page("alerts").block("Members", "listen-metrics-urls"))
+        .on_all(&page("drop-in").block("Monitoring", "listen-metrics-urls"))
         .await;
     let undeletes = Undeletes::begin(&journey.operator.replacing("etcd-adapter ", "etcd ")).await;
     journey.scrape_the_metrics().await;
@@ -73,12 +73,12 @@ impl Journey {
     async fn install(&self) {
         let drop_in = page("drop-in");
         self.cluster
-            .on_all(&drop_in.block("Change a member", "image: "))
+            .on_all(&drop_in.block("With kubeadm", "image: "))
             .await;
         self.wait_for_engine("journal").await;
         self.assert_same_members().await;
         self.operator
-            .until(&drop_in.block("Set up your shell", "etcd journal status"))
+            .until(&drop_in.block("After the switch", "etcd status"))
             .await
             .unwrap();
     }
@@ -86,24 +86,23 @@ impl Journey {
     /// All three members write to one directory.
     async fn archive(&self) {
         self.operator.run("mkdir /mnt/backup").await.unwrap();
-        let backup = page("backup");
+        let drop_in = page("drop-in");
         self.operator
-            .run(&backup.block("Encrypt the archive", "urandom"))
+            .run(&drop_in.block("Archive continuously", "urandom"))
             .await
             .unwrap();
         self.cluster
-            .on_all(&backup.block("Archive members", "install "))
+            .on_all(&drop_in.block("Archive continuously", "install "))
             .await;
         self.cluster
-            .on_all(&backup.block("Archive members", "ETCD_ARCHIVE"))
+            .on_all(&drop_in.block("Archive continuously", "ETCD_ARCHIVE"))
             .await;
     }
 
     /// A real Prometheus gets the page's jobs and the shipped rules.
     async fn scrape_the_metrics(&self) {
-        let alerts = page("alerts");
         let operator = &self.operator;
-        let jobs = alerts.block("Members", "scrape_configs");
+        let jobs = page("drop-in").block("Monitoring", "scrape_configs");
         let prometheus = format!(
             "cat >prometheus.yaml <<END
 global: {{scrape_interval: 2s, evaluation_interval: 1s}}
@@ -121,10 +120,10 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
                 .await
                 .unwrap();
         };
-        has_result(r#"count(etcd_server_has_leader{job="etcd-adapter"} == 1) == 3"#).await;
+        has_result(r#"count(etcd_server_has_leader{job="kube-etcd"} == 1) == 3"#).await;
         has_result(r#"count(journal_info{job="journal", name="kubernetes"} == 1) == 3"#).await;
         has_result(
-            r#"count(archive_last_verified_timestamp_seconds{job="etcd-archive"} > 0) == 3"#,
+            r#"count(archive_last_verified_timestamp_seconds{job="journal-archive"} > 0) == 3"#,
         )
         .await;
         let dashboard = include_str!(concat!(
@@ -164,9 +163,9 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 
     /// Goes back to a moment, and then to a snapshot. `before` are the writes that both have.
     async fn restore(&self, before: &Written) {
-        let backup = page("backup");
+        let drop_in = page("drop-in");
         self.operator
-            .run(&backup.block("Restore members", "snapshot save"))
+            .run(&drop_in.block("Backups", "snapshot save"))
             .await
             .unwrap();
         let after_snapshot = self.cluster.record().await.end().await;
@@ -183,7 +182,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             .await
             .unwrap();
         let dry_run = operator
-            .run(&backup.block("Restore members", "--dry-run"))
+            .run(&drop_in.block("Restore", "--dry-run"))
             .await
             .unwrap();
         assert!(
@@ -191,20 +190,24 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             "{dry_run}"
         );
         let restored = operator
-            .run(&backup.block("Restore members", "--replace\n"))
+            .run(&drop_in.block("Restore", "--replace\n"))
             .await
             .unwrap();
         self.assert_lost(after_moment).await;
         self.assert_kept(&after_snapshot).await;
         self.assert_same_members().await;
         // The archivers follow the restored journal.
+        let list = drop_in.block("Archive continuously", "archive list");
         operator
-            .until("etcd archive list --from /mnt/backup | grep -c kubernetes | grep -x 2")
+            .until(&format!(
+                "{} | grep -c kubernetes | grep -x 2",
+                list.trim_end()
+            ))
             .await
             .unwrap();
 
         operator
-            .run(&backup.block("Restore members", "--from backup.db"))
+            .run(&drop_in.block("Restore", "--from backup.db"))
             .await
             .unwrap();
         self.assert_lost(after_snapshot).await;
@@ -217,24 +220,24 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             .unwrap();
         let operator = operator.replacing("kubernetes.closed-3", closed);
         operator
-            .until(&backup.block("Restore members", "etcd journal delete"))
+            .until(&drop_in.block("Restore", "etcd journal delete"))
             .await
             .unwrap();
         self.cluster
-            .on_all(&backup.block("Restore members", "kept-"))
+            .on_all(&drop_in.block("Restore", "kept-"))
             .await;
     }
 
     async fn leave_for_etcd(&self) {
         let drop_in = page("drop-in");
         self.cluster
-            .on_all(&drop_in.block("Change a member", "ETCD_ENGINE"))
+            .on_all(&drop_in.block("The way back", "ETCD_ENGINE"))
             .await;
         self.wait_for_engine("etcd").await;
         for host in &self.cluster.hosts {
             host.until("! pgrep -x etcd-archiver").await.unwrap();
             let host = host.replacing("REGISTRY/etcd:3.6.18-0.1.0", &self.cluster.stock_image);
-            host.run(&drop_in.block("Change a member", "image: "))
+            host.run(&drop_in.block("With kubeadm", "image: "))
                 .await
                 .unwrap();
             host.run("[ /proc/$(pgrep -x etcd)/exe -ef /opt/programs/etcd ]")

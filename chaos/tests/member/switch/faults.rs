@@ -289,7 +289,7 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
     writer.check(&members).await.unwrap();
 }
 
-/// The procedure of drop-in.md. The survivor's verdict can never be read.
+/// The procedure of lost-majority.md. The survivor's verdict can never be read.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn an_undecided_survivor_is_restored_from_its_database() {
