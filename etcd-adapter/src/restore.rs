@@ -423,7 +423,17 @@ impl Args {
         held: Held,
         fences: &Fences,
     ) -> anyhow::Result<Held> {
-        if held.content.state().label().is_some() || self.merges_in_place()? {
+        if let Some(kind) = held.content.state().label() {
+            if self.replace && self.seems_merged(journals, replaced, kind).await {
+                println!(
+                    "Check the main journal: it seems to hold the {kind} itself, as after a merge. This restore does \
+                     not change those, and an API server with the override would see other {kind} than one without. \
+                     To undo a merge, first restore the main journal to a moment before it."
+                );
+            }
+            return Ok(held);
+        }
+        if self.merges_in_place()? {
             return Ok(held);
         }
         let merge = Merge {
@@ -465,6 +475,23 @@ impl Args {
             merge.close_kinds(journals, &present).await?;
         }
         Ok(held)
+    }
+
+    /// Whether a main adapter has no fence for a kind. If none answers, the sign is that the kind's
+    /// journal is closed.
+    async fn seems_merged(
+        &self,
+        journals: &Journals,
+        replaced: Option<&Description>,
+        kind: Kind,
+    ) -> bool {
+        if let Ok((address, dialer)) = self.access.dialer(&self.endpoint)
+            && let Ok(summary) = dialer.summary(address, SUMMARY_MAX).await
+            && summary.journal_name == journals.main.as_str()
+        {
+            return !summary.fences.contains_key(kind.name());
+        }
+        replaced.is_some_and(|it| it.closed)
     }
 
     /// The fences of the journal in use. Only they show a kind that has nodes of its own. If they

@@ -102,6 +102,33 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     continues(main, &mut last).await;
 }
 
+/// A restore of the pods after a merge leaves what a main journal from before the split leaves: an
+/// open journal of the pods, and no fence.
+#[tokio::test]
+async fn a_journal_without_a_fence_is_named_and_merged_back() {
+    const WARNING: &str = "seems to hold the pods itself";
+    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let deployment = setup.start().await.unwrap();
+    let main = &deployment[0];
+    let pods = &deployment.kind("pods")[0];
+    let restore = |words: &str| restore(&deployment, words).unwrap();
+    let restore_pods = format!(
+        "--from pods.db --kind pods --replace --endpoint {}",
+        main.client_url()
+    );
+    let mut last = put(main, OLD).await;
+    restore("--from journal:kubernetes --file before.db");
+    deployment.split_all().await.unwrap();
+    continues(pods, &mut last).await;
+    restore(&format!("--from {} --file pods.db", pods.client_url()));
+    let printed = restore(&format!("{restore_pods} --dry-run"));
+    assert!(!printed.contains(WARNING), "{printed}");
+
+    restore("--from before.db --merge --replace");
+    serves(main, &[OLD], &[NEW]).await;
+    assert_has(&restore(&restore_pods), WARNING);
+}
+
 #[tokio::test]
 async fn only_the_original_closes_the_journal_on_a_kinds_nodes() {
     let setup = Deployment::separate(1).kinds(&["pods"]);
