@@ -127,6 +127,13 @@ async fn a_journal_without_a_fence_is_named_and_merged_back() {
     restore("--from before.db --merge --replace");
     serves(main, &[OLD], &[NEW]).await;
     assert_has(&restore(&restore_pods), WARNING);
+
+    let refused = run(&mut deployment.split("pods", &["--yes"])).unwrap_err();
+    assert!(!refused.contains("delete"), "{refused}");
+    let advice = "--from journal:kubernetes --merge --merge-from journal:kubernetes-pods --replace";
+    assert_has(&refused, advice);
+    assert_has(&restore(advice), "Not restored: the 1 keys of pods");
+    serves(main, &[OLD, NEW], &[]).await;
 }
 
 #[tokio::test]

@@ -125,6 +125,32 @@ pub(super) fn lost(kind: Kind, name: &JournalName, nodes: &[String]) -> anyhow::
     )
 }
 
+/// The error for an open journal of a kind that no fence names. A main journal that has gone back to
+/// before the split leaves such a journal, with the only copy of all later writes of the kind.
+pub(super) fn unfenced(
+    kind: Kind,
+    main: &JournalName,
+    name: &JournalName,
+    nodes: &[String],
+) -> anyhow::Error {
+    // `--merge-from journal:NAME` looks only on the nodes of the main journal.
+    let (save, source) = if nodes.is_empty() {
+        (String::new(), format!("journal:{name}"))
+    } else {
+        let nodes = nodes.join(",");
+        let save = format!(
+            "`etcd-adapter restore --from journal:{name} --journal-endpoints {nodes} --file {kind}.db`, and then "
+        );
+        (save, format!("{kind}.db"))
+    };
+    anyhow::anyhow!(
+        "the main store has no fence for the journal `{name}`, which may hold the only copy of the newest {kind}: \
+         keep it. If the API servers have last used that journal, stop them, and take its {kind} into the main store \
+         with {save}`etcd-adapter restore --from journal:{main} --merge --merge-from {source} --replace`. See \
+         lost-majority.md"
+    )
+}
+
 /// For messages.
 pub(super) fn nodes_text(nodes: &[String]) -> String {
     if nodes.is_empty() {

@@ -201,13 +201,19 @@ impl Merge<'_> {
         for Held { content, .. } in given {
             let label = content.state().label();
             let kind = label.context("a source of --merge-from is not the store of a kind")?;
-            let fence = fences.get(&kind).with_context(|| {
-                format!("this state still holds {kind}: leave their source out of --merge-from")
-            })?;
             ensure!(
                 kinds.insert(kind, content).is_none(),
                 "--merge-from names two sources of {kind}"
             );
+            // A main state from before the split has no fence, and only older objects of the kind.
+            let Some(fence) = fences.get(&kind) else {
+                (self.print)(format!(
+                    "Not restored: the {} keys of {kind} that the main state holds itself. Those of --merge-from \
+                     take their place.",
+                    main.keys_of(kind)
+                ));
+                continue;
+            };
             if !content.is_behind(kind, fence)? {
                 (self.print)(format!(
                     "Check the source of {kind}: it comes from another cluster, or from another split of this one."

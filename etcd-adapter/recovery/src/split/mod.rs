@@ -38,10 +38,10 @@ use etcd_replica::store::Store;
 pub use etcd_state::kind::Kind;
 use etcd_state::mvcc::ContentHash;
 use journal_client::{Filling, FillingKind, NewFilling, ReadJournal, TrimPolicy};
-use proto::Position;
+use proto::{JournalName, Position};
 
 pub use self::journals::Journals;
-use self::journals::{KindJournal, Listing, lost, nodes_text};
+use self::journals::{KindJournal, Listing, lost, nodes_text, unfenced};
 pub use self::main_store::MainStore;
 use self::main_store::Stored;
 use crate::recover::Work;
@@ -124,9 +124,10 @@ impl Split<'_> {
             "another run splits {kind} as well"
         );
         let name = &journal.name;
+        let main = &self.journals.main;
         let place = nodes_text(&nodes);
         let next = match (
-            next_step(kind, &journal, &nodes, &stored, &listing, keys)?,
+            next_step(kind, main, &journal, &nodes, &stored, &listing, keys)?,
             &stored.fence,
         ) {
             (Next::Finish(_), Some(fence))
@@ -335,6 +336,7 @@ impl Split<'_> {
 /// keys of the kind.
 fn next_step(
     kind: Kind,
+    main: &JournalName,
     journal: &KindJournal,
     nodes: &[String],
     stored: &Stored,
@@ -364,9 +366,10 @@ fn next_step(
         None => FillingKind::Copy,
         // A merge has left it, and the kind's adapters follow only a journal that stands in for it.
         Some(holder) if holder.closed => FillingKind::Successor,
+        Some(_) if listing.open().is_some() => return Err(unfenced(kind, main, name, nodes)),
         Some(_) => bail!(
-            "the journal `{name}` was not made by this split: if you need none of its data, delete it with \
-             `journal delete {name}`"
+            "the journal `{name}` was not made by this split, which needs its name. It was created or imported: \
+             find out what it holds"
         ),
     };
     match &stored.fence {
