@@ -226,7 +226,9 @@ impl Recovery {
     async fn kind(&mut self, main: &Journal, kind: Kind, fence: &Fence) -> anyhow::Result<Outcome> {
         ensure!(
             fence.is_done,
-            "the split is unfinished: run `etcd-adapter split {kind}` again once the main journal works"
+            "the split is unfinished: run `etcd-adapter split {kind}` again once the main journal works. If API \
+             servers have used the journal of {kind}, and it does not work, first run `etcd-adapter recover --kind \
+             {kind}`, which recovers it whatever the state of the split"
         );
         let (dialer, adapters) = self.adapters_for(kind)?;
         let journal = kinds::journal_of(main, (kind, fence), &dialer, &adapters).await?;

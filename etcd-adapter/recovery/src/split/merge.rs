@@ -224,7 +224,8 @@ impl Merge<'_> {
         for (&kind, fence) in fences.iter().filter(|(kind, _)| !kinds.contains_key(*kind)) {
             let Some(held) = self.find(kind, fence, beside).await? else {
                 (self.print)(format!(
-                    "The split of {kind} was unfinished, so they stay as they were when it began."
+                    "The split of {kind} was unfinished, and the nodes have no journal of it, so they stay as they were \
+                     when it began. If API servers have used that journal, their writes are not restored."
                 ));
                 continue;
             };
@@ -248,8 +249,8 @@ impl Merge<'_> {
         })
     }
 
-    /// Reads a kind from its place beside the main source. `None` if its split was unfinished, so
-    /// that the main state still holds it.
+    /// Reads a kind from its place beside the main source. `None` if its split was unfinished, and
+    /// the nodes have no journal of it. The main state then still holds it.
     async fn find(
         &self,
         kind: Kind,
@@ -258,7 +259,7 @@ impl Merge<'_> {
     ) -> anyhow::Result<Option<Held>> {
         let found = match beside {
             // The journal may be published and in use although the fence is not done.
-            Beside::Journals(journals, moment) if fence.is_done || moment == Moment::Newest => {
+            Beside::Journals(journals, moment) => {
                 let journal = journals.of(kind, &fence.nodes)?;
                 let listing = journal.list().await?;
                 if !fence.is_done && listing.behind(fence).is_none() {
@@ -269,7 +270,12 @@ impl Merge<'_> {
                 }
                 self.replay(&journal.cluster, &journal.name, moment).await
             }
-            _ if !fence.is_done => return Ok(None),
+            // Only the nodes show whether it was published, because it may have had no archiver.
+            _ if !fence.is_done => bail!(
+                "the split of {kind} is unfinished in this source, but their journal may have taken writes: name \
+                 its copy with --merge-from. Or restore without --merge, and then merge from `journal:NAME`, which \
+                 looks for that journal"
+            ),
             Beside::Archive(place, main, moment) => {
                 let name = journal_of(main, kind).map_err(anyhow::Error::msg)?;
                 let opened = async {
@@ -279,7 +285,7 @@ impl Merge<'_> {
                 };
                 opened.await
             }
-            Beside::Journals(..) | Beside::Nowhere => {
+            Beside::Nowhere => {
                 bail!("{kind} are not in this source: name their snapshot with --merge-from")
             }
         };
@@ -331,4 +337,30 @@ pub async fn check_not_before_split(
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recover::Work;
+
+    fn no_work() -> anyhow::Result<Work> {
+        bail!("nothing is read")
+    }
+
+    #[tokio::test]
+    async fn an_unfinished_split_is_not_merged_without_the_nodes() {
+        let merge = Merge {
+            work: &no_work,
+            now_ms: 0,
+            print: &drop,
+        };
+        let main: JournalName = "kubernetes".parse().unwrap();
+        let archive = Beside::Archive("memory:///main", &main, Moment::Newest);
+        let unfinished = Fence::default();
+        for beside in [archive, Beside::Nowhere] {
+            let found = merge.find(Kind::Pods, &unfinished, beside).await;
+            assert!(found.is_err_and(|it| it.to_string().contains("may have taken writes")));
+        }
+    }
 }

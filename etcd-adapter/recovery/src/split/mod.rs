@@ -376,8 +376,8 @@ fn next_step(
         Some(fence) if fence.is_done => Err(lost(kind, name, nodes)),
         Some(_) if listing.filling.is_none() => bail!(
             "the split of {kind} has begun, and its journal `{name}` is lost. If API servers have used it, run \
-             `etcd-adapter recover --kind {kind}`. Otherwise the main store still holds all {kind}, and \
-             `etcd-adapter restore --merge` takes the split back"
+             `etcd-adapter recover --kind {kind}`, and then this command again. Otherwise the main store still holds \
+             all {kind}, and `etcd-adapter restore --from journal:{main} --merge --replace` takes the split back"
         ),
         Some(_) | None => Ok(Next::Copy(filling)),
     }
