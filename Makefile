@@ -5,7 +5,7 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run demo test t verify test-all release dist more prepare fix docs figures test-kubernetes test-machines soak
+.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-machines soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -61,6 +61,12 @@ release: prepare ## build the optimised programs for this machine, to measure th
 	@echo "==> building the optimised programs in $(TARGET)/release"
 	@$(CARGO) build --release --locked --features jemalloc
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
+
+image: ## build only the image etcd, for this machine; ETCD=3.5 or 3.7 chooses another etcd than 3.6
+ifeq ($(PROGRAMS),)
+	@.ci/dist/compile amd64
+endif
+	@.ci/dist/pack --image "$(or $(PROGRAMS),$(TARGET)/dist/amd64)"
 
 dist: ## build a release into dist: archives, packages, images, chart (settings: .ci/dist/common)
 ifeq ($(PROGRAMS),)
