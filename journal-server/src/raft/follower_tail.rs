@@ -3,6 +3,8 @@
 //! The leader needs no confirmation from others, because it and the asking follower are a majority.
 //! Each looks at its own vote after the read has arrived, which is all that `confirm.rs` asks of a
 //! majority.
+//!
+//! `journal-server/model` checks these rules in every order of events. Change it with this file.
 
 use std::collections::BTreeSet;
 

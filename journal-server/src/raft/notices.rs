@@ -21,6 +21,8 @@
 //! openraft and the commit hints on disk know nothing of this. A notice must never become
 //! openraft's `leader_commit`, because openraft would commit entries that the follower has accepted
 //! but not synced.
+//!
+//! `journal-server/model` checks these rules in every order of events. Change it with this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
