@@ -89,6 +89,10 @@ impl Outage {
 
     /// Whether the sources were read, and none will do without a person.
     pub fn is_exhausted(&self, blocked: &Blocked) -> bool {
+        // Until an adapter follows the new journal, it still reports the fork that has just ended.
+        if self.published.is_some() {
+            return false;
+        }
         matches!(blocked.cause, Cause::MaxLoss | Cause::Forked)
             || blocked.cause == Cause::NoSource && !self.sources.skipped.is_empty()
     }

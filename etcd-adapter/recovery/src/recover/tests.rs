@@ -586,6 +586,18 @@ fn the_furthest_copy_of_the_chosen_history_is_the_source() {
 }
 
 #[test]
+fn a_fork_does_not_end_a_recovery_that_has_published() {
+    let forked = Cause::Forked.because("an adapter has not followed yet");
+    let mut outage = Outage::default();
+    assert!(outage.is_exhausted(&forked));
+
+    let survey = forked_beside_a_stale_store().with_log(1, 1, 46);
+    let report = survey.with_terms(&[(1, 45, 5)]).report(Some("b"));
+    outage.published = Some(Box::new(report.unwrap()));
+    assert!(!outage.is_exhausted(&forked));
+}
+
+#[test]
 fn a_stale_store_does_not_lose_what_both_histories_have() {
     let report = forked_beside_a_stale_store().report(Some("b")).unwrap();
     let running = Place::running("h:3", &survivor());
