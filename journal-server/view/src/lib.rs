@@ -681,7 +681,8 @@ fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
         ),
         JournalState::AwaitsReplacement => {
             format!(
-                "{name} is closed, and its replacement is not published: run the restore again, with --replace"
+                "{name} is closed, and its replacement is not published: unless a finished merge has closed it, \
+                 run the restore again, with --replace"
             )
         }
     };
