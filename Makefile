@@ -5,7 +5,7 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-machines soak
+.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-storage test-machines soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -100,7 +100,17 @@ test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go
 	@chaos/peers/kubernetes/build >/dev/null
 	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+	@chaos/peers/storage-tests/run "$(TARGET)/optimised"
 	@$(MAKE) --no-print-directory test-machines
+
+test-storage: ### a part of it: Kubernetes' own storage tests on the program etcd (needs Go; PROGRAMS=stock is the control)
+ifeq ($(PROGRAMS),)
+	@.ci/peers/go && [ -n "$$(.ci/peers/go --find)" ]
+	@.ci/build/prepare
+	@echo "==> building the optimised program etcd (the first time takes some minutes)"
+	@$(CARGO) build $(OPTIMISED) --bin etcd-adapter
+endif
+	@chaos/peers/storage-tests/run "$(or $(PROGRAMS),$(TARGET)/optimised)" $(ARGS)
 
 test-machines: ### its last part: installs the release in dist on kubeadm clusters (needs root, and `make dist` first)
 	@chaos/machines/chart
