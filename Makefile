@@ -5,7 +5,8 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-storage test-machines soak
+.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-storage test-machines model soak
+.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-machines model soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -87,6 +88,7 @@ fix: prepare ### fix the findings of `make verify` that tools can fix
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --locked --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
+	$(CARGO) fmt --manifest-path journal-server/model/Cargo.toml
 
 docs: ### build the docs into a site with search, and check its links
 	@.ci/dist/site
@@ -118,6 +120,9 @@ test-machines: ### its last part: installs the release in dist on kubeadm cluste
 	@chaos/machines/packages new
 	@chaos/machines/packages existing
 	@chaos/machines/conformance
+
+model: ### check the model of what we add to Raft in every state; it needs only cargo
+	@.ci/test/model
 
 soak: prepare ### the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/test/soak
