@@ -6,7 +6,6 @@
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-storage test-machines model soak
-.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-machines model soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
