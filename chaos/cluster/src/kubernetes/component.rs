@@ -57,6 +57,10 @@ impl Component {
         Ok(format!("https://127.0.0.1:{port}"))
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process.lock().pid()
+    }
+
     pub fn since_start(&self) -> Duration {
         self.started.elapsed()
     }

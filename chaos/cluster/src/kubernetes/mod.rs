@@ -232,7 +232,13 @@ impl ControlPlane {
 
     /// Starts a scheduler that uses this API server.
     pub fn scheduler(&self, server: &Component) -> anyhow::Result<Component> {
-        let flags = self.client_flags(server)?;
+        self.scheduler_with(server, &[])
+    }
+
+    /// Like `scheduler`, with more flags.
+    pub fn scheduler_with(&self, server: &Component, more: &[&str]) -> anyhow::Result<Component> {
+        let mut flags = self.client_flags(server)?;
+        flags.extend(more.iter().map(|flag| flag.to_string()));
         Component::start(
             "scheduler".into(),
             None,
@@ -266,6 +272,25 @@ impl ControlPlane {
         Component::start("controller-manager".into(), None, command, &self.dir)
     }
 
+    /// Starts KWOK, which acts as the kubelet of every node. `program` is the path that
+    /// `chaos/peers/kwok/build` prints.
+    pub fn kwok(&self, server: &Component, program: &Path) -> anyhow::Result<Component> {
+        let mut command = Command::new(program);
+        command.arg("--kubeconfig").arg(self.kubeconfig(server)?);
+        command.arg("--config");
+        command.arg(program.with_file_name("stages.yaml"));
+        command.args([
+            "--manage-all-nodes",
+            // A kubelet's lease has this duration, and is renewed after a quarter of it.
+            "--node-lease-duration-seconds=40",
+            "--cidr=10.128.0.0/9",
+            "--v=WARN",
+        ]);
+        // With this `HOME`, KWOK does not read the user's configuration.
+        command.env("HOME", &self.dir);
+        Component::start("kwok".into(), None, command, &self.dir)
+    }
+
     /// The file with the certificate of the authority that clients of the API servers must trust.
     pub fn authority(&self) -> PathBuf {
         certificate_files(&self.dir, "apiserver").ca
@@ -273,6 +298,28 @@ impl ControlPlane {
 
     /// Runs kubectl against this API server, and returns its output.
     pub fn kubectl(&self, server: &Component, args: &[&str]) -> anyhow::Result<String> {
+        let output = self.kubectl_command(server, args)?.output();
+        let output = output.context("cannot run kubectl")?;
+        ensure!(
+            output.status.success(),
+            "kubectl {args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Starts kubectl in the background. Its output is appended to the log of this name.
+    pub fn start_kubectl(
+        &self,
+        server: &Component,
+        name: &str,
+        args: &[&str],
+    ) -> anyhow::Result<Component> {
+        let command = self.kubectl_command(server, args)?;
+        Component::start(name.into(), None, command, &self.dir)
+    }
+
+    fn kubectl_command(&self, server: &Component, args: &[&str]) -> anyhow::Result<Command> {
         let flags = [
             format!("--server={}", server.url()?),
             format!(
@@ -283,19 +330,12 @@ impl ControlPlane {
         ];
         // With this `HOME`, kubectl does not read the user's configuration, and leaves no cache
         // behind.
-        let output = self
-            .command("kubectl", &flags)
+        let mut command = self.command("kubectl", &flags);
+        command
             .args(args)
             .env("HOME", &self.dir)
-            .env_remove("KUBECONFIG")
-            .output();
-        let output = output.context("cannot run kubectl")?;
-        ensure!(
-            output.status.success(),
-            "kubectl {args:?}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(String::from_utf8(output.stdout)?)
+            .env_remove("KUBECONFIG");
+        Ok(command)
     }
 
     /// Starts the driver with a subcommand and its arguments. The driver exits by itself.
@@ -370,7 +410,8 @@ impl ControlPlane {
         command
     }
 
-    fn client_flags(&self, server: &Component) -> anyhow::Result<Vec<String>> {
+    /// Returns the file with which a client reaches this API server.
+    fn kubeconfig(&self, server: &Component) -> anyhow::Result<PathBuf> {
         let authority = certificate_files(&self.dir, "apiserver").ca;
         let text = serde_json::json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "here",
@@ -381,7 +422,15 @@ impl ControlPlane {
             "contexts": [{"name": "here", "context": {"cluster": "here", "user": "operator"}}],
         });
         let file = self.dir.join(format!("{}.kubeconfig", server.name()));
-        std::fs::write(&file, text.to_string())?;
+        // The file is written only once, because a component that is starting may be reading it.
+        if !file.exists() {
+            std::fs::write(&file, text.to_string())?;
+        }
+        Ok(file)
+    }
+
+    fn client_flags(&self, server: &Component) -> anyhow::Result<Vec<String>> {
+        let file = self.kubeconfig(server)?;
         let file = file.display();
         Ok(vec![
             format!("--kubeconfig={file}"),
