@@ -34,8 +34,9 @@ pub struct Args {
     /// Minutes of puts at full speed, to measure disk usage while checkpoints are written
     #[arg(long, value_name = "MIN", default_value_t = 30)]
     write_minutes: u64,
-    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth` and
-    /// `member_switch_*`, and length of `kinds_leases_*`; less than 100 is for a rehearsal
+    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth`,
+    /// `kwok_*` and `member_switch_*`, and length of `kinds_leases_*`; less than 100 is for a
+    /// rehearsal
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     large_percent: u32,
     /// The root of the repository

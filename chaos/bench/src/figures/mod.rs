@@ -33,6 +33,8 @@ pub async fn measure(plan: &Plan) -> Table {
     table.record_part("pods", result);
     let result = pods::kinds::measure(plan, &mut table).await;
     table.record_part("kinds", result);
+    let result = pods::kwok::measure(plan, &mut table).await;
+    table.record_part("a control plane with KWOK", result);
     if plan.wants(&jetstream::NAMES) {
         let result = jetstream::measure(plan, &mut table).await;
         table.record_part("JetStream", result);

@@ -30,9 +30,9 @@ pub struct Plan {
     pub adapter_duration_s: u64,
     /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
-    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth` and
-    /// `member_switch_*`, and the length of `kinds_leases_*`, in percent. Less than 100 is for a
-    /// rehearsal.
+    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth`,
+    /// `kwok_*` and `member_switch_*`, and the length of `kinds_leases_*`, in percent. Less than 100
+    /// is for a rehearsal.
     pub large_percent: u32,
 }
 

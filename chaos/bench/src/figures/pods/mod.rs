@@ -8,6 +8,7 @@ mod churn;
 mod cloud;
 mod growth;
 pub(super) mod kinds;
+pub(super) mod kwok;
 mod scenarios;
 
 use std::collections::BTreeMap;
