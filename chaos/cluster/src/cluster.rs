@@ -221,12 +221,9 @@ impl Cluster {
         &self.dir
     }
 
-    /// Puts an adapter's process into the zone of node `number`, if there are zones. Call this
-    /// right after its start, before it connects.
-    pub(crate) fn admit(&self, number: usize, pid: u32) {
-        if let Some(border) = self.borders.get(number) {
-            border.admit(pid);
-        }
+    /// The border of each node, if there are zones.
+    pub(crate) fn borders(&self) -> &[Border] {
+        &self.borders
     }
 
     /// The addresses of the initial members, in order.

@@ -48,7 +48,7 @@ use crate::server::{Client, Server};
 use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files, issue};
 use crate::tool::{Running, run};
-use crate::zones::Border;
+use crate::zones::{Barrier, Border};
 
 /// A directory in memory (tmpfs), for data that need not survive a restart of the machine.
 const MEMORY_DIR: &str = "/dev/shm";
@@ -367,17 +367,52 @@ impl Deployment {
                 cluster.create_adapters_journal().await?;
             }
         }
-        for (number, server) in self.iter().enumerate() {
-            server.start()?;
-            if let (Some(cluster), Some(pid)) = (&self.cluster, server.pid()) {
-                cluster.admit(number, pid);
-            }
-            // A member's adapter calls the member's own node at its public address.
-            if let (Some(border), Some(pid)) = (self.borders.get(number), server.pid()) {
-                border.admit(pid);
-            }
-        }
+        (0..self.len()).try_for_each(|number| self.start_server(number))?;
         self.wait_ready().await
+    }
+
+    /// Starts server `number`, inside its zone if there are zones. It is not ready yet when this
+    /// returns.
+    pub fn start_server(&self, number: usize) -> anyhow::Result<()> {
+        self[number].start()?;
+        // A member's adapter, too, calls the member's own node at its public address.
+        if let (Some(border), Some(pid)) = (self.borders().get(number), self[number].pid()) {
+            border.admit(pid);
+        }
+        Ok(())
+    }
+
+    /// Cuts these zones off from the others, until [`Deployment::join_zones`]. Their running
+    /// processes still reach each other, and clients still reach every server. Separate adapters
+    /// also reach each other. Panics without [`Setup::zones`].
+    pub fn cut_off_zones(&self, zones: &[usize]) {
+        assert!(!self.borders().is_empty(), "the deployment has no zones");
+        let servers = zones.iter().filter_map(|zone| self.get(*zone)?.pid());
+        let nodes = zones
+            .iter()
+            .filter_map(|zone| self.nodes().get(*zone)?.pid());
+        let inside: Vec<u32> = servers.chain(nodes).collect();
+        for (zone, border) in self.borders().iter().enumerate() {
+            border.set_barrier(Some(if zones.contains(&zone) {
+                Barrier::AllBut(inside.clone())
+            } else {
+                Barrier::Only(inside.clone())
+            }));
+        }
+    }
+
+    /// Ends the partition of [`Deployment::cut_off_zones`].
+    pub fn join_zones(&self) {
+        for border in self.borders() {
+            border.set_barrier(None);
+        }
+    }
+
+    fn borders(&self) -> &[Border] {
+        match &self.cluster {
+            Some(cluster) => cluster.borders(),
+            None => &self.borders,
+        }
     }
 
     /// Prepares one more server, without starting it. A member gets
