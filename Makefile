@@ -5,7 +5,8 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures test-kubernetes test-storage test-machines model soak
+.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures
+.PHONY: test-kubernetes test-storage test-machines test-robustness model soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -122,6 +123,11 @@ test-machines: ### its last part: installs the release in dist on kubeadm cluste
 
 model: ### check the model of what we add to Raft in every state; it needs only cargo
 	@.ci/test/model
+
+test-robustness: prepare ### etcd's robustness tests, under faults and through a switch (needs Go; SOAK_SECONDS repeats them)
+	@.ci/peers/go
+	@$(CARGO) build $(OPTIMISED) --bins --test member
+	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test member -- robustness:: --include-ignored --test-threads=1 --nocapture
 
 soak: prepare ### the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/test/soak

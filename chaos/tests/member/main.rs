@@ -18,6 +18,7 @@ mod merged;
 mod new;
 mod operator;
 mod recover;
+mod robustness;
 mod small_third;
 mod stock;
 mod switch;

@@ -6,6 +6,7 @@
 mod beside_etcd;
 mod both_ways;
 mod faults;
+mod robustness;
 mod space;
 mod validation;
 mod way_back;
