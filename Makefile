@@ -110,7 +110,8 @@ ifeq ($(PROGRAMS),)
 	@.ci/peers/go && [ -n "$$(.ci/peers/go --find)" ]
 	@.ci/build/prepare
 	@echo "==> building the optimised program etcd (the first time takes some minutes)"
-	@$(CARGO) build $(OPTIMISED) --bin etcd-adapter
+	@# An example turns on the features of the tests, so that this build shares their libraries.
+	@$(CARGO) build $(OPTIMISED) --bin etcd-adapter --examples
 endif
 	@chaos/peers/storage-tests/run "$(or $(PROGRAMS),$(TARGET)/optimised)" $(ARGS)
 
