@@ -65,7 +65,8 @@ fn main() -> ExitCode {
     fatal::exit_on_panic();
     raise_open_file_limit();
     // One thread, because a node handles a few batches a millisecond, and handing them from thread
-    // to thread would cost more than handling them. Disks have threads of their own.
+    // to thread would cost more than handling them. Disks have threads of their own. Tail checks
+    // are correct only on one thread (`raft/traps.rs`).
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();

@@ -61,7 +61,8 @@ pub enum Guard {
     FollowerEndsInTerm,
 
     /// No follower learns of a commit before the leader's own tail has risen. This holds because a
-    /// node has one thread, and openraft does not yield between the two.
+    /// node has one thread, and openraft yields between the two only to save a later vote, after
+    /// which the leader answers no tail check.
     TailRisesWithCommit,
     /// The metrics lag by at most one step of a change of members. This holds because openraft
     /// publishes them in every turn of its loop, and the second step needs a later turn.

@@ -11,6 +11,13 @@
 //! majority, too, and the two majorities have a voter in common. That voter answered after the read
 //! arrived, and had not yet voted in a later term. So no later leader can have committed anything
 //! before the read arrived.
+//!
+//! The proof assumes two behaviours of openraft, which `traps.rs` explains:
+//!
+//! - The voters come from openraft's metrics, which lag by at most one step of a change of members.
+//!   Majorities that are one step apart still have a voter in common.
+//! - openraft tells no follower of a commit until the leader's own tail has risen, or the leader's
+//!   own vote is of a later term.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! The leader needs no confirmation from others, because it and the asking follower are a majority.
 //! Each looks at its own vote after the read has arrived, which is all that `confirm.rs` asks of a
-//! majority.
+//! majority. The two assumptions about openraft that `confirm.rs` states are needed here, too.
 //!
 //! `journal-server/model` checks these rules in every order of events. Change it with this file.
 

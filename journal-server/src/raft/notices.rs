@@ -16,7 +16,8 @@
 //! So a follower's tail may be above the leader's. No tail check may return less than a reader has
 //! seen, and none may return an uncommitted position. Therefore the leader records each notice
 //! before it sends it, and a tail check waits until what was announced is committed
-//! ([`Notices::settled`]).
+//! ([`Notices::settled`]). This assumes that only a notice can take a follower's tail above that of
+//! a leader that still answers tail checks (see `save_committed` in `traps.rs`).
 //!
 //! openraft and the commit hints on disk know nothing of this. A notice must never become
 //! openraft's `leader_commit`, because openraft would commit entries that the follower has accepted

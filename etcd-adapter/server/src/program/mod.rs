@@ -118,7 +118,8 @@ pub fn run<E>(
     }
     // A single-threaded runtime is enough. In an adapter process it runs the journal client and the
     // background tasks. Apply, the catch-up reader and client connections run on threads with their
-    // own runtimes.
+    // own runtimes. A member's node needs a single thread, because its tail checks are correct only
+    // then (`journal-server/src/raft/traps.rs`).
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
