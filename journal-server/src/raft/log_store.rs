@@ -445,6 +445,8 @@ mod tests {
             saved.is_err(),
             "`save_vote` must wait until the vote is on disk"
         );
+        let shown = store.log.vote().map(types::vote);
+        assert_eq!(shown, Some(vote), "tail checks must see the vote at once");
     }
 
     #[tokio::test]

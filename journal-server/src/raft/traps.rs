@@ -195,9 +195,9 @@
 //!     The only call in between that waits is `save_vote`, when the leader learns of a later term
 //!     together with the commit. The log shows that vote before it is synced, so every later tail
 //!     check is refused (`raft/confirm.rs`, `raft/follower_tail.rs`).
-//!   - Test: none, because no test can choose what openraft handles together. Read its
-//!     `run_engine_commands` and `handle_notification` at every upgrade. The model shows the harm:
-//!     `a_commit_that_followers_learn_first_is_stale`.
+//!   - Test: `only_a_vote_waits_for_the_writer` for the vote. No test can choose what openraft
+//!     handles together, so read its `run_engine_commands` and `handle_notification` at every
+//!     upgrade. The model shows the harm: `a_commit_that_followers_learn_first_is_stale`.
 //! - Tail checks take the voters from openraft's metrics, which lag. A majority of the voters of
 //!   two steps ago may have no node in common with the majority that elects the next leader.
 //!   - None is needed. openraft publishes the metrics at the start of each turn of its loop. It
