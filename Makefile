@@ -36,9 +36,9 @@ run: prepare ## build, start three nodes and an adapter on this machine, stop th
 
 demo: prepare ## switch etcd to the journal under a real kube-apiserver, break things, and go back
 	@echo "==> the demo needs etcd and Kubernetes, and puts them into ~/.cache unless they are there"
-	@echo "    etcd is built with Go, which apt-get installs if it is missing"
+	@echo "    etcd is built with Go, which apt-get or micromamba installs if it is missing"
 	@echo "    Kubernetes comes from conda-forge if micromamba is in PATH, and is otherwise built with Go, too"
-	@.ci/peers/go
+	@.ci/peers/go --needed
 	@echo "==> building the optimised programs and the demo (the first time takes some minutes)"
 	@$(CARGO) build $(OPTIMISED) --bin journal-server --bin journal --bin etcd-adapter --test kubernetes
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --quiet --test kubernetes -- \
@@ -107,7 +107,7 @@ test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go
 
 test-storage: ### a part of it: Kubernetes' own storage tests on the program etcd (needs Go; PROGRAMS=stock is the control)
 ifeq ($(PROGRAMS),)
-	@.ci/peers/go && [ -n "$$(.ci/peers/go --find)" ]
+	@.ci/peers/go --needed
 	@.ci/build/prepare
 	@echo "==> building the optimised program etcd (the first time takes some minutes)"
 	@# An example turns on the features of the tests, so that this build shares their libraries.
@@ -126,7 +126,9 @@ model: ### check the model of what we add to Raft in every state; it needs only 
 	@.ci/test/model
 
 test-robustness: prepare ### etcd's robustness tests, under faults and through a switch (needs Go; SOAK_SECONDS repeats them)
-	@.ci/peers/go
+	@.ci/peers/go --needed
+	@# Without this program, every scenario would skip itself, and pass.
+	@[ -n "$$(chaos/peers/robustness/build)" ]
 	@$(CARGO) build $(OPTIMISED) --bins --test member
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test member -- robustness:: --include-ignored --test-threads=1 --nocapture
 
