@@ -102,6 +102,8 @@ impl Border {
         server: SocketAddr,
         round_trip: Duration,
     ) -> io::Result<Border> {
+        // Without sock_diag, every connection would silently count as one from another zone.
+        open_sock_diag()?;
         let listener = TcpListener::bind(address)?;
         let border = Border {
             address,
