@@ -422,9 +422,10 @@ impl ControlPlane {
             "contexts": [{"name": "here", "context": {"cluster": "here", "user": "operator"}}],
         });
         let file = self.dir.join(format!("{}.kubeconfig", server.name()));
-        // The file is written only once, because a component that is starting may be reading it.
-        if !file.exists() {
-            std::fs::write(&file, text.to_string())?;
+        // An unchanged file is left alone, because a component that is starting may be reading it.
+        let text = text.to_string();
+        if !std::fs::read_to_string(&file).is_ok_and(|old| old == text) {
+            std::fs::write(&file, text)?;
         }
         Ok(file)
     }
