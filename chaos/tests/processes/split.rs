@@ -132,7 +132,9 @@ async fn a_journal_without_a_fence_is_named_and_merged_back() {
     assert!(!refused.contains("delete"), "{refused}");
     let advice = "--from journal:kubernetes --merge --merge-from journal:kubernetes-pods --replace";
     assert_has(&refused, advice);
-    assert_has(&restore(advice), "Not restored: the 1 keys of pods");
+    let printed = restore(advice);
+    assert_has(&printed, "Not restored: the 1 keys of pods");
+    assert_has(&printed, "Check the source of pods");
     serves(main, &[OLD, NEW], &[]).await;
 }
 

@@ -212,6 +212,9 @@ impl Merge<'_> {
                      take their place.",
                     main.keys_of(kind)
                 ));
+                (self.print)(format!(
+                    "Check the source of {kind}: the main state has no fence that shows whether it comes from this cluster."
+                ));
                 continue;
             };
             if !content.is_behind(kind, fence)? {
