@@ -208,6 +208,11 @@ impl Demo {
         );
         let members = &self.stack.deployment;
         self.replace_all(Program::Ours).await;
+        // `take_calls` would wait until the switch has begun.
+        say(format!(
+            "During these restarts: {}",
+            Calls(self.calls.take())
+        ));
         say(
             "A real cluster now waits until it has been healthy for five minutes. This one waits for 3 s.",
         );
@@ -218,7 +223,7 @@ impl Demo {
             "Clients see one pause. As at every restart of etcd, the requests that it has under way can fail.",
         );
         members.wait_engine(Engine::Journal).await.unwrap();
-        say(self.take_calls().await);
+        say(format!("During the switch: {}", self.take_calls().await));
     }
 
     async fn kill_the_leader(&self) {
