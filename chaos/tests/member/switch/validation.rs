@@ -10,7 +10,7 @@ use proto::etcd::{
 
 use super::{
     AFTER, COPY, HOLDING_MIB, Log, begin_switch, fill, pause_at, setup, three, wait_engine,
-    wait_reason,
+    wait_reason, wrap,
 };
 
 /// One member's limit on the pause holds the switch back until another member, which has said
@@ -138,6 +138,28 @@ async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
     wait_reason(member, "etcdutl is of etcd 3.6: install the one of 3.5").await;
     assert_eq!(log.count("stopping"), 0);
     std::fs::rename(&away, &etcdutl).unwrap();
+    wait_engine(&members, Engine::Journal).await;
+    writer.check(&members).await.unwrap();
+}
+
+/// Until etcd has published its name, it is healthy, but SIGTERM kills it. In a real cluster, an
+/// election has dropped that proposal. Here, etcd refuses the proposal for its size.
+#[tokio::test]
+async fn the_way_in_waits_until_etcd_can_stop_cleanly() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    let member = &members[0];
+    let writer = members.record();
+    writer.wait_for_write(member).await.unwrap();
+    let flags = member.home().join("flags");
+    std::fs::write(&flags, "--max-request-bytes=1 --log-level=error").unwrap();
+    wrap(member, "etcd.stock", r#"exec "$real" $(cat "$home/flags")"#);
+    let mut logs = begin_switch(&members, Engine::Journal).await;
+    wait_reason(member, "etcd has not finished its start").await;
+    assert_eq!(logs[0].count("beginning"), 0);
+
+    std::fs::write(&flags, "").unwrap();
+    member.restart().await.unwrap();
     wait_engine(&members, Engine::Journal).await;
     writer.check(&members).await.unwrap();
 }

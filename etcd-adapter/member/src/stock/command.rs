@@ -16,6 +16,8 @@ use crate::settings::{Settings, etcd_flags};
 /// The names of the sockets. etcd 3.5 requires the form `host:port`.
 pub const PEERS: &str = "peers:0";
 pub const PAGES: &str = "pages:0";
+/// This process listens here, in the place of etcd's service manager.
+pub const NOTIFY: &str = "notify:0";
 
 const HTTP_URLS: &str = "listen-client-http-urls";
 

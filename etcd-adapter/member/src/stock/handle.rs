@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +14,21 @@ use bytes::Bytes;
 use etcd_server::front::listen::{ClientListener, connections_max};
 use http::Response;
 use journal_client::transport::Io;
+use rustix::net::{RecvFlags, recv};
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::ask::{self, Members, Status};
-use super::command::{PAGES, PEERS};
+use super::command::{NOTIFY, PAGES, PEERS};
 
 /// Bytes that a connection buffers in each direction. A TLS record has at most 16 KiB.
 const BUFFER_BYTES: usize = 32 << 10;
 /// Interval between checks whether etcd has opened a socket.
 const OPEN_CHECK_EVERY: Duration = Duration::from_millis(10);
+/// The only message that etcd sends to its service manager.
+const READY: &[u8] = b"READY=1";
 
 /// Access to one process of stock etcd. Cheap to clone.
 #[derive(Clone)]
@@ -33,6 +37,8 @@ pub struct Handle(Arc<Inner>);
 struct Inner {
     /// The directory of the sockets.
     dir: File,
+    /// etcd's `NOTIFY_SOCKET`. Its message stays in the queue.
+    notify: UnixDatagram,
     /// Cancelled when all connections of clients and peers must end.
     closed: CancellationToken,
     /// Connection limits. Each connection uses two file descriptors, so clients get half of all,
@@ -45,22 +51,33 @@ impl Handle {
     pub(super) fn new(dir: &Path) -> io::Result<Handle> {
         let [clients, peers] =
             [3, 12].map(|share| Arc::new(Semaphore::new(connections_max() / share)));
+        let dir = File::open(dir)?;
         Ok(Handle(Arc::new(Inner {
-            dir: File::open(dir)?,
+            notify: UnixDatagram::bind(short_path(&dir, NOTIFY))?,
+            dir,
             closed: CancellationToken::new(),
             clients,
             peers,
         })))
     }
 
-    /// A path that is short enough for a socket's address, however long the directory's own path
-    /// is.
     fn path(&self, socket: &str) -> PathBuf {
-        format!("/proc/self/fd/{}/{socket}", self.0.dir.as_raw_fd()).into()
+        short_path(&self.0.dir, socket)
     }
 
     pub(super) fn has_socket(&self, socket: &str) -> bool {
         self.path(socket).exists()
+    }
+
+    /// Whether etcd has finished its start. Until then, SIGTERM kills it instead of stopping it.
+    ///
+    /// [`Handle::health`] does not show this. etcd installs its signal handler only after it has
+    /// published its name through Raft, and it repeats a lost proposal only after its request
+    /// timeout. It is healthy meanwhile.
+    pub fn has_started(&self) -> bool {
+        let mut message = [0; READY.len()];
+        let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
+        recv(&self.0.notify, &mut message, flags).is_ok() && message == READY
     }
 
     pub(super) fn close(&self) {
@@ -148,4 +165,9 @@ impl Handle {
     pub async fn members(&self) -> anyhow::Result<Members> {
         Members::of(self.get(PEERS, "/members").await?)
     }
+}
+
+/// A path that is short enough for a socket's address, however long the directory's own path is.
+fn short_path(dir: &File, socket: &str) -> PathBuf {
+    format!("/proc/self/fd/{}/{socket}", dir.as_raw_fd()).into()
 }

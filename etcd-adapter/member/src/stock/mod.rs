@@ -309,8 +309,9 @@ fn command(
     } else {
         command.envs(rewrite.variables());
     }
-    command.env_remove("NOTIFY_SOCKET").env_remove(ASSIGNMENT);
     command
+        .env("NOTIFY_SOCKET", command::NOTIFY)
+        .env_remove(ASSIGNMENT)
         .current_dir(sockets)
         .stdin(Stdio::null())
         .kill_on_drop(true);

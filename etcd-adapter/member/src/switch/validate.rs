@@ -285,7 +285,11 @@ impl<'a> Validation<'a> {
             check_journals(&cluster, member.journal_name()?.as_str()).await?;
         }
         let estimate = self.estimate(node, &terms).await?;
-        if self.from == Engine::Journal {
+        if let Some(stock) = &self.stock {
+            // This comes after the estimate, which refuses etcd 3.4. That release may never report
+            // its start.
+            ensure!(stock.has_started(), "etcd has not finished its start");
+        } else {
             space::check_way_back(&member.settings, estimate.logical_bytes)?;
         }
 
