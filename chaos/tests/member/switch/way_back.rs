@@ -1,4 +1,4 @@
-//! The way back when `etcdutl` or stock etcd fail.
+//! The way back when `etcdutl` or stock etcd fail, or are slow to start.
 
 use local_cluster::members::{Engine, Program};
 use local_cluster::run;
@@ -113,4 +113,36 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
         members.client(0).get("last").await.unwrap(),
         Some(("write".into(), last))
     );
+}
+
+/// With kubeadm's flag, a starting etcd asks its peers for a hash before it answers their requests.
+/// The script lets all three start at the same moment, as on machines of equal speed.
+#[tokio::test]
+async fn etcds_that_start_together_do_not_wait_for_each_other() {
+    let Some(setup) = setup("3.6", 3) else { return };
+    let setup = setup.flags(["--feature-gates=InitialCorruptCheck=true"]);
+    // A real disk makes the start of each etcd last long enough to meet those of the others.
+    let members = setup.below(&std::env::temp_dir()).start().await.unwrap();
+    let together = r#"if [ "$ETCD_DATA_DIR" = "$home/data" ]; then
+            echo >>"$home/../starts"
+            until [ $(wc -l <"$home/../starts") -ge 3 ]; do sleep 0.01; done
+        fi
+        exec "$real""#;
+    for member in members.iter() {
+        wrap(member, "etcd.stock", together);
+    }
+    begin_switch(&members, Engine::Etcd).await;
+    members.wait_ready().await.unwrap();
+    let writer = members.record();
+    wait_engine(&members, Engine::Etcd).await;
+    let written = writer.check(&members).await.unwrap();
+    println!("the longest pause: {:?}", written.longest_pause());
+
+    for member in members.iter() {
+        let log = member.log_text();
+        assert!(log.contains("starting initial corruption check"));
+        let mut failures = log.lines().filter(|it| it.contains("failed hash kv"));
+        let has_waited = |line: &&str| line.contains("deadline exceeded");
+        assert_eq!(failures.find(has_waited), None);
+    }
 }

@@ -30,6 +30,18 @@ const OPEN_CHECK_EVERY: Duration = Duration::from_millis(10);
 /// The only message that etcd sends to its service manager.
 const READY: &[u8] = b"READY=1";
 
+/// What happens to a peer that connects while etcd listens, but does not answer peers yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EarlyPeer {
+    /// It waits, as at any etcd.
+    Waits,
+    /// It is closed, and so takes this member to be down. This is for the end of a pause, when all
+    /// members start etcd at once. With the initial corruption check, which kubeadm turns on, each
+    /// etcd asks the others for a hash before it answers them. So they would wait for each other,
+    /// for 7 s a peer, and then start without that hash all the same.
+    IsClosed,
+}
+
 /// Access to one process of stock etcd. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle(Arc<Inner>);
@@ -108,8 +120,16 @@ impl Handle {
 
     /// Passes on the peers that the peer port has admitted. At the connection limit, a peer is
     /// closed, and tries again.
-    pub(super) async fn accept_peers(self, mut peers: mpsc::Receiver<Box<dyn Io>>) {
+    pub(super) async fn accept_peers(
+        self,
+        mut peers: mpsc::Receiver<Box<dyn Io>>,
+        early: EarlyPeer,
+    ) {
         while let Some(peer) = peers.recv().await {
+            // etcd opens its pages right after it has begun to answer peers.
+            if early == EarlyPeer::IsClosed && !self.has_socket(PAGES) {
+                continue;
+            }
             let handle = self.clone();
             self.spawn(async move {
                 let _permit = handle.0.peers.try_acquire().map_err(io::Error::other)?;

@@ -37,6 +37,7 @@ use super::MemberError;
 use super::children::ASSIGNMENT;
 use super::context::Member;
 use super::settings::{Engine, Settings};
+use handle::EarlyPeer;
 
 /// The file name of stock etcd, beside this program.
 pub const PROGRAM: &str = "etcd.stock";
@@ -196,7 +197,13 @@ impl Stock {
             tasks.spawn(handle.clone().accept_clients(listener.clone(), socket));
         }
         tasks.spawn(report_ready(handle.clone(), member.was_ready.clone()));
-        peers.spawn(handle.clone().accept_peers(ports.etcd_peers()));
+        // A process that has served starts etcd only at the end of a pause.
+        let early = if member.was_ready.is_cancelled() {
+            EarlyPeer::IsClosed
+        } else {
+            EarlyPeer::Waits
+        };
+        peers.spawn(handle.clone().accept_peers(ports.etcd_peers(), early));
         Ok(Stock {
             process,
             tasks,
