@@ -30,7 +30,8 @@ impl Journey {
             kubelets.push(host.spawn("exec kubelet etcd-pods").unwrap());
         }
         // The test's members switch after two seconds, and a call may fail at that moment.
-        let serves = "page=$(curl -fsS 'http://127.0.0.1:2681/readyz?verbose'); [[ $page = *'engine journal'* ]]";
+        let serves = r#"page=$(curl -fsS 'http://127.0.0.1:2681/readyz?verbose'); echo "$page"
+            [[ $page = *'engine journal'* ]]"#;
         for host in &self.cluster.hosts {
             host.until(serves).await.unwrap();
         }
