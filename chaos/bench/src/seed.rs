@@ -107,8 +107,11 @@ fn versions(bytes: u64) -> Vec<Version> {
             size: rand::random_range(smallest..=largest),
             digest: 0,
         };
-        filled += length(&version).next_multiple_of(PAGE_BYTES) as u64;
         versions.push(version);
+        // Two versions share a leaf.
+        if let Some([first, second]) = versions.chunks(2).next_back() {
+            filled += (length(first) + length(second)).next_multiple_of(PAGE_BYTES) as u64;
+        }
     }
     versions
 }

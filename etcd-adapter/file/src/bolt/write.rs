@@ -21,6 +21,9 @@ const FANOUT: u64 = 120;
 /// As in bbolt, a bucket of up to this many bytes gets no pages of its own, and is stored inside
 /// the root bucket.
 const INLINE_MAX: usize = PAGE_BYTES / 4;
+/// As in bbolt, a leaf has at least this many items, even if they overflow its page. Otherwise each
+/// item a little above a page would take two, and the file would be a third larger than etcd's.
+const LEAF_ITEMS_MIN: usize = 2;
 
 /// The shape of a bucket, which follows from the lengths of its items in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +33,8 @@ pub struct Layout {
     pages: u64,
     /// Length of the last leaf.
     bytes: usize,
+    /// Number of items in the last leaf.
+    items: usize,
 }
 
 impl Layout {
@@ -48,12 +53,15 @@ impl Layout {
 
     /// Adds an item by its length. Returns whether the item begins a new leaf.
     fn add(&mut self, length: usize) -> bool {
-        let begins = self.bytes == 0 || self.bytes + ELEMENT + length > PAGE_BYTES;
+        let overflows = self.bytes + ELEMENT + length > PAGE_BYTES;
+        let begins = self.leaves == 0 || (overflows && self.items >= LEAF_ITEMS_MIN);
         if begins {
             self.pages += pages(self.bytes);
             self.leaves += 1;
             self.bytes = HEADER;
+            self.items = 0;
         }
+        self.items += 1;
         self.bytes += ELEMENT + length;
         begins
     }
@@ -400,8 +408,8 @@ mod tests {
     /// from such a page.
     #[test]
     fn no_branch_page_has_a_single_child() {
-        let one_per_page = vec![PAGE_BYTES - HEADER - ELEMENT - 8; FANOUT as usize + 1];
-        let (items, file) = written(&one_per_page);
+        let two_per_page = vec![PAGE_BYTES / 3; 2 * (FANOUT as usize + 1)];
+        let (items, file) = written(&two_per_page);
         assert!(read(&file, b"one pass") == items && read(&file, b"whole") == items);
         let header = |page: &[u8]| {
             (
