@@ -146,3 +146,22 @@ async fn etcds_that_start_together_do_not_wait_for_each_other() {
         assert_eq!(failures.find(has_waited), None);
     }
 }
+
+#[tokio::test]
+async fn a_member_is_alive_while_etcd_starts_after_the_pause() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start().await.unwrap();
+    let member = &members[0];
+    let slow = r#"[ "$ETCD_DATA_DIR" = "$home/data" ] && exec sleep 600; exec "$real""#;
+    wrap(member, "etcd.stock", slow);
+    begin_switch(&members, Engine::Etcd).await;
+    wait_reason(member, "keeps the journal until etcd has served").await;
+    for (path, status) in [
+        ("/livez", 200),
+        ("/health?exclude=NOSPACE&serializable=true", 200),
+        ("/health", 503),
+        ("/readyz", 503),
+    ] {
+        assert_eq!(member.page(path).await.unwrap().status, status, "{path}");
+    }
+}

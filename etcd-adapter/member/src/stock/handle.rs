@@ -30,16 +30,12 @@ const OPEN_CHECK_EVERY: Duration = Duration::from_millis(10);
 /// The only message that etcd sends to its service manager.
 const READY: &[u8] = b"READY=1";
 
-/// What happens to a peer that connects while etcd listens, but does not answer peers yet.
+/// The occasion on which etcd is started.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum EarlyPeer {
-    /// It waits, as at any etcd.
-    Waits,
-    /// It is closed, and so takes this member to be down. This is for the end of a pause, when all
-    /// members start etcd at once. With the initial corruption check, which kubeadm turns on, each
-    /// etcd asks the others for a hash before it answers them. So they would wait for each other,
-    /// for 7 s a peer, and then start without that hash all the same.
-    IsClosed,
+pub(super) enum Start {
+    Ordinary,
+    /// At the end of a switch or of its roll-back, when all members start etcd at once.
+    AfterPause,
 }
 
 /// Access to one process of stock etcd. Cheap to clone.
@@ -47,6 +43,7 @@ pub(super) enum EarlyPeer {
 pub struct Handle(Arc<Inner>);
 
 struct Inner {
+    start: Start,
     /// The directory of the sockets.
     dir: File,
     /// etcd's `NOTIFY_SOCKET`. Its message stays in the queue.
@@ -60,13 +57,14 @@ struct Inner {
 }
 
 impl Handle {
-    pub(super) fn new(dir: &Path) -> io::Result<Handle> {
+    pub(super) fn new(dir: &Path, start: Start) -> io::Result<Handle> {
         let [clients, peers] =
             [3, 12].map(|share| Arc::new(Semaphore::new(connections_max() / share)));
         let dir = File::open(dir)?;
         Ok(Handle(Arc::new(Inner {
             notify: UnixDatagram::bind(short_path(&dir, NOTIFY))?,
             dir,
+            start,
             closed: CancellationToken::new(),
             clients,
             peers,
@@ -90,6 +88,12 @@ impl Handle {
         let mut message = [0; READY.len()];
         let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         recv(&self.0.notify, &mut message, flags).is_ok() && message == READY
+    }
+
+    /// Whether a pause still lasts, because etcd answers neither peers nor health checks yet. It
+    /// opens its pages right after it has begun to answer peers.
+    pub(super) fn is_ending_pause(&self) -> bool {
+        self.0.start == Start::AfterPause && !self.has_socket(PAGES)
     }
 
     pub(super) fn close(&self) {
@@ -120,14 +124,13 @@ impl Handle {
 
     /// Passes on the peers that the peer port has admitted. At the connection limit, a peer is
     /// closed, and tries again.
-    pub(super) async fn accept_peers(
-        self,
-        mut peers: mpsc::Receiver<Box<dyn Io>>,
-        early: EarlyPeer,
-    ) {
+    pub(super) async fn accept_peers(self, mut peers: mpsc::Receiver<Box<dyn Io>>) {
         while let Some(peer) = peers.recv().await {
-            // etcd opens its pages right after it has begun to answer peers.
-            if early == EarlyPeer::IsClosed && !self.has_socket(PAGES) {
+            // The peer is closed, and so takes this member to be down. With the initial corruption
+            // check, which kubeadm turns on, each etcd asks the others for a hash before it answers
+            // them. So they would wait for each other, for 7 s a peer, and then start without that
+            // hash all the same.
+            if self.is_ending_pause() {
                 continue;
             }
             let handle = self.clone();

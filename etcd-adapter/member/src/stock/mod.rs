@@ -37,7 +37,7 @@ use super::MemberError;
 use super::children::ASSIGNMENT;
 use super::context::Member;
 use super::settings::{Engine, Settings};
-use handle::EarlyPeer;
+use handle::Start;
 
 /// The file name of stock etcd, beside this program.
 pub const PROGRAM: &str = "etcd.stock";
@@ -129,7 +129,7 @@ pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> an
         data_dir: data_dir.to_owned(),
         ..settings.clone()
     };
-    let handle = Handle::new(sockets.path())?;
+    let handle = Handle::new(sockets.path(), Start::Ordinary)?;
     let log = sockets.path().join("log");
     let mut command = command(program, &settings, sockets.path(), &NOT_IN_TRIAL)?;
     let process = command
@@ -180,7 +180,13 @@ impl Stock {
             WorkDir::below(&std::env::temp_dir()).or_else(|_| WorkDir::below(&settings.data_dir));
         let sockets = sockets
             .context("cannot create a directory for the sockets of stock etcd: set TMPDIR")?;
-        let handle = Handle::new(sockets.path())?;
+        // A process that has served starts etcd only at the end of a pause.
+        let start = if member.was_ready.is_cancelled() {
+            Start::AfterPause
+        } else {
+            Start::Ordinary
+        };
+        let handle = Handle::new(sockets.path(), start)?;
         member.set_engine(Engine::Etcd);
         let process = command(&program, settings, sockets.path(), &[])?.spawn();
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
@@ -197,13 +203,7 @@ impl Stock {
             tasks.spawn(handle.clone().accept_clients(listener.clone(), socket));
         }
         tasks.spawn(report_ready(handle.clone(), member.was_ready.clone()));
-        // A process that has served starts etcd only at the end of a pause.
-        let early = if member.was_ready.is_cancelled() {
-            EarlyPeer::IsClosed
-        } else {
-            EarlyPeer::Waits
-        };
-        peers.spawn(handle.clone().accept_peers(ports.etcd_peers(), early));
+        peers.spawn(handle.clone().accept_peers(ports.etcd_peers()));
         Ok(Stock {
             process,
             tasks,

@@ -94,7 +94,9 @@ async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, s
 
 impl Shown {
     async fn page(&self, uri: &Uri) -> Response<Bytes> {
-        let mut page = match self.stock.as_ref().filter(|stock| !stock.is_closed()) {
+        // No startup probe covers etcd's start after a pause, which takes minutes with a large file.
+        let serves = |stock: &&Handle| !stock.is_closed() && !stock.is_ending_pause();
+        let mut page = match self.stock.as_ref().filter(serves) {
             Some(stock) => {
                 let page = stock
                     .page(uri.path_and_query().map_or("/", |path| path.as_str()))
