@@ -120,7 +120,12 @@ pub async fn replace_the_leader(mut members: Deployment) {
     wait_for_voters(&staying.iter().collect::<Vec<_>>()).await;
     old[0].start_as(Program::Ours).unwrap();
     assert!(!old[0].wait_end().await.unwrap().success());
-    assert_eq!(old[0].log_text().matches(REMOVED).count(), 2);
+    let log = old[0].log_text();
+    let last = log.lines().last().unwrap();
+    assert!(
+        last.contains(REMOVED) && last.contains("/member aside"),
+        "{last}"
+    );
     writer.check(&staying).await.unwrap();
 }
 

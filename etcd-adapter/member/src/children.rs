@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::directory::NodePlan;
+use super::directory::{Directory, NodePlan};
 use super::ports::Ports;
 use super::settings::{Given, Settings};
 
@@ -372,6 +372,7 @@ impl Adapter {
         let has_users = self.has_users.clone();
         let config = plan.config(&self.settings);
         let stop_member = self.stop_member.clone();
+        let dir = Directory::of(&self.settings).member;
         let hooks = MemberHooks {
             notes: self.notes.clone(),
             is_ready,
@@ -393,6 +394,11 @@ impl Adapter {
                 stop_member.cancel();
                 return Ok(());
             }
+            anyhow::ensure!(
+                !is_removed,
+                "this member was removed from the cluster: to add it again, move {} aside, and run `etcdctl member add`",
+                dir.display()
+            );
             ended.context("the adapter cannot run")
         });
         Ok(())
