@@ -204,9 +204,10 @@ impl Demo {
     async fn switch(&self) {
         heading("1. The cluster switches to the journal");
         say(
-            "Each member in turn restarts as our program `etcd`, with the same flags, certificates and data.",
+            "Each member in turn restarts as our program `etcd`, with ETCD_ENGINE=journal and the same flags and data.",
         );
         let members = &self.stack.deployment;
+        members.set_variable("ETCD_ENGINE", "journal");
         self.replace_all(Program::Ours).await;
         // `take_calls` would wait until the switch has begun.
         say(format!(

@@ -163,6 +163,7 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
         let ends_load = EndsLoad(&is_over);
         runtime.block_on(async {
             mark("before").await;
+            members.set_variable("ETCD_ENGINE", "journal");
             members.replace_all(Program::Ours).await.unwrap();
             members.wait_engine(Engine::Journal).await.unwrap();
             mark("journal").await;
@@ -236,6 +237,7 @@ async fn a_large_switch_keeps_the_leaders_and_the_watch_caches() {
         .timers(Timers::Production)
         .below(&std::env::temp_dir())
         .flags(["--watch-progress-notify-interval=5s", seed::QUOTA])
+        .variable("ETCD_ENGINE", "journal")
         .variable("ETCD_SWITCH_AFTER", "3s")
         .prepare()
         .await

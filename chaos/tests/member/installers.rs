@@ -58,6 +58,7 @@ async fn members_with_data_need_no_initial_flags() {
     let setup = Deployment::members(2)
         .stock(stock)
         .tls()
+        .variable("ETCD_ENGINE", "journal")
         .variable("ETCD_SWITCH_AFTER", "1s");
     let members = setup
         .variable("ETCD_SWITCH_PAUSE_MAX", "5m")
@@ -94,6 +95,7 @@ async fn a_file_like_that_of_rke2_runs_both_engines() {
     member.replace(Program::Ours).await.unwrap();
     assert_eq!(member.engine().await, Some(Engine::Etcd));
     // Without stock etcd, a single member moves to the journal at once.
+    member.set_variable("ETCD_ENGINE", "journal");
     std::fs::remove_file(member.bin().join("etcd.stock")).unwrap();
     member.replace(Program::Ours).await.unwrap();
     assert_eq!(member.engine().await, Some(Engine::Journal));

@@ -21,6 +21,7 @@ async fn without_a_child(stock: Stock, count: usize) -> Deployment {
     let members = Deployment::members(count)
         .stock(stock)
         .flags(flags)
+        .variable("ETCD_ENGINE", "journal")
         .start_as(Program::Stock)
         .await
         .unwrap();
@@ -232,6 +233,7 @@ async fn a_member_starts_after_etcdutl_snapshot_restore() {
     let Some(stock) = stock("3.6") else { return };
     let members = Deployment::members(1)
         .stock(stock.clone())
+        .variable("ETCD_ENGINE", "journal")
         .variable("ETCD_SWITCH_AFTER", "1s")
         .start()
         .await

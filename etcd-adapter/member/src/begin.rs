@@ -68,7 +68,7 @@ pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
         directory.node.display(),
         directory.member.join("member.json").display()
     );
-    if settings.engine == Engine::Etcd && !is_existing(settings)? {
+    if settings.engine == Some(Engine::Etcd) && !is_existing(settings)? {
         // The others may still run on the journal. Stock etcd decides about flags that only it
         // knows, as for discovery.
         if let Ok(initial) = Initial::of(settings) {
@@ -121,7 +121,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
     {
         // The node keeps its id, because another node may have recorded it already.
         match Initial::of(settings) {
-            Ok(initial) if initial.is_new && settings.engine == Engine::Journal => {
+            Ok(initial) if initial.is_new && settings.engine != Some(Engine::Etcd) => {
                 let peers = initial.others.iter().map(|url| url.text.clone()).collect();
                 record = Record {
                     was_forced: settings.force_new_cluster,

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use etcd_replica::config::{Reach, Source, Url};
@@ -52,6 +53,8 @@ struct Status {
     engine: Option<Engine>,
     /// What a switch does, or waits for.
     switch: String,
+    /// The rest of `ETCD_SWITCH_AFTER`.
+    countdown: String,
     /// What an attempt needs.
     needs: String,
     /// Why the last attempt has ended.
@@ -148,6 +151,12 @@ impl Member {
         self.change_status(|status| status.switch = text.to_owned());
     }
 
+    /// Shows the rest of `ETCD_SWITCH_AFTER`, or nothing.
+    pub fn show_switch_countdown(&self, left: Option<Duration>) {
+        let text = left.map(|left| format!("in {} s at the earliest", left.as_secs() + 1));
+        self.change_status(|status| status.countdown = text.unwrap_or_default());
+    }
+
     pub fn set_switch_needs(&self, text: &str) {
         self.change_status(|status| status.needs = text.to_owned());
     }
@@ -174,6 +183,7 @@ impl Member {
             .unwrap_or_default();
         for (start, text) in [
             ("", &status.switch),
+            ("begins ", &status.countdown),
             ("needs ", &status.needs),
             ("last failure: ", &status.failure),
         ] {

@@ -226,7 +226,7 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
                 }
             }
             State::Etcd
-                if member.settings.engine == Engine::Journal
+                if member.settings.engine == Some(Engine::Journal)
                     && stock::beside(stock::PROGRAM).is_none() =>
             {
                 stop.run_until_cancelled(switch::take_over(member))

@@ -95,8 +95,8 @@ Commands (`etcd COMMAND --help` describes each):
 
 const HELP: &str = "\
 Every flag can also be set by a variable: ETCD_NAME for --name. These settings are variables only:
-  ETCD_ENGINE             journal or etcd: the cluster switches when all members want the other engine
-                          [default: journal]
+  ETCD_ENGINE             journal or etcd: the cluster switches when all members ask for the other engine
+                          [default: keep the engine; a new cluster gets the journal]
   ETCD_SWITCH_AFTER       How long all members must have been healthy before a switch [default: 5m]
   ETCD_SWITCH_PAUSE_MAX   The longest pause that a switch may cause [default: 60s]
   ETCD_STORE_DIR          Directory of the adapter's store, such as a tmpfs [default: below --data-dir]
@@ -145,7 +145,8 @@ pub struct Settings {
     pub force_new_cluster: bool,
     /// Whether a peer's certificate must be valid for the address that the peer connects from.
     pub checks_peer_address: bool,
-    pub engine: Engine,
+    /// The engine that the operator has asked for. With `None`, the data keeps its engine.
+    pub engine: Option<Engine>,
     pub switch_after: Duration,
     pub switch_pause_max: Duration,
     pub journal_endpoints: Vec<String>,
@@ -397,8 +398,9 @@ impl Settings {
             checks_peer_address: !is_on("peer-skip-client-san-verification")?
                 && !is_on("experimental-peer-skip-client-san-verification")?,
             engine: match given.text("engine") {
-                None | Some("journal") => Engine::Journal,
-                Some("etcd") => Engine::Etcd,
+                None => None,
+                Some("journal") => Some(Engine::Journal),
+                Some("etcd") => Some(Engine::Etcd),
                 Some(_) => return Err(invalid("engine", "write journal or etcd".into())),
             },
             switch_after: time("switch-after", "5m")?,
@@ -470,7 +472,7 @@ pub mod tests {
         );
         assert_eq!(
             (settings.engine, settings.switch_after),
-            (Engine::Journal, Duration::from_secs(300))
+            (None, Duration::from_secs(300))
         );
     }
 
@@ -539,7 +541,7 @@ pub mod tests {
         );
         assert_eq!(
             (settings.engine, settings.config.data_dir),
-            (Engine::Etcd, "/run/store".into())
+            (Some(Engine::Etcd), "/run/store".into())
         );
     }
 

@@ -87,6 +87,7 @@ impl Run<'_> {
         let members = three(self.plan)?
             .tls()
             .flags([seed::QUOTA])
+            .variable("ETCD_ENGINE", "journal")
             .variable("ETCD_SWITCH_AFTER", SWITCH_AFTER)
             .prepare()
             .await?;

@@ -75,6 +75,9 @@ impl Journey {
         self.cluster
             .on_all(&drop_in.block("With kubeadm", "image: "))
             .await;
+        self.cluster
+            .on_all(&drop_in.block("Watch the switch", "ETCD_ENGINE"))
+            .await;
         self.wait_for_engine("journal").await;
         self.assert_same_members().await;
         self.operator

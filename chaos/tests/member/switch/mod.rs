@@ -39,6 +39,7 @@ fn setup(version: &str, count: usize) -> Option<Setup> {
     let setup = Deployment::members(count).stock(stock(version)?);
     Some(
         setup
+            .variable("ETCD_ENGINE", "journal")
             .variable("ETCD_SWITCH_AFTER", &after)
             .variable("ETCD_SWITCH_PAUSE_MAX", &max),
     )

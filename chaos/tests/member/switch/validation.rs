@@ -9,9 +9,54 @@ use proto::etcd::{
 };
 
 use super::{
-    AFTER, COPY, HOLDING_MIB, Log, begin_switch, fill, pause_at, setup, three, wait_engine,
+    AFTER, COPY, HOLDING_MIB, Log, begin_switch, fill, pause_at, setup, switch, three, wait_engine,
     wait_reason, wrap,
 };
+
+/// An empty variable counts as a missing one.
+#[tokio::test]
+async fn a_missing_variable_never_changes_the_engine() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    let member = &members[0];
+    let stays_on = async |engine| {
+        member.set_variable("ETCD_ENGINE", "");
+        let mut log = Log::from_now(member);
+        member.replace(Program::Ours).await.unwrap();
+        let_pass(2 * AFTER, "no switch may begin meanwhile").await;
+        let mut steps = log.steps().iter();
+        assert_eq!(steps.find(|step| !step.contains("to ask for it")), None);
+        member.wait_engine(engine).await.unwrap();
+    };
+    stays_on(Engine::Etcd).await;
+    wait_reason(member, "set ETCD_ENGINE=journal").await;
+
+    // A takeover needs the variable, too.
+    let [etcd, away] = ["etcd.stock", "away"].map(|name| member.bin().join(name));
+    member.stop().await.unwrap();
+    std::fs::rename(&etcd, &away).unwrap();
+    member.start().unwrap();
+    assert!(!member.wait_end().await.unwrap().success());
+    std::fs::rename(&away, &etcd).unwrap();
+
+    switch(&members, Engine::Journal).await;
+    stays_on(Engine::Journal).await;
+}
+
+/// One member still runs stock etcd, and one lacks the variable.
+#[tokio::test]
+async fn the_status_names_each_missing_member_and_the_time_left() {
+    let Some(setup) = setup("3.6", 3) else { return };
+    let setup = setup.variable("ETCD_SWITCH_AFTER", "1h");
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    members[1].set_variable("ETCD_ENGINE", "");
+    for member in &members[..2] {
+        member.replace(Program::Ours).await.unwrap();
+    }
+    let [second, third] = [1, 2].map(|number| members[number].peer_endpoint());
+    wait_reason(&members[0], &format!(": m1 at {second}, m2 at {third}\n")).await;
+    wait_reason(&members[0], "switch begins in 35").await;
+}
 
 /// One member's limit on the pause holds the switch back until another member, which has said
 /// `Ready`, is reverted.
@@ -27,7 +72,7 @@ async fn a_reverted_member_prevents_the_pause() {
     wait_reason(&members[2], "raise ETCD_SWITCH_PAUSE_MAX").await;
     wait_reason(
         &members[0],
-        &format!("{} is not ready", members[2].peer_endpoint()),
+        &format!("why they wait: m2 at {}", members[2].peer_endpoint()),
     )
     .await;
     members[0].replace(Program::Stock).await.unwrap();
@@ -35,7 +80,7 @@ async fn a_reverted_member_prevents_the_pause() {
     members[2].replace(Program::Ours).await.unwrap();
     wait_reason(
         &members[2],
-        &format!("the node of {} does not", members[0].peer_endpoint()),
+        &format!("do not answer: m0 at {}", members[0].peer_endpoint()),
     )
     .await;
     let_pass(3 * AFTER, "no switch may begin meanwhile").await;

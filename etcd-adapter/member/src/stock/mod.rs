@@ -171,7 +171,8 @@ impl Stock {
         } = member;
         let program = beside(PROGRAM).with_context(|| {
             format!(
-                "this member must run stock etcd: put it at {}",
+                "this member must run stock etcd: put it at {}. A single member can instead import its data at \
+                 once, with ETCD_ENGINE=journal",
                 member.program.with_file_name(PROGRAM).display()
             )
         })?;

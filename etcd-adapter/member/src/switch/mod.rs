@@ -1,5 +1,5 @@
 //! The switch: all members of a running cluster change their engine together, from stock etcd to
-//! the journal or back.
+//! the journal or back. Each member takes part only if its `ETCD_ENGINE` names the other engine.
 //!
 //! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all
 //! are ready, an attempt begins. On the way to the journal, the members first copy the data while

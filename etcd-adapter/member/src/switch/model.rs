@@ -1,7 +1,8 @@
 //! A model of three members that switch back and forth, under the real [`Rule`]. At any step a
 //! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
 //! repeated. On the way in, the feeder's copy lags behind etcd, and its rounds may arrive late.
-//! After the way back, a member keeps the journal, and deletes it once etcd has served.
+//! After the way back, a member keeps the journal, and deletes it once etcd has served. A member
+//! may also lose `ETCD_ENGINE` at a restart, while its `Ready` stays in the journal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +34,7 @@ enum Defect {
     SealsTheFeedersFile,
     AcceptsALateRound,
     AbortsWhenImpatient,
+    TakesAnOldReadyForConsent,
 }
 
 /// How far a member has got before it joins. Only the feeder is ever `Imported` or `Fed`.
@@ -57,6 +59,8 @@ struct Member {
     /// The number of switches that the directory's data has been through.
     era: usize,
     serves: bool,
+    /// `ETCD_ENGINE` names the other engine.
+    is_asked: bool,
     warming: Option<(u64, Warming)>,
     part: Option<(u64, Done)>,
     /// The member is between setting the guard file and saying `Checked`.
@@ -111,7 +115,8 @@ impl World {
             0..=1 => self.crash(node),
             2..=3 => self.give_up(node),
             4..=5 => self.deliver_late_round(),
-            6..=139 if !self.in_flight.is_empty() => self.deliver()?,
+            6..=11 => self.members[node].is_asked = true,
+            12..=139 if !self.in_flight.is_empty() => self.deliver()?,
             140..=239 => self.members[node].read = self.journal.len() - 1,
             _ => self.act(node)?,
         }
@@ -200,6 +205,7 @@ impl World {
     /// it meets a guard file.
     fn crash(&mut self, node: usize) {
         let is_reverted = self.below(2) == 0;
+        let keeps_variable = self.below(4) > 0;
         let last = self.journal.len() - 1;
         let member = &mut self.members[node];
         let disk = member.disk;
@@ -224,6 +230,7 @@ impl World {
             warming: None,
             part,
             serves,
+            is_asked: keeps_variable || goes_on,
             is_checking: false,
             read: last,
             ..*member
@@ -329,6 +336,7 @@ impl World {
         let member = &mut self.members[node];
         match action {
             None => {}
+            Some(Action::Stop) if !member.is_asked => return Err("an engine stops unasked"),
             Some(Action::Stop) => {
                 (member.serves, member.part) = (false, Some((id, Done::Stopped)));
                 self.say(node, id, Step::Stopped { index: written });
@@ -415,6 +423,12 @@ impl World {
                 .collect(),
         };
         match rule.open() {
+            None if !member.is_asked => {}
+            Some(_)
+                if !member.is_asked && self.defect != Some(Defect::TakesAnOldReadyForConsent) =>
+            {
+                self.seen.insert("an attempt after a lost variable".into());
+            }
             Some(open) if open.terms == terms && !open.begun.contains(&(node as u64)) => {
                 if terms.to == Engine::Etcd {
                     self.join(node, open.id);
@@ -443,6 +457,7 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
         disk,
         era: 0,
         serves: true,
+        is_asked: true,
         warming: None,
         part: None,
         is_checking: false,
@@ -481,6 +496,7 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
 fn at_most_one_engine_ever_accepts_writes() {
     let seen = explore(None, RUNS).unwrap();
     let others = [
+        "an attempt after a lost variable",
         "crash while Begun",
         "crash while Imported",
         "crash while Warm",
@@ -517,6 +533,7 @@ fn the_model_finds_each_planted_defect() {
         SealsTheFeedersFile,
         AcceptsALateRound,
         AbortsWhenImpatient,
+        TakesAnOldReadyForConsent,
     ] {
         assert!(
             explore(Some(defect), 10 * RUNS).is_err(),

@@ -48,28 +48,32 @@ const RELEASE_MIN: Release = Release(3, 5);
 /// Time limit for `etcdutl version`.
 const VERSION_MAX: Duration = Duration::from_secs(30);
 
-/// Returns when all members have joined an attempt. Never returns while the member has the engine
-/// that it wants.
+/// Returns when all members have joined an attempt. Never returns unless the operator has asked
+/// for the other engine.
 pub async fn until_all_have_joined(
     member: &Arc<Member>,
     stock: Option<Handle>,
 ) -> (Part<'_>, Joined) {
-    let from = if stock.is_some() {
-        Engine::Etcd
+    let (from, to) = if stock.is_some() {
+        (Engine::Etcd, Engine::Journal)
     } else {
-        Engine::Journal
+        (Engine::Journal, Engine::Etcd)
     };
     let mut validation = Validation {
         member,
         files: Files::of(&member.settings),
         from,
+        to,
         stock,
         known: Known::default(),
     };
     let pause = (member.settings.switch_after / 10).clamp(ROUND_MIN, ROUND_MAX);
     member.clear_switch_status();
+    if from == Engine::Etcd && member.settings.engine.is_none() {
+        validation.waits("to ask for it, set ETCD_ENGINE=journal on all members");
+    }
     validation.end_attempt(pause).await;
-    if member.settings.engine == from {
+    if !validation.is_asked_for() {
         return std::future::pending().await;
     }
     loop {
@@ -90,6 +94,7 @@ struct Validation<'a> {
     member: &'a Arc<Member>,
     files: Files<'a>,
     from: Engine,
+    to: Engine,
     stock: Option<Handle>,
     known: Known,
 }
@@ -118,15 +123,34 @@ struct Healthy {
     basis: String,
     addresses: Vec<String>,
     own: String,
+    /// The members' names, by their addresses. Only etcd's list has them.
+    names: BTreeMap<String, String>,
+}
+
+impl Healthy {
+    /// The members at these addresses, for operators.
+    fn describe<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> String {
+        let describe = |address: &String| match self.names.get(address) {
+            Some(name) => format!("{name} at {address}"),
+            None => address.clone(),
+        };
+        let mut members: Vec<String> = addresses.into_iter().map(describe).collect();
+        members.sort();
+        members.join(", ")
+    }
 }
 
 impl<'a> Validation<'a> {
+    fn is_asked_for(&self) -> bool {
+        self.member.settings.engine == Some(self.to)
+    }
+
     /// Tells the others that this member has rolled back without a guard file, or was restarted.
     /// Gives up if the operator deletes `switch-tried`, because the nodes may never find a majority
     /// again.
     async fn end_attempt(&self, pause: Duration) {
         while let Some(why) = self.files.why_tried() {
-            if self.member.settings.engine != self.from {
+            if self.is_asked_for() {
                 self.waits(&self.tried(&why));
             }
             match self.abort(why).await {
@@ -231,7 +255,7 @@ impl<'a> Validation<'a> {
 
     fn waits(&self, why: &str) {
         self.member
-            .set_switch_status(&format!("to {} waits: {why}", self.member.settings.engine));
+            .set_switch_status(&format!("to {} waits: {why}", self.to));
     }
 
     fn tried(&self, why: &str) -> String {
@@ -252,11 +276,20 @@ impl<'a> Validation<'a> {
         {
             member.set_switch_needs(&needs);
         }
-        let healthy = match self.stable().await {
+        let healthy = self.healthy().await;
+        let left = self.time_left().filter(|_| healthy.is_ok());
+        member.show_switch_countdown(left);
+        let healthy = match healthy {
             Ok(healthy) => healthy,
             Err(why) => return Err(self.left_behind().await.unwrap_or(why)),
         };
+        // Also during the countdown, so that the operator sees which members are missing.
         let statuses = self.nodes(&healthy).await?;
+        ensure!(
+            left.is_none(),
+            "the cluster must be healthy and unchanged for {:?} (ETCD_SWITCH_AFTER)",
+            member.settings.switch_after
+        );
         let own = statuses
             .get(&healthy.own)
             .context("this member's node is not listed")?;
@@ -265,10 +298,7 @@ impl<'a> Validation<'a> {
             .map(|(at, status)| (status.node_id, at.clone()))
             .collect();
         let node = own.node_id;
-        let terms = Terms {
-            to: member.settings.engine,
-            nodes,
-        };
+        let terms = Terms { to: self.to, nodes };
         if !self.known.has_deleted_import {
             self.known.has_deleted_import = self.delete_import().await;
         }
@@ -303,8 +333,13 @@ impl<'a> Validation<'a> {
                         terms: terms.clone(),
                     })
                     .await?;
-            } else if let Some(address) = missing.first().and_then(|node| terms.nodes.get(node)) {
-                self.waits(&format!("{address} is not ready for it"));
+            } else {
+                let addresses = missing.iter().filter_map(|node| terms.nodes.get(node));
+                self.waits(&format!(
+                    "these members lack ETCD_ENGINE={}, or say why they wait: {}",
+                    self.to,
+                    healthy.describe(addresses)
+                ));
             }
             let _ = timeout(pause, reader.until(|seen| seen.rule.open().map(drop))).await;
             return Ok(None);
@@ -341,8 +376,18 @@ impl<'a> Validation<'a> {
         }))
     }
 
-    /// Fails unless the cluster has been healthy and unchanged for `ETCD_SWITCH_AFTER`.
-    async fn stable(&mut self) -> anyhow::Result<Healthy> {
+    /// The rest of `ETCD_SWITCH_AFTER`, while the cluster is healthy and that has not passed.
+    fn time_left(&self) -> Option<Duration> {
+        let (_, since) = self.known.healthy.as_ref()?;
+        self.member
+            .settings
+            .switch_after
+            .checked_sub(since.elapsed())
+    }
+
+    /// Fails unless the cluster is healthy, and this member may try. Notes since when the cluster
+    /// has been healthy and unchanged.
+    async fn healthy(&mut self) -> anyhow::Result<Healthy> {
         let before = self.known.healthy.take();
         let healthy = match &self.stock {
             Some(stock) => etcd_is_healthy(stock, &self.member.settings).await?,
@@ -363,11 +408,6 @@ impl<'a> Validation<'a> {
         ensure!(
             !self.member.settings.force_new_cluster || healthy.addresses.len() == 1,
             "remove --force-new-cluster"
-        );
-        let after = self.member.settings.switch_after;
-        ensure!(
-            since.elapsed() >= after,
-            "the cluster must be healthy and unchanged for {after:?} (ETCD_SWITCH_AFTER)"
         );
         Ok(healthy)
     }
@@ -427,12 +467,13 @@ impl<'a> Validation<'a> {
             basis: format!("{} {ids:x?}", status.cluster_id),
             addresses,
             own: own.address.clone(),
+            names: BTreeMap::new(),
         })
     }
 
     /// The status of each member's node, once they are one cluster. Beside etcd, this forms that
-    /// cluster. Forming needs every member, which shows that all run this program and reach each
-    /// other.
+    /// cluster. Forming needs every member, which shows that all run this program, were asked to
+    /// switch, and reach each other.
     async fn nodes(&mut self, healthy: &Healthy) -> anyhow::Result<BTreeMap<String, NodeStatus>> {
         let member = self.member;
         let known = &mut self.known;
@@ -458,13 +499,21 @@ impl<'a> Validation<'a> {
         .await;
         let apart_since = known.apart_since.take().unwrap_or_else(Instant::now);
         let mut statuses = BTreeMap::new();
+        let mut silent = Vec::new();
         for (address, answer) in healthy.addresses.iter().zip(answers) {
             tracing::debug!(address, error = ?answer.as_ref().err(), "asked a member's node");
-            let status = answer.map_err(|_| {
-                anyhow!("the node of {address} does not answer: does it run this program?")
-            })?;
-            statuses.insert(address.clone(), status);
+            if let Ok(status) = answer {
+                statuses.insert(address.clone(), status);
+            } else {
+                silent.push(address);
+            }
         }
+        ensure!(
+            silent.is_empty(),
+            "these members do not run this program with ETCD_ENGINE={}, or their nodes do not answer: {}",
+            self.to,
+            healthy.describe(silent)
+        );
         let own = statuses
             .get(&healthy.own)
             .map(|own| own.cluster_id.as_str())
@@ -679,9 +728,13 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
         let line = format!("etcd_network_active_peers{{Local=\"{id:x}\",Remote=\"{peer:x}\"}} 1");
         peer == id || metrics.lines().any(|found| found == line)
     };
-    if let Some(member) = list.members.iter().find(|member| !is_active(member.id)) {
-        bail!("the etcd of {} is not connected", member.name);
-    }
+    let absent = list.members.iter().filter(|member| !is_active(member.id));
+    let absent: Vec<&str> = absent.map(|member| member.name.as_str()).collect();
+    ensure!(
+        absent.is_empty(),
+        "the etcd of {} is not connected",
+        absent.join(", ")
+    );
     let own = addresses
         .get(&id)
         .context("this member is not listed")?
@@ -704,8 +757,10 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
         "etcd lists this member with https: correct --initial-advertise-peer-urls"
     );
     let basis = format!("{:x} {addresses:x?}", list.cluster_id);
+    let name = |it: &stock::Listed| Some((addresses.get(&it.id)?.clone(), it.name.clone()));
     Ok(Healthy {
         basis,
+        names: list.members.iter().filter_map(name).collect(),
         addresses: addresses.into_values().collect(),
         own,
     })
@@ -718,6 +773,7 @@ async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<
         basis: token,
         addresses: forms_with,
         own: address,
+        ..
     } = healthy.clone();
     let plan = NodePlan {
         address,
