@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use etcd_replica::config::{self, Config, OwnNode, Source};
 use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
-use etcd_server::supervisor::{self, Launch, MemberHooks, MemberLaunch, SupervisorError};
+use etcd_server::supervisor::{self, DataSize, Launch, MemberHooks, MemberLaunch, SupervisorError};
 use journal_client::Backoff;
 use journal_server::process::fatal::ExitReason;
 use parking_lot::Mutex;
@@ -329,6 +329,8 @@ pub struct Adapter {
     notes: watch::Receiver<String>,
     /// Whether authentication is enabled, as the adapter last reported.
     pub has_users: watch::Sender<bool>,
+    /// The size of the data, as the adapter last reported.
+    pub data_size: watch::Sender<Option<DataSize>>,
     /// Stops the whole member.
     stop_member: CancellationToken,
     handle: Handle,
@@ -346,6 +348,7 @@ impl Adapter {
             ports,
             notes,
             has_users: watch::Sender::new(false),
+            data_size: watch::Sender::new(None),
             stop_member,
             handle: Handle::default(),
         }
@@ -377,6 +380,7 @@ impl Adapter {
             notes: self.notes.clone(),
             is_ready,
             has_users,
+            data_size: self.data_size.clone(),
             stopping: stop_member.clone(),
         };
         self.handle.start(|stops| async move {

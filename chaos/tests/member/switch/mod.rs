@@ -144,6 +144,22 @@ fn wrap(member: &Member, program: &str, script: &str) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
+/// Makes each rehearsal wait in `etcdutl`, until the returned file is deleted.
+fn hold_rehearsals(member: &Member) -> PathBuf {
+    let script =
+        r#"touch "$home/held"; while [ -e "$home/hold" ]; do sleep 0.1; done; exec "$real" "$@""#;
+    wrap(member, "etcdutl", script);
+    let hold = member.home().join("hold");
+    std::fs::write(&hold, "").unwrap();
+    hold
+}
+
+/// Waits until one more rehearsal is held.
+async fn wait_held(member: &Member) {
+    let is_held = async || std::fs::remove_file(member.home().join("held")).is_ok();
+    member.wait_until("rehearsing", is_held).await.unwrap();
+}
+
 fn is_undecided(member: &Member) -> bool {
     std::fs::read_to_string(member.data_dir().join("member/snap"))
         .is_ok_and(|guard_file| guard_file.contains("undecided: "))

@@ -6,6 +6,7 @@ use std::process::Command;
 use local_cluster::members::{Engine, Program};
 use local_cluster::{run, skipped};
 
+use super::{JOB, hold_rehearsals, wait_held};
 use super::{Log, begin_switch, outcome, setup, tried, wait_engine, wait_reason, wrap};
 
 /// A tmpfs. It becomes full by shrinking, which takes no memory.
@@ -135,6 +136,34 @@ async fn a_small_store_is_announced_and_its_alarm_allows_the_way_back() {
     begin_switch(&members, Engine::Etcd).await;
     wait_engine(&members, Engine::Etcd).await;
     writer.check(&members).await.unwrap();
+}
+
+/// At first there is room for etcd's files, but only in the adapter's reserve. Later another program
+/// fills the disk during a rehearsal.
+#[tokio::test]
+async fn a_rehearsal_stays_out_of_the_reserves() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.prepare().await.unwrap();
+    let member = &members[0];
+    let Some(disk) = Disk::mount(&member.data_dir(), 2000) else {
+        return;
+    };
+    members.start().await.unwrap();
+    let hold = hold_rehearsals(member);
+    disk.leave(300);
+    begin_switch(&members, Engine::Etcd).await;
+    wait_reason(member, "MiB of free space").await;
+    assert!(!member.log_text().contains("a rehearsal measures"));
+
+    disk.leave(2000);
+    wait_held(member).await;
+    disk.leave(200);
+    wait_reason(member, "last failure").await;
+    assert_eq!(member.child(JOB), None);
+
+    std::fs::remove_file(hold).unwrap();
+    disk.leave(2000);
+    wait_engine(&members, Engine::Etcd).await;
 }
 
 /// With three members, writes would stop at the restart of another one.

@@ -114,6 +114,16 @@ async fn a_member_added_during_an_attempt_ends_it() {
     writer.check(&members).await.unwrap();
 }
 
+/// The estimate of the way in is always 0.7 s.
+#[tokio::test]
+async fn a_pause_that_only_just_fits_its_limit_is_not_begun() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let setup = setup.variable("ETCD_SWITCH_PAUSE_MAX", "1s");
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    begin_switch(&members, Engine::Journal).await;
+    wait_reason(&members[0], "raise ETCD_SWITCH_PAUSE_MAX").await;
+}
+
 /// After the commit, nothing could serve any more.
 #[tokio::test]
 async fn the_way_back_waits_until_stock_etcd_would_serve() {

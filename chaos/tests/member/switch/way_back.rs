@@ -1,10 +1,17 @@
-//! The way back when `etcdutl` or stock etcd fail, or are slow to start.
+//! The way back when `etcdutl` or stock etcd fail, or are slow to start, and when memory or etcd's
+//! quota run short.
+
+use std::process::Command;
 
 use local_cluster::members::{Engine, Program};
-use local_cluster::run;
-use proto::etcd::{CompactionRequest, DeleteRangeRequest};
+use local_cluster::{run, skipped};
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{CompactionRequest, DeleteRangeRequest, StatusRequest};
 
-use super::{begin_switch, setup, wait_engine, wait_reason, wrap};
+use super::{
+    JOB, begin_switch, hold_rehearsals, setup, switch, tried, wait_engine, wait_held, wait_reason,
+    wrap,
+};
 
 /// First `etcdutl` changes one byte of a value. Then stock etcd passes its trial, but fails on the
 /// member's own files.
@@ -164,4 +171,92 @@ async fn a_member_is_alive_while_etcd_starts_after_the_pause() {
     ] {
         assert_eq!(member.page(path).await.unwrap().status, status, "{path}");
     }
+}
+
+/// For lack of memory, the kernel kills the job, or the whole container.
+#[tokio::test]
+async fn a_killed_rehearsal_is_not_repeated() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start().await.unwrap();
+    let member = &members[0];
+    let hold = hold_rehearsals(member);
+    begin_switch(&members, Engine::Etcd).await;
+    wait_held(member).await;
+    member.kill_child(JOB).unwrap();
+    wait_reason(member, "(SIGKILL))): delete").await;
+
+    std::fs::remove_file(tried(member)).unwrap();
+    wait_held(member).await;
+    member.kill9();
+    member.start().unwrap();
+    wait_reason(member, "(the member was restarted): delete").await;
+
+    // An orderly stop needs no operator.
+    std::fs::remove_file(tried(member)).unwrap();
+    wait_held(member).await;
+    member.restart().await.unwrap();
+    std::fs::remove_file(hold).unwrap();
+    wait_engine(&members, Engine::Etcd).await;
+}
+
+/// The member sees a file of the test in the place of `/proc/meminfo`.
+#[tokio::test]
+async fn a_rehearsal_runs_only_while_there_is_memory_for_it() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    if run(Command::new("unshare").args(["--mount", "true"])).is_err() {
+        return skipped("no file system can be mounted");
+    }
+    let members = setup.start().await.unwrap();
+    let member = &members[0];
+    let leave = |mebibytes: u64| {
+        let text = format!("MemAvailable: {} kB\n", mebibytes << 10);
+        std::fs::write(member.home().join("meminfo"), text).unwrap();
+    };
+    let script = r#"export real home; exec unshare --mount bash -c \
+        'mount --bind "$home/meminfo" /proc/meminfo && exec -a "$0" "$real" "$@"' "$0" "$@""#;
+    wrap(member, "etcd", script);
+    hold_rehearsals(member);
+    leave(100);
+    begin_switch(&members, Engine::Etcd).await;
+    wait_reason(member, "MiB of available memory").await;
+    assert!(!member.log_text().contains("a rehearsal measures"));
+
+    leave(1000);
+    wait_held(member).await;
+    leave(10);
+    wait_reason(member, "last failure: the switch and etcd's database need").await;
+    assert_eq!(member.child(JOB), None);
+}
+
+/// Each object is a little larger than a page of etcd's file.
+#[tokio::test]
+async fn etcd_gets_its_data_back_only_with_room_to_write() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    let member = &members[0];
+    let put = async |count: usize| {
+        let mut client = member.client();
+        for number in 0..count {
+            client
+                .put(&format!("pod/{number}"), vec![7; 4200])
+                .await
+                .unwrap();
+        }
+    };
+    put(500).await;
+    // The restart makes etcd write all objects to its file.
+    member.restart().await.unwrap();
+    let status = MaintenanceClient::new(member.channel())
+        .status(StatusRequest {})
+        .await;
+    let bytes = status.unwrap().into_inner().db_size_in_use;
+    switch(&members, Engine::Journal).await;
+
+    member.set_flag("quota-backend-bytes", &(bytes * 100 / 95).to_string());
+    begin_switch(&members, Engine::Etcd).await;
+    wait_reason(member, "over 90 % of the quota").await;
+
+    member.set_flag("quota-backend-bytes", &(bytes * 100 / 80).to_string());
+    switch(&members, Engine::Etcd).await;
+    put(50).await;
 }

@@ -327,8 +327,9 @@ fn command(
     Ok(command)
 }
 
+/// Lets the kernel kill the command's process when the thread ends that has started it.
 #[allow(unsafe_code)]
-fn die_with_parent(command: &mut Command) {
+pub fn die_with_parent(command: &mut Command) {
     let parent = getpid();
     // SAFETY: between fork and exec, this closure only makes two system calls, and allocates
     // nothing.

@@ -20,6 +20,7 @@ use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::boot;
 use etcd_replica::config::Source;
 use etcd_replica::env::{Env, OpenStore};
+use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{ContentHash, Imported, Member, State};
@@ -45,7 +46,7 @@ use crate::context;
 use crate::directory::{Directory, create_dir};
 use crate::peers::{Nodes, Peers};
 use crate::settings::Settings;
-use crate::stock::{Listed, PROGRAM, try_out};
+use crate::stock::{Listed, PROGRAM, die_with_parent, try_out};
 
 /// How often a filling is begun before the job fails. A change of the journal's leader ends a
 /// filling.
@@ -56,8 +57,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The part of a pause that no rehearsal includes: the old engine stops, and the new one finds its
 /// leader.
 pub const RESTART: Duration = Duration::from_millis(700);
-/// The cluster token of the etcd directory that a rehearsal makes.
-const REHEARSAL: &str = "rehearsal";
+/// The most of its quota that etcd's new database may fill in a rehearsal, in percent. Partitions
+/// and tiers may allow more data than etcd does, and a full etcd needs an operator.
+const REHEARSED_PERCENT_MAX: u64 = 90;
+/// The same in the pause. It is higher, so that the writes since the rehearsal cause no roll-back.
+const EXPORTED_PERCENT_MAX: u64 = 95;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Job {
@@ -109,8 +113,26 @@ pub struct Order {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Estimate {
     pub pause_seconds: f64,
-    /// The size of the data without compression. Only the way back knows it.
-    pub logical_bytes: u64,
+    /// The size of etcd's new database. 0 on the way in.
+    pub file_bytes: u64,
+}
+
+/// What an export is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose<'a> {
+    /// The adapter serves meanwhile.
+    Rehearsal,
+    /// Each attempt has another cluster token. So the new cluster has other ids, and no older
+    /// directory can join it.
+    Attempt { token: &'a str },
+}
+
+struct Exported {
+    /// The state hash.
+    hash: String,
+    /// How long the replay took.
+    replayed: Duration,
+    file_bytes: u64,
 }
 
 /// Runs one job in a child process. Dropping the future kills it.
@@ -121,13 +143,18 @@ pub async fn run<T: DeserializeOwned>(
 ) -> anyhow::Result<T> {
     let mut process = Process::start(member, order, JOB)?;
     let result = process.run::<T>(job).await;
+    end(member, process).await;
+    result
+}
+
+/// Kills a job's process, and deletes its temporary files.
+pub async fn end(member: &context::Member, process: Process) {
     process.end().await;
     // An error only wastes space, until the next job or start.
     let _ = blocking(member, |settings| {
         Ok(files::remove(&Files::of(settings).work())?)
     })
     .await;
-    result
 }
 
 /// The main function of a child process. It runs jobs until it is killed, or until it must become
@@ -246,11 +273,12 @@ impl Worker<'_> {
             Job::Export { etcdutl, token } => {
                 let work = self.new_work_dir()?;
                 let store = &self.settings.config.data_dir;
-                let (hash, _) = self.export(store, etcdutl, token, work.path()).await?;
+                let purpose = Purpose::Attempt { token };
+                let exported = self.export(store, etcdutl, purpose, work.path()).await?;
                 self.files
                     .set_next(&work.path().join("restored"))
                     .context("cannot move etcd's new files into place")?;
-                json!(hash)
+                json!(exported.hash)
             }
             Job::RehearseExport { etcdutl, stock } => {
                 let work = self.new_work_dir()?;
@@ -259,8 +287,7 @@ impl Worker<'_> {
         })
     }
 
-    /// A directory of its own, because the `etcdutl` of a killed job may still write to that job's
-    /// directory.
+    /// A directory of its own, because a killed job may have left its files.
     fn new_work_dir(&self) -> anyhow::Result<TempDir> {
         create_dir(&self.files.work())?;
         Ok(tempfile::tempdir_in(self.files.work())?)
@@ -365,18 +392,14 @@ impl Worker<'_> {
         Ok(content)
     }
 
-    /// Makes an etcd data directory `restored` in `work`. Returns the state hash, and how long the
-    /// replay took.
-    ///
-    /// Each attempt has another `token`. So the new cluster has other ids, and no older directory
-    /// can join it.
+    /// Makes an etcd data directory `restored` in `work`.
     async fn export(
         &self,
         store: &Path,
         etcdutl: &Path,
-        token: &str,
+        purpose: Purpose<'_>,
         work: &Path,
-    ) -> anyhow::Result<(String, Duration)> {
+    ) -> anyhow::Result<Exported> {
         let began = Instant::now();
         let mut content = self.replay(store).await?;
         let replayed = began.elapsed();
@@ -388,20 +411,9 @@ impl Worker<'_> {
         content.disarm();
         let state = content.state();
         let snapshot = work.join("snapshot.db");
-        space::check_export(self.settings, state.logical_bytes())?;
-        let written = content.write_file(&mut File::create(&snapshot)?, &mut |_, _| ());
+        let fits = |bytes| self.check_file(bytes, store, purpose);
+        let written = content.write_file_if(fits, &mut File::create(&snapshot)?, &mut |_, _| ());
         written.context("cannot write etcd's database")?;
-        // Partitions and tiers may allow more than etcd does, which would refuse all writes.
-        let bytes = snapshot.metadata()?.len();
-        ensure!(
-            self.settings
-                .config
-                .limits
-                .quota_bytes
-                .is_none_or(|quota| bytes < quota),
-            "etcd's database would have {} MiB: raise --quota-backend-bytes, or compact",
-            bytes >> 20
-        );
 
         let address = self.order.nodes.get(&self.order.node).map(String::as_str);
         let own = state
@@ -411,7 +423,7 @@ impl Worker<'_> {
         // The etcd of a rehearsal is alone, so that it calls no other member.
         let members = state
             .members()
-            .filter(|member| token != REHEARSAL || member.id == own.id);
+            .filter(|member| purpose != Purpose::Rehearsal || member.id == own.id);
         // The names only need to differ, because etcd replaces them with each member's --name.
         let urls = members.flat_map(|member| {
             member
@@ -419,7 +431,13 @@ impl Worker<'_> {
                 .iter()
                 .map(|url| format!("{:x}={url}", member.id))
         });
+        let token = match purpose {
+            Purpose::Rehearsal => "rehearsal",
+            Purpose::Attempt { token } => token,
+        };
         let mut command = tokio::process::Command::new(etcdutl);
+        // Otherwise it would go on filling the disk after this job has been killed.
+        die_with_parent(&mut command);
         command
             .args(["snapshot", "restore"])
             .arg(&snapshot)
@@ -450,7 +468,34 @@ impl Worker<'_> {
         checked.context(
             "the database that etcdutl has restored is wrong: check etcdutl and the disk",
         )?;
-        Ok((hash, replayed))
+        Ok(Exported {
+            hash,
+            replayed,
+            file_bytes: snapshot.metadata()?.len(),
+        })
+    }
+
+    /// Fails unless a database of this size in bytes fits on the disk, and leaves etcd room to
+    /// write.
+    fn check_file(&self, bytes: u64, store: &Path, purpose: Purpose<'_>) -> anyhow::Result<()> {
+        let percent = match purpose {
+            Purpose::Rehearsal => {
+                let copied_bytes = file_sizes(store)?.iter().sum();
+                space::check_way_back(self.settings, bytes, copied_bytes)?;
+                REHEARSED_PERCENT_MAX
+            }
+            Purpose::Attempt { .. } => {
+                space::check_export(self.settings, bytes)?;
+                EXPORTED_PERCENT_MAX
+            }
+        };
+        let quota = self.settings.config.limits.quota_bytes;
+        ensure!(
+            quota.is_none_or(|quota| bytes <= quota / 100 * percent),
+            "it would have {} MiB, which is over {percent} % of the quota: raise --quota-backend-bytes, or compact",
+            bytes >> 20
+        );
+        Ok(())
     }
 
     /// Exports a second store, because the adapter's is in use. That also shows that `etcdutl` and
@@ -461,16 +506,16 @@ impl Worker<'_> {
         stock: &Path,
         work: &Path,
     ) -> anyhow::Result<Estimate> {
-        let logical_bytes = self.replay(work).await?.state().logical_bytes();
+        self.replay(work).await?;
         let began = Instant::now();
-        let (_, replayed) = self.export(work, etcdutl, REHEARSAL, work).await?;
+        let exported = self.export(work, etcdutl, Purpose::Rehearsal, work).await?;
         // etcd builds its index at its start, which takes about as long as the replay took to build
         // ours.
-        let pause = began.elapsed() + replayed + RESTART;
+        let pause = began.elapsed() + exported.replayed + RESTART;
         try_out(stock, self.settings, &work.join("restored")).await?;
         Ok(Estimate {
             pause_seconds: pause.as_secs_f64(),
-            logical_bytes,
+            file_bytes: exported.file_bytes,
         })
     }
 }

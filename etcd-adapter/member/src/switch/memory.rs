@@ -1,4 +1,4 @@
-//! The memory that a switch needs beside etcd, and the memory that the member has.
+//! The memory that a switch needs beside the engine that serves.
 //!
 //! etcd reads its database through the page cache. The kernel counts that cache as available, but
 //! an etcd without it is slow. So the database counts as memory that is in use.
@@ -6,6 +6,7 @@
 use anyhow::ensure;
 use etcd_replica::process::memory_limits::MemoryLimits;
 pub use etcd_replica::process::memory_limits::kills;
+use etcd_server::supervisor::DataSize;
 use journal_service::mounts::file_system_of;
 
 use crate::settings::Settings;
@@ -26,9 +27,19 @@ pub fn needed(settings: &Settings, etcd: &Status) -> u64 {
     let store = file_system_of(&settings.config.data_dir);
     let is_in_memory = store.is_some_and(|kind| kind == "tmpfs");
     let store_bytes = if is_in_memory { etcd.bytes_in_use } else { 0 };
-    let index_bytes = etcd.versions.saturating_mul(INDEX_BYTES);
-    let buffers_bytes = BUFFERS_BYTES.min(etcd.bytes_in_use);
-    (RESERVE_BYTES + PROCESSES_BYTES + buffers_bytes + store_bytes).saturating_add(index_bytes)
+    for_copy(etcd.bytes_in_use, etcd.versions).saturating_add(store_bytes)
+}
+
+/// An estimate of the bytes that a rehearsal of the way back needs beside the adapter. Its job and
+/// its stock etcd each build an index.
+pub fn for_rehearsal(data: DataSize) -> u64 {
+    for_copy(data.bytes, data.versions.saturating_mul(2))
+}
+
+fn for_copy(bytes: u64, versions: u64) -> u64 {
+    let index_bytes = versions.saturating_mul(INDEX_BYTES);
+    let buffers_bytes = BUFFERS_BYTES.min(bytes);
+    (RESERVE_BYTES + PROCESSES_BYTES + buffers_bytes).saturating_add(index_bytes)
 }
 
 /// Fails unless this many bytes are available beside a database of that size.

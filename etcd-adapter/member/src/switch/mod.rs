@@ -26,7 +26,7 @@
 //! 4. A member without such a guard file may restart its old engine at any time. The attempt then
 //!    lacks its `Checked`.
 //!
-//! The copy is complete, and an attempt does no harm to the etcd that serves:
+//! The copy is complete, and an attempt does no [`harm`] to the engine that serves:
 //!
 //! 5. No compaction passes a reader of etcd's file, because it could delete a tombstone, and a
 //!    deleted key would return. etcd commits the revision of a compaction before it deletes. Each
@@ -37,13 +37,14 @@
 //!    has no effect once all have joined.
 //! 8. A crash is not repeated. A member writes `switch-tried` when an attempt begins, and deletes it
 //!    only at a commit, or after an orderly end before the stop. Otherwise an attempt that exhausts
-//!    the memory would kill etcd again and again.
+//!    the memory would kill etcd again and again. A rehearsal of the way back does the same.
 //! 9. Nothing is resumed. The end of an attempt kills its processes, and deletes its copy.
 
 mod base;
 mod copy;
 mod feed;
 pub mod files;
+mod harm;
 mod job;
 mod kept;
 mod memory;

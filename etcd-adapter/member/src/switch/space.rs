@@ -69,47 +69,67 @@ pub fn check_imported(settings: &Settings) -> anyhow::Result<()> {
 
 /// Fails unless a second store fits below `dir`, and the journal accepts writes meanwhile.
 pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
-    let directory = Directory::of(settings);
-    let bytes = store_bytes(settings)?;
     // Twice the size, because RocksDB writes merged files before it deletes their inputs.
-    let mut needs = vec![Need {
-        writes: 2 * bytes,
+    let copy = Need {
+        writes: 2 * store_bytes(settings)?,
         ..Need::at(settings, dir)?
-    }];
-    needs.extend(for_journal(settings, &directory, bytes)?);
-    let device = needs[0].device;
+    };
+    check_beside_journal(settings, copy)
+}
+
+/// Fails unless the way back has room for a second store and for etcd's files, and the journal
+/// accepts writes meanwhile. etcd's database has `file_bytes`. A rehearsal that is under way has
+/// written `copied_bytes` of that store already.
+pub fn check_way_back(
+    settings: &Settings,
+    file_bytes: u64,
+    copied_bytes: u64,
+) -> anyhow::Result<()> {
+    let directory = Directory::of(settings);
+    let mut work = for_etcd_files(settings, &directory, file_bytes)?;
+    work.writes += store_bytes(settings)?.max(copied_bytes);
+    // So the message names the space that the next rehearsal needs from its start.
+    work.space.free = work.space.free.saturating_add(copied_bytes);
+    check_beside_journal(settings, work)?;
+    check_steps(settings)
+}
+
+/// Fails if the file system on which a rehearsal writes comes near the journal's reserves.
+pub fn check_rehearsing(settings: &Settings) -> anyhow::Result<()> {
+    let directory = Directory::of(settings);
+    check_beside_journal(settings, Need::at(settings, &directory.member)?)
+}
+
+/// Fails unless etcd's files fit. The adapter's reserve does not count, because it has stopped.
+pub fn check_export(settings: &Settings, file_bytes: u64) -> anyhow::Result<()> {
+    let directory = Directory::of(settings);
+    check(&[
+        for_etcd_files(settings, &directory, file_bytes)?,
+        for_steps(settings, &directory)?,
+    ])
+}
+
+/// Fails unless `work` leaves the reserves on its file system alone. Other file systems do not
+/// count, so a member whose store has filled its own tmpfs can still go back.
+fn check_beside_journal(settings: &Settings, work: Need<'_>) -> anyhow::Result<()> {
+    let directory = Directory::of(settings);
+    let device = work.device;
+    let mut needs = vec![work];
+    needs.extend(for_journal(settings, &directory, store_bytes(settings)?)?);
     needs.retain(|need| need.device == device);
     check(&needs)
 }
 
-/// Fails unless the way back has room for a second store, etcd's snapshot, and etcd's new files.
-/// `logical_bytes` is the size of the data without compression, or 0 if that is not known yet.
-pub fn check_way_back(settings: &Settings, logical_bytes: u64) -> anyhow::Result<()> {
-    let store_bytes = store_bytes(settings)?;
-    check_etcd_files(settings, logical_bytes.max(store_bytes), store_bytes)
-}
-
-/// Fails unless etcd's snapshot and etcd's new files fit.
-pub fn check_export(settings: &Settings, logical_bytes: u64) -> anyhow::Result<()> {
-    check_etcd_files(settings, logical_bytes, 0)
-}
-
-/// etcd's files are not compressed. The adapter's reserve does not count, because a cluster that has
-/// reached it must be able to leave.
-fn check_etcd_files(
+/// A snapshot, the database that `etcdutl` makes of it, and etcd's log.
+fn for_etcd_files<'a>(
     settings: &Settings,
-    logical_bytes: u64,
-    other_bytes: u64,
-) -> anyhow::Result<()> {
-    let directory = Directory::of(settings);
-    let writes = 2 * logical_bytes + ETCD_LOG_BYTES + other_bytes;
-    check(&[
-        Need {
-            writes,
-            ..Need::at(settings, &directory.member)?
-        },
-        for_steps(settings, &directory)?,
-    ])
+    directory: &'a Directory,
+    file_bytes: u64,
+) -> anyhow::Result<Need<'a>> {
+    Ok(Need {
+        writes: 2 * file_bytes + ETCD_LOG_BYTES,
+        ..Need::at(settings, &directory.member)?
+    })
 }
 
 /// Fails if the node is too short of space for the entries of the journal `switch`.
@@ -244,17 +264,18 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_below_the_adapters_reserve_allows_only_the_way_back() {
+    fn a_disk_below_the_adapters_reserve_allows_only_an_export() {
         let short = on_disk::<5120, 750>();
         let why = check_way_in(&short, 0).unwrap_err().to_string();
         assert!(
             why.starts_with("/nonexistent/data/member needs 1088 MiB of free space"),
             "{why}"
         );
-        assert!(check_imported(&short).is_err() && check_way_back(&short, 0).is_ok());
+        assert!(check_imported(&short).is_err() && check_export(&short, 0).is_ok());
+        assert!(check_way_back(&short, 0, 0).is_err() && check_rehearsing(&short).is_err());
         assert!(check_way_in(&on_disk::<5120, 1088>(), 0).is_ok());
         assert!(
-            check_way_back(&on_disk::<5120, 400>(), 0).is_err(),
+            check_export(&on_disk::<5120, 400>(), 0).is_err(),
             "the node would refuse the steps of the switch"
         );
     }
@@ -262,8 +283,8 @@ mod tests {
     #[test]
     fn the_way_back_needs_room_for_the_uncompressed_data() {
         let settings = on_disk::<5120, 2000>();
-        assert!(check_way_back(&settings, 100 << 20).is_ok());
-        assert!(check_way_back(&settings, 1000 << 20).is_err());
+        assert!(check_way_back(&settings, 100 << 20, 0).is_ok());
+        assert!(check_way_back(&settings, 1000 << 20, 0).is_err());
     }
 
     #[test]
@@ -271,12 +292,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = load(&format!("--data-dir={}", dir.path().display()), &[]).unwrap();
         settings.config.space = on_disk::<5120, 400>().config.space;
-        assert!(check_way_back(&settings, 0).is_err());
+        assert!(check_way_back(&settings, 0, 0).is_err());
         let kept = Directory::of(&settings).node.join(history::DIR);
         std::fs::create_dir_all(&kept).unwrap();
         let file = std::fs::File::create(kept.join("1.old")).unwrap();
-        file.set_len(350 << 20).unwrap();
-        check_way_back(&settings, 0).unwrap();
+        file.set_len(700 << 20).unwrap();
+        check_way_back(&settings, 0, 0).unwrap();
     }
 
     #[test]

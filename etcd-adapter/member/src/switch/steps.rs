@@ -12,12 +12,13 @@ use journal_client::Cluster;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::files::{Files, Undecided};
+use super::harm::{self, UnderWay};
 use super::job::{self, Job, Order};
 use super::process::Process;
 use super::reader::Reader;
 use super::rule::{Action, Attempt, Done, Entry, Fed, Node, Step, Terms, Verdict};
 use super::warm::Processes;
-use super::{blocking, kept, memory, space};
+use super::{kept, space};
 use crate::context::Member;
 use crate::settings::Engine;
 use crate::stock::{Handle, Pages, Stock, beside};
@@ -56,7 +57,7 @@ pub struct Joined {
     copy: Option<Process>,
 }
 
-/// Why an attempt has ended before this member has stopped its engine.
+/// Why an attempt or a rehearsal has ended before this member has stopped its engine.
 pub struct Failure {
     pub why: anyhow::Error,
     pub retry: Retry,
@@ -66,7 +67,7 @@ pub struct Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
     AtOnce,
-    /// After `ETCD_SWITCH_AFTER`, because the attempt may have burdened etcd.
+    /// After `ETCD_SWITCH_AFTER`, because the attempt may have burdened the engine.
     Later,
     /// A job has died, perhaps for lack of memory. The next time, the kernel might kill etcd.
     Never,
@@ -88,17 +89,16 @@ impl Part<'_> {
     /// pause.
     pub async fn join(&self, stock: Option<&Handle>) -> Result<Joined, Failure> {
         let mut processes = Processes::default();
-        let kills = memory::kills();
+        let under_way = match UnderWay::begin(self.member).await {
+            Ok(under_way) => under_way,
+            Err(why) => return Err(self.leave(why.into()).await),
+        };
         let joined = match self.get_ready(stock, &mut processes).await {
             Ok(is_leader) => match self.join_the_others().await {
                 Ok(()) => Ok(is_leader),
                 Err(why) => Err(Failure::from(why)),
             },
-            Err(failure) => {
-                // If this fails, the member's next round aborts the attempt.
-                let _ = timeout(OPTIONAL_MAX, self.withdraw(&failure.why)).await;
-                Err(failure)
-            }
+            Err(failure) => Err(self.leave(failure).await),
         };
         match joined {
             Ok(is_leader) => Ok(Joined {
@@ -106,12 +106,19 @@ impl Part<'_> {
                 copy: processes.copy,
             }),
             Err(mut failure) => {
-                if processes.end().await || memory::kills() > kills {
+                if processes.end().await || under_way.has_exhausted_memory() {
                     failure.retry = Retry::Never;
                 }
                 Err(failure)
             }
         }
+    }
+
+    /// Ends an attempt that this member has not joined.
+    async fn leave(&self, failure: Failure) -> Failure {
+        // If this fails, the member's next round aborts the attempt.
+        let _ = timeout(OPTIONAL_MAX, self.withdraw(&failure.why)).await;
+        failure
     }
 
     /// Does all that can fail before the member joins. Returns whether its etcd leads.
@@ -120,11 +127,6 @@ impl Part<'_> {
         stock: Option<&Handle>,
         processes: &mut Processes,
     ) -> Result<bool, Failure> {
-        // If the member dies from now on, it begins no other attempt by itself.
-        let tried = blocking(self.member, |settings| {
-            Files::of(settings).set_tried(UNDER_WAY)
-        });
-        tried.await.context("cannot write switch-tried")?;
         reached("beginning", self.attempt);
         let steps = async {
             // A successor of this process sees this step, and takes no part in the attempt.
@@ -135,16 +137,10 @@ impl Part<'_> {
             self.warm_up(stock, processes).await?;
             Ok(stock.status().await?.is_leader)
         };
-        let harm = async {
-            match stock {
-                Some(stock) => self.watch(stock).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             biased;
             is_leader = self.with_heartbeats(steps) => is_leader.map_err(Failure::from),
-            why = harm => Err(Failure { why, retry: Retry::Later }),
+            failure = harm::watch(self.member, stock) => Err(failure),
         }
     }
 

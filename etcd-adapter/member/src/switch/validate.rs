@@ -18,7 +18,9 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::files::Files;
+use super::harm::{self, UnderWay};
 use super::job::{self, Estimate, Job, Order};
+use super::process::{JOB, Process};
 use super::reader::{self, Reader};
 use super::rule::{Attempt, Entry, Node, Step, Terms};
 use super::steps::{self, Failure, Joined, Part, Retry};
@@ -37,6 +39,9 @@ const ROUND_MAX: Duration = Duration::from_secs(2);
 const APART_MAX: Duration = Duration::from_secs(5);
 /// An estimate that allows the switch counts for this long.
 const ESTIMATE_LASTS: Duration = Duration::from_secs(600);
+/// `ETCD_SWITCH_PAUSE_MAX` must be this many times the estimate, because a pause that reaches the
+/// limit is an outage for nothing.
+const PAUSE_MARGIN: f64 = 1.5;
 /// The next rehearsal waits at least this many times as long as the last one took, to leave the
 /// machine to the clients.
 const REHEARSAL_REST: u32 = 4;
@@ -308,19 +313,20 @@ impl<'a> Validation<'a> {
             check_v2(&member.settings)?;
             check_way_in(member, stock).await?;
         } else {
-            space::check_way_back(&member.settings, 0)?;
+            check_way_back(member).await?;
         }
         let (cluster, reader) = self.open(&own.cluster_id, &healthy).await?;
         if self.from == Engine::Journal {
             check_journals(&cluster, member.journal_name()?.as_str()).await?;
         }
-        let estimate = self.estimate(node, &terms).await?;
+        let waits_for_others = !reader.seen.borrow().rule.not_ready(&terms).contains(&node);
+        let estimate = self.estimate(node, &terms, waits_for_others).await?;
         if let Some(stock) = &self.stock {
             // This comes after the estimate, which refuses etcd 3.4. That release may never report
             // its start.
             ensure!(stock.has_started(), "etcd has not finished its start");
         } else {
-            space::check_way_back(&member.settings, estimate.logical_bytes)?;
+            space::check_way_back(&member.settings, estimate.file_bytes, 0)?;
         }
 
         let rule = reader.seen.borrow().rule.clone();
@@ -559,15 +565,23 @@ impl<'a> Validation<'a> {
     }
 
     /// Fails if this machine cannot take part in a switch, or if the pause would be too long.
-    async fn estimate(&mut self, node: Node, terms: &Terms) -> anyhow::Result<Estimate> {
+    ///
+    /// A member that has said `Ready` may wait for the others for days. It renews its estimate only
+    /// when they are ready, too. That may end their first attempt, which costs no pause.
+    async fn estimate(
+        &mut self,
+        node: Node,
+        terms: &Terms,
+        waits_for_others: bool,
+    ) -> anyhow::Result<Estimate> {
         let member = self.member;
         let began = Instant::now();
         let pause_max = member.settings.switch_pause_max.as_secs_f64();
-        let allows = |estimate: &Estimate| estimate.pause_seconds <= pause_max;
-        let known = self.known.estimate.clone();
-        let estimate = match known.filter(|(_, until)| began < *until) {
-            Some((estimate, _)) => estimate,
-            None => {
+        let allows = |estimate: &Estimate| PAUSE_MARGIN * estimate.pause_seconds <= pause_max;
+        let estimate = match self.known.estimate.clone() {
+            Some((estimate, until)) if began < until => estimate,
+            Some((Ok(estimate), _)) if waits_for_others && allows(&estimate) => Ok(estimate),
+            Some(_) | None => {
                 self.files.check_exchange()?;
                 let estimate = match &self.stock {
                     Some(stock) => Ok(estimate_way_in(stock).await?),
@@ -586,15 +600,17 @@ impl<'a> Validation<'a> {
         let estimate = estimate.map_err(anyhow::Error::msg)?;
         ensure!(
             allows(&estimate),
-            "the switch would take about {} s: raise ETCD_SWITCH_PAUSE_MAX",
-            estimate.pause_seconds.ceil()
+            "the switch would take about {} s: raise ETCD_SWITCH_PAUSE_MAX above {}s",
+            estimate.pause_seconds.ceil(),
+            (PAUSE_MARGIN * estimate.pause_seconds).ceil()
         );
         Ok(estimate)
     }
 
-    /// Rehearses the way back. The outer error means that no rehearsal has begun.
+    /// Rehearses the way back. The inner error is the rehearsal's finding. The outer one means that
+    /// the rehearsal has not run to its end.
     async fn rehearse(
-        &self,
+        &mut self,
         node: Node,
         terms: &Terms,
     ) -> anyhow::Result<Result<Estimate, String>> {
@@ -608,8 +624,28 @@ impl<'a> Validation<'a> {
             database_bytes: 0,
         };
         self.waits("a rehearsal measures the pause");
-        let estimate = job::run::<Estimate>(self.member, &order, &job).await;
-        Ok(estimate.map_err(|error| format!("the rehearsal has failed: {error:#}")))
+        let member = self.member;
+        let mut process = Process::start(member, &order, JOB)?;
+        let under_way = UnderWay::begin(member).await?;
+        let ended = tokio::select! {
+            biased;
+            found = process.run::<Estimate>(&job) => Ok(found.context("the rehearsal has failed")),
+            failure = harm::watch(member, None) => Err(failure),
+        };
+        let has_crashed = process.has_died() || under_way.has_exhausted_memory();
+        job::end(member, process).await;
+        let failure = match ended {
+            Ok(Err(why)) | Err(Failure { why, .. }) if has_crashed => Failure {
+                why,
+                retry: Retry::Never,
+            },
+            Err(failure) => failure,
+            Ok(found) => {
+                blocking(member, |settings| Files::of(settings).forget_tried()).await?;
+                return Ok(found.map_err(|why| format!("{why:#}")));
+            }
+        };
+        Err(self.clean_up(failure).await)
     }
 }
 
@@ -618,7 +654,7 @@ async fn estimate_way_in(stock: &Handle) -> anyhow::Result<Estimate> {
     check_way_back_exists(stock.status().await?.release, etcdutl_release()).await?;
     Ok(Estimate {
         pause_seconds: job::RESTART.as_secs_f64(),
-        logical_bytes: 0,
+        file_bytes: 0,
     })
 }
 
@@ -643,6 +679,18 @@ async fn check_way_in(member: &Member, stock: &Handle) -> anyhow::Result<()> {
         let records = Live::at(Files::of(settings).database()).records();
         let records = records.context("cannot read etcd's database")?;
         job::check_records(&records.members, &listed)
+    })
+    .await
+}
+
+/// Fails unless this machine has room for a rehearsal beside the adapter. Only the rehearsal finds
+/// out by how much etcd's database is larger than the data.
+async fn check_way_back(member: &Member) -> anyhow::Result<()> {
+    let data = *member.adapter.data_size.borrow();
+    let data = data.context("this member is not ready")?;
+    blocking(member, move |settings| {
+        space::check_way_back(settings, data.bytes, 0)?;
+        memory::check(memory::for_rehearsal(data), 0)
     })
     .await
 }

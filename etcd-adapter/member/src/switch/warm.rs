@@ -4,31 +4,24 @@
 //! The member with the lowest node id is the *feeder*. It imports the base, and then appends etcd's
 //! later writes. Every member, also the feeder, compares the base with its own etcd's file, loads
 //! the import, and applies those writes. Meanwhile each member watches its etcd, its disk and its
-//! memory.
+//! memory ([`harm`](super::harm)).
 
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::job::{Job, Order};
 use super::process::{self, Process};
 use super::rule::{Base, Fed, Import, Step};
 use super::steps::{Part, check_provisional, reached};
-use super::{blocking, memory, space};
+use super::{blocking, space};
 use crate::stock::Handle;
 
 /// Pause between two rounds of the feeder, and between two looks at the journal's tail.
 const ROUND_EVERY: Duration = Duration::from_millis(200);
 /// A copy is warm once it catches up with the journal within this time.
 const CAUGHT_UP_MAX: Duration = Duration::from_secs(2);
-/// Interval between two checks of etcd, the disk and the memory.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// The attempt ends after this many health checks in a row that fail, or take longer than etcd's
-/// election timeout.
-const SLOW_ANSWERS_MAX: u32 = 3;
-/// Time limit for an attempt, because nothing trims its journal or sweeps its stores.
-const ATTEMPT_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The processes of a member in an attempt.
 #[derive(Default)]
@@ -158,33 +151,6 @@ impl Part<'_> {
     fn show(&self, text: &str) {
         self.member
             .show_switch_step(&format!("to {} {text}", self.terms.to));
-    }
-
-    /// Returns when the attempt must end, because it may harm the etcd that serves.
-    pub async fn watch(&self, stock: &Handle) -> anyhow::Error {
-        let began = Instant::now();
-        let slow_from = self.member.settings.config.limits.election_timeout;
-        let status = stock.status().await;
-        let database_bytes = status.map_or(0, |status| status.bytes_in_use);
-        let mut slow_answers = 0;
-        while began.elapsed() < ATTEMPT_MAX {
-            sleep(WATCH_EVERY).await;
-            let has_room = blocking(self.member, move |settings| {
-                space::check_imported(settings)?;
-                memory::check(memory::RESERVE_BYTES, database_bytes)
-            });
-            if let Err(why) = has_room.await {
-                return why;
-            }
-            match timeout(slow_from, stock.health()).await {
-                Ok(Ok(())) => slow_answers = 0,
-                Ok(Err(_)) | Err(_) => slow_answers += 1,
-            }
-            if slow_answers == SLOW_ANSWERS_MAX {
-                return anyhow!("etcd has become slow or unhealthy");
-            }
-        }
-        anyhow!("the attempt has lasted for {ATTEMPT_MAX:?}")
     }
 }
 

@@ -463,6 +463,17 @@ impl Content {
     /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because
     /// the first pages of the file depend on the lengths of all rows.
     pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
+        self.write_file_if(|_| Ok(()), file, progress)
+    }
+
+    /// Like [`Content::write_file`], but writes nothing unless `fits` accepts the file's size in
+    /// bytes.
+    pub fn write_file_if(
+        &self,
+        fits: impl FnOnce(u64) -> anyhow::Result<()>,
+        file: &mut impl Write,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<()> {
         let mut from = At::default();
         let mut lengths = Vec::new();
         let mut buffer = Vec::new();
@@ -491,6 +502,7 @@ impl Content {
             Checksum::sha256().for_state(&self.state),
             &mut buffer,
         );
+        fits(writer.bytes())?;
         let mut from = At::default();
         let mut done = Done::default();
         while let Some(rows) = self.rows(&mut from)? {

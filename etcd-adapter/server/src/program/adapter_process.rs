@@ -15,7 +15,7 @@ use crate::adapter::Adapter;
 use crate::api::Shared;
 use crate::front::listen::ClientListener;
 use crate::front::listen::{OpenListeners, Role};
-use crate::supervisor::{self, Inside, Link, Order, Report};
+use crate::supervisor::{self, DataSize, Inside, Link, Order, Report};
 use anyhow::Context;
 use etcd_replica::boot;
 use etcd_replica::config::{Config, Url};
@@ -124,6 +124,12 @@ impl Status {
                 seconds: progress.since.elapsed().as_secs(),
             }),
             has_users: adapter.as_ref().and_then(|adapter| adapter.has_users()),
+            data_size: adapter.as_ref().and_then(|adapter| {
+                adapter.replica.view.try_with_state(|state| DataSize {
+                    bytes: state.logical_bytes(),
+                    versions: state.index().versions(),
+                })
+            }),
             others: adapter.and_then(|adapter| adapter.others()),
         }
     }

@@ -70,6 +70,17 @@ pub struct Report {
     pub others: Option<Vec<String>>,
     /// Whether authentication is enabled, once that is known.
     pub has_users: Option<bool>,
+    /// The size of the data, once that is known.
+    pub data_size: Option<DataSize>,
+}
+
+/// The size of an adapter's data. It tells a member what the way back to etcd needs.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[serde(default)]
+pub struct DataSize {
+    /// Without compression.
+    pub bytes: u64,
+    pub versions: u64,
 }
 
 /// An entry that takes long to apply.

@@ -40,7 +40,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 pub use crate::supervisor::process::{CHILD, Launch, MemberLaunch};
-pub use link::{Inside, Link, Order, Report, inherited, take};
+pub use link::{DataSize, Inside, Link, Order, Report, inherited, take};
 
 use crate::front::listen::{ClientListener, Role};
 use crate::front::self_signed;
@@ -100,6 +100,7 @@ pub struct MemberHooks {
     pub is_ready: watch::Sender<bool>,
     /// Whether authentication is enabled.
     pub has_users: watch::Sender<bool>,
+    pub data_size: watch::Sender<Option<DataSize>>,
     /// Cancelled when the member begins to stop, which may be some time before its adapter does.
     pub stopping: CancellationToken,
 }
@@ -379,6 +380,9 @@ impl Supervisor {
                             if let Some(member) = &self.member {
                                 member.has_users.send_if_modified(|had| std::mem::replace(had, has_users) != has_users);
                             }
+                        }
+                        if let (Some(member), Some(size)) = (&self.member, report.data_size) {
+                            member.data_size.send_replace(Some(size));
                         }
                         if let Some(urls) = &report.others {
                             self.failover.standby_adapters.learn(urls.clone());

@@ -1,0 +1,92 @@
+//! Keeps the work of a switch from harming the engine that serves meanwhile. That work is the copy
+//! on the way in, and the rehearsal on the way back.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use tokio::time::{sleep, timeout};
+
+use super::files::Files;
+use super::steps::{Failure, Retry, UNDER_WAY};
+use super::{blocking, memory, space};
+use crate::context::Member;
+use crate::settings::Settings;
+use crate::stock::Handle;
+
+/// Interval between two checks of etcd, the disk and the memory.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// The attempt ends after this many health checks in a row that fail, or take longer than etcd's
+/// election timeout.
+const SLOW_ANSWERS_MAX: u32 = 3;
+/// Time limit for an attempt, because nothing trims its journal or sweeps its stores.
+const ATTEMPT_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// Work that has begun. If the member dies now, it begins no other by itself.
+pub struct UnderWay {
+    kills_before: u64,
+}
+
+impl UnderWay {
+    /// Writes `switch-tried`.
+    pub async fn begin(member: &Member) -> anyhow::Result<UnderWay> {
+        let kills_before = memory::kills();
+        let tried = blocking(member, |settings| Files::of(settings).set_tried(UNDER_WAY));
+        tried.await.context("cannot write switch-tried")?;
+        Ok(UnderWay { kills_before })
+    }
+
+    /// Whether the kernel has since killed any of the member's processes for lack of memory.
+    pub fn has_exhausted_memory(&self) -> bool {
+        memory::kills() > self.kills_before
+    }
+}
+
+/// Returns when the work must end. `stock` is the etcd that serves, or `None` on the journal.
+pub async fn watch(member: &Member, stock: Option<&Handle>) -> Failure {
+    let why = match stock {
+        Some(stock) => watch_etcd(member, stock).await,
+        None => until_short(member, space::check_rehearsing, 0).await,
+    };
+    let retry = Retry::Later;
+    Failure { why, retry }
+}
+
+async fn watch_etcd(member: &Member, stock: &Handle) -> anyhow::Error {
+    let status = stock.status().await;
+    let database_bytes = status.map_or(0, |status| status.bytes_in_use);
+    tokio::select! {
+        why = until_short(member, space::check_imported, database_bytes) => why,
+        () = until_slow(member, stock) => anyhow!("etcd has become slow or unhealthy"),
+        () = sleep(ATTEMPT_MAX) => anyhow!("the attempt has lasted for {ATTEMPT_MAX:?}"),
+    }
+}
+
+/// Returns when disk space runs short, or the memory beside etcd's database of this size in bytes.
+async fn until_short(
+    member: &Member,
+    check_space: fn(&Settings) -> anyhow::Result<()>,
+    database_bytes: u64,
+) -> anyhow::Error {
+    loop {
+        sleep(WATCH_EVERY).await;
+        let has_room = blocking(member, move |settings| {
+            check_space(settings)?;
+            memory::check(memory::RESERVE_BYTES, database_bytes)
+        });
+        if let Err(why) = has_room.await {
+            return why;
+        }
+    }
+}
+
+async fn until_slow(member: &Member, stock: &Handle) {
+    let slow_from = member.settings.config.limits.election_timeout;
+    let mut slow_answers = 0;
+    while slow_answers < SLOW_ANSWERS_MAX {
+        sleep(WATCH_EVERY).await;
+        match timeout(slow_from, stock.health()).await {
+            Ok(Ok(())) => slow_answers = 0,
+            Ok(Err(_)) | Err(_) => slow_answers += 1,
+        }
+    }
+}
