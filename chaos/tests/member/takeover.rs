@@ -41,7 +41,7 @@ fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn etcdctl(member: &Member, line: &str) -> String {
+pub fn etcdctl(member: &Member, line: &str) -> String {
     let mut command =
         Command::new(local_cluster::peer("etcdctl").expect("etcdctl can be built if etcd can"));
     // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.

@@ -1,25 +1,20 @@
 //! Switches without faults.
 
 use std::process::Command;
-use std::time::Duration;
 
 use local_cluster::members::{Engine, Member, Program};
-use local_cluster::{Channel, Deployment, let_pass};
+use local_cluster::{Channel, Deployment};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
-use proto::etcd::watch_client::WatchClient;
-use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
     LeaseGrantRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest,
-    WatchCreateRequest, WatchRequest,
 };
-use tokio::sync::watch;
-use tokio_stream::StreamExt;
 use tonic::{Code, Request};
 
+use super::witnesses::Watcher;
 use super::{fill, setup, switch};
 
 const LEASE: i64 = 7;
@@ -57,8 +52,7 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     KvClient::new(channel.clone()).put(put).await.unwrap();
     let token = enable_auth(channel.clone()).await;
     let ids = member_ids(&members[0]).await;
-    let (watched, mut reached) = watch::channel(1);
-    let watching = tokio::spawn(watch_all(channel, watched));
+    let mut watcher = Watcher::start(channel, 2);
 
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
@@ -104,11 +98,7 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     }
     members[0].replace(Program::Stock).await.unwrap();
     let last = writer.check(&members).await.unwrap().revision();
-    reached
-        .wait_for(|revision| *revision >= last)
-        .await
-        .expect("the watch has failed");
-    watching.abort();
+    watcher.until(last).await;
 }
 
 /// Makes the clients' certificate root. Returns the token of a user who may do nothing.
@@ -151,41 +141,6 @@ async fn member_ids(member: &Member) -> Vec<u64> {
         .collect();
     ids.sort();
     ids
-}
-
-/// Watches all keys, and resumes after a broken connection, as etcd's clients do. Panics unless
-/// every revision arrives.
-async fn watch_all(channel: Channel, reached: watch::Sender<i64>) {
-    loop {
-        let start_revision = *reached.borrow() + 1;
-        let create = WatchCreateRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            start_revision,
-            ..Default::default()
-        };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
-        let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-        if let Ok(mut responses) = WatchClient::new(channel.clone()).watch(requests).await {
-            while let Ok(Some(response)) = responses.get_mut().message().await {
-                assert_eq!(response.compact_revision, 0);
-                for event in response.events {
-                    let revision = event.kv.unwrap().mod_revision;
-                    assert_eq!(reached.send_replace(revision) + 1, revision);
-                }
-                if response.canceled {
-                    break;
-                }
-            }
-        }
-        let_pass(
-            Duration::from_millis(50),
-            "the client's pause before it reconnects",
-        )
-        .await;
-    }
 }
 
 /// In, back, stock etcd alone, and in again.

@@ -10,6 +10,7 @@ mod robustness;
 mod space;
 mod validation;
 mod way_back;
+mod witnesses;
 
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
