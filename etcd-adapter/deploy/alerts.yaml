@@ -134,7 +134,7 @@ groups:
           summary: "{{ $labels.instance }}: 80 % of the quota {{ with $labels.partition }}of {{ . }} {{ end }}is used"
           runbook_url: file:///usr/share/doc/journal/docs/operations/database-space-exceeded.md#free-space
       - alert: EtcdAdapterDiskFilling
-        # One adapter whose free space falls below its reserve stops the writes of all.
+        # One separate adapter whose free space falls below its reserve stops the writes of all.
         expr: adapter_store_free_bytes < 2 * adapter_store_reserve_bytes
         for: 1m
         labels: {severity: warning}

@@ -105,9 +105,9 @@ async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
 async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
     let members = Deployment::members(2).start().await.unwrap();
     let member = &members[0];
+    let huge = |member: &Member| member.data_dir().join("member/adapter/store/huge");
     let fill = |member: &Member| {
-        let file =
-            std::fs::File::create(member.data_dir().join("member/adapter/store/huge")).unwrap();
+        let file = std::fs::File::create(huge(member)).unwrap();
         file.set_len(8 << 40).unwrap();
     };
     let has_alarm = async || {
@@ -128,9 +128,15 @@ async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
 
     fill(&members[1]);
     member
-        .wait_until("raising the alarm, once no member has space", has_alarm)
+        .wait_until("showing that no member has space", has_alarm)
         .await
         .unwrap();
+
+    for member in members.iter() {
+        std::fs::remove_file(huge(member)).unwrap();
+    }
+    members.record().check(&members).await.unwrap();
+    assert!(!member.log_text().contains("alarm NOSPACE raised"));
 }
 
 async fn is_forwarded(member: &Member) -> bool {

@@ -54,9 +54,9 @@ To go back to stock etcd, run the program that wrote this file on all members, w
 /// How often the lock is tried, because the previous process may be about to exit.
 const LOCK_TRIES: u32 = 30;
 const LOCK_RETRY_EVERY: Duration = Duration::from_millis(100);
-/// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk,
-/// because etcd often runs on volumes of a few GiB.
-const SMALL_DISK_BYTES: u64 = 10 << 30;
+/// Upper limit in bytes for the free space that a member's node demands. It is a quarter of
+/// `journal-server`'s default, as the node's segments are.
+const SPACE_LOW_MAX: u64 = 256 << 20;
 
 /// What a directory holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -401,13 +401,9 @@ impl Directory {
 }
 
 /// The free space below which a member's node refuses ordinary entries, on a disk of this size in
-/// bytes.
+/// bytes. It is at most a tenth of the disk, because etcd often runs on small volumes.
 pub fn space_low(total: u64) -> SpaceThreshold {
-    if total < SMALL_DISK_BYTES {
-        SpaceThreshold::Percent(10.0)
-    } else {
-        SpaceThreshold::Bytes(SMALL_DISK_BYTES / 10)
-    }
+    SpaceThreshold::Bytes(SPACE_LOW_MAX.min(total / 10))
 }
 
 /// The first of `NAME`, `NAME.2`, `NAME.3` and so on that is not taken.

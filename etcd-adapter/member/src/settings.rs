@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use etcd_replica::config::{self, Config, ETCD_FLAGS, FLAGS, LoadError, Place, Source, Url};
+use etcd_replica::process::store_space::FileSystem;
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
 use journal_service::values::{boolean, duration};
@@ -361,7 +362,8 @@ impl Settings {
             // adapter's TLS flags.
             journal.allow_plaintext = true;
         }
-        config.shares_disk = store_dir.is_none();
+        let has_store_dir = store_dir.is_some();
+        config.file_system = FileSystem::Shared;
         config.data_dir = store_dir.unwrap_or_else(|| data_dir.join("member/adapter"));
         let has_certificates = config.tls.as_ref().is_some_and(|tls| tls.clients.is_some());
         config
@@ -390,7 +392,7 @@ impl Settings {
         }
         // The node's directory names the cluster (`own_cluster`). With separate nodes, only the
         // record does.
-        let is_record_volatile = !config.shares_disk && !journal_endpoints.is_empty();
+        let is_record_volatile = has_store_dir && !journal_endpoints.is_empty();
         config.record_dir = is_record_volatile.then(|| data_dir.join("member/adapter"));
         Ok(Settings {
             wal_dir: given.text("wal-dir").map(PathBuf::from),

@@ -60,7 +60,7 @@ use proto::{Mark, Position};
 use crate::config::Config;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
-use crate::process::store_space::{Space, StoreSpace};
+use crate::process::store_space::{FileSystem, Space, StoreSpace};
 use crate::summary::{Summary, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::{DataDirectory, Drive};
@@ -257,6 +257,10 @@ impl Replica {
             .is_some_and(StoreSpace::is_below_reserve)
     }
 
+    fn is_shared_disk_full(&self) -> bool {
+        self.config.file_system == FileSystem::Shared && self.is_below_reserve()
+    }
+
     /// Whether the store lacks the disk space for a write. An essential write may use half of the
     /// reserve.
     pub fn lacks_space(&self, is_essential: bool) -> bool {
@@ -279,11 +283,12 @@ impl Replica {
             .map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
     }
 
-    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for
-    /// lack of space. Unlike other alarms, this one is not in the replicated state, and needs no
-    /// disarming: it disappears once the journal accepts writes again.
-    pub fn journal_alarm(&self) -> Option<Alarm> {
-        let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
+    /// Returns a NOSPACE alarm for this member while the journal or a shared disk lacks the space
+    /// for this adapter's writes. Unlike other alarms, this one is not in the replicated state, and
+    /// needs no disarming: it disappears once there is space again.
+    pub fn own_alarm(&self) -> Option<Alarm> {
+        let lacks_space = self.proposer.is_out_of_space() || self.is_shared_disk_full();
+        let raised = lacks_space && !self.view.has_alarm(AlarmKind::NoSpace);
         let member = self.member_id.get().copied().unwrap_or_default();
         raised.then_some(Alarm {
             kind: AlarmKind::NoSpace,

@@ -13,15 +13,12 @@ use super::Replica;
 use crate::auto_compaction::Schedule;
 use crate::config::AutoCompaction;
 use crate::env::Drive;
+use crate::process::store_space::FileSystem;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
 /// Time between two rounds of a periodic task, and between two attempts to take over the leadership
 /// from a silent adapter.
 const TICK: Duration = Duration::from_secs(1);
-/// Measurements for which a store on a shared disk must lack both space and a standby adapter
-/// before it raises the NOSPACE alarm. The supervisor needs some seconds to find a standby adapter
-/// after a start or an election.
-const STANDBY_CHECKS: u32 = 10;
 
 /// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership
 /// from a leader that has become silent.
@@ -221,14 +218,13 @@ pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
     }
 }
 
-/// Watches the store's free disk space, and raises the NOSPACE alarm early enough that deletes and
+/// Watches the store's free disk space, so that writes stop early enough that deletes and
 /// compactions still have space to run.
 pub async fn watch_store_space(replica: Arc<Replica>) {
     let Some(store_space) = &replica.store_space else {
         return;
     };
     let mut ballast = false;
-    let mut standby = StandbyChecks::default();
     loop {
         if !ballast {
             ballast = store_space.keep_ballast().unwrap_or_else(|error| {
@@ -255,68 +251,16 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
                 // reserve is used.
                 let is_lasting =
                     replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
-                standby.count(replica.fails_over_for_space());
-                if is_lasting && (!replica.config.shares_disk || standby.is_missing()) {
+                if is_lasting && replica.config.file_system == FileSystem::Own {
                     replica.raise_no_space();
                 }
             }
             Ok(false) if was_below_reserve => {
-                standby = StandbyChecks::default();
-                tracing::info!("enough disk space is free again, the NOSPACE alarm can be disarmed")
+                tracing::info!("enough disk space is free again")
             }
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
         }
         tokio::time::sleep(TICK).await;
-    }
-}
-
-/// Counts whether a store that lacks space has a standby adapter.
-///
-/// Two adapters that both lack space can take each other for a standby: both become unready, so
-/// both lose their standby and become ready again. So only a standby that stays resets the count.
-#[derive(Default)]
-struct StandbyChecks {
-    without: u32,
-    /// Consecutive checks that found a standby.
-    with: u32,
-}
-
-impl StandbyChecks {
-    fn count(&mut self, has_standby: bool) {
-        self.with = if has_standby {
-            self.with.saturating_add(1)
-        } else {
-            0
-        };
-        self.without = self.without.saturating_add(u32::from(!has_standby));
-        if self.with > STANDBY_CHECKS {
-            self.without = 0;
-        }
-    }
-
-    fn is_missing(&self) -> bool {
-        self.with == 0 && self.without > STANDBY_CHECKS
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_standby_that_comes_and_goes_does_not_prevent_the_alarm() {
-        let is_ever_missing = |has_standby: fn(u32) -> bool| {
-            let mut standby = StandbyChecks::default();
-            (0..1000).any(|check| {
-                standby.count(has_standby(check));
-                standby.is_missing()
-            })
-        };
-        assert!(is_ever_missing(|check| check % 2 == 0));
-        assert!(
-            !is_ever_missing(|check| check % 60 > 5),
-            "an election now and then is no reason for the alarm"
-        );
     }
 }

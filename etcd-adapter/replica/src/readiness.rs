@@ -36,12 +36,11 @@ impl Replica {
             && !self.fails_over_for_space()
     }
 
-    /// Whether a lack of disk space sends this adapter's clients to a standby adapter, instead of
-    /// raising the NOSPACE alarm for all. Another program may have filled a shared disk, so the
-    /// other adapters may have space. If they have none, they become unready too, and then no
-    /// standby adapter is left and the alarm is raised.
-    pub fn fails_over_for_space(&self) -> bool {
-        self.config.shares_disk && self.is_below_reserve() && supervisor_stats::has_standby()
+    /// Whether a lack of disk space sends this adapter's clients to a standby adapter. Another
+    /// program may have filled a shared disk, so the other adapters may have space. Without a
+    /// standby adapter, this one stays ready, because it still serves reads and deletes.
+    fn fails_over_for_space(&self) -> bool {
+        self.is_shared_disk_full() && supervisor_stats::has_standby()
     }
 
     /// Whether apply lags behind the journal. Time spent applying the current entry does not count,

@@ -132,7 +132,7 @@ async fn a_small_store_is_announced_and_its_alarm_allows_the_way_back() {
     // Less than the reserve of 15 % stays free, even when a restart has deleted the ballast.
     let filler = std::fs::File::create(disk.0.join("filler")).unwrap();
     rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, 360 << 20).unwrap();
-    member.wait_log("alarm NOSPACE raised").await.unwrap();
+    member.wait_log("below the reserve").await.unwrap();
     begin_switch(&members, Engine::Etcd).await;
     wait_engine(&members, Engine::Etcd).await;
     writer.check(&members).await.unwrap();

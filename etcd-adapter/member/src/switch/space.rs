@@ -155,7 +155,7 @@ fn for_journal<'a>(
         },
         Need {
             writes: adapter.space.ballast(),
-            stays_free: adapter.space.full_reserve(),
+            stays_free: adapter.space.full_reserve(settings.config.file_system),
             ..adapter
         },
     ])
@@ -265,17 +265,17 @@ mod tests {
 
     #[test]
     fn a_disk_below_the_adapters_reserve_allows_only_an_export() {
-        let short = on_disk::<5120, 750>();
+        let short = on_disk::<5120, 500>();
         let why = check_way_in(&short, 0).unwrap_err().to_string();
         assert!(
-            why.starts_with("/nonexistent/data/member needs 1088 MiB of free space"),
+            why.starts_with("/nonexistent/data/member needs 832 MiB of free space"),
             "{why}"
         );
         assert!(check_imported(&short).is_err() && check_export(&short, 0).is_ok());
         assert!(check_way_back(&short, 0, 0).is_err() && check_rehearsing(&short).is_err());
-        assert!(check_way_in(&on_disk::<5120, 1088>(), 0).is_ok());
+        assert!(check_way_in(&on_disk::<5120, 832>(), 0).is_ok());
         assert!(
-            check_export(&on_disk::<5120, 400>(), 0).is_err(),
+            check_export(&on_disk::<5120, 300>(), 0).is_err(),
             "the node would refuse the steps of the switch"
         );
     }
@@ -291,7 +291,7 @@ mod tests {
     fn the_history_never_blocks_the_way_back() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = load(&format!("--data-dir={}", dir.path().display()), &[]).unwrap();
-        settings.config.space = on_disk::<5120, 400>().config.space;
+        settings.config.space = on_disk::<5120, 300>().config.space;
         assert!(check_way_back(&settings, 0, 0).is_err());
         let kept = Directory::of(&settings).node.join(history::DIR);
         std::fs::create_dir_all(&kept).unwrap();
@@ -302,19 +302,19 @@ mod tests {
 
     #[test]
     fn a_trial_restore_leaves_the_reserves_alone() {
-        assert!(check_copy(&on_disk::<5120, 750>(), Path::new("/nonexistent/tmp")).is_err());
-        assert!(check_copy(&on_disk::<5120, 1088>(), Path::new("/nonexistent/tmp")).is_ok());
+        assert!(check_copy(&on_disk::<5120, 500>(), Path::new("/nonexistent/tmp")).is_err());
+        assert!(check_copy(&on_disk::<5120, 832>(), Path::new("/nonexistent/tmp")).is_ok());
     }
 
-    /// Three copies, the segments, the ballast, and the node's 1 GiB with the next checkpoint,
-    /// which exceed 15 %.
+    /// Three copies, the segments, the ballast, and the node's 256 MiB with the next checkpoint,
+    /// which exceed the adapter's reserve.
     #[test]
     fn the_nodes_reserve_counts_if_it_is_the_larger_one() {
-        let why = check_way_in(&on_disk::<10240, 5000>(), 1 << 30)
+        let why = check_way_in(&on_disk::<10240, 4000>(), 1 << 30)
             .unwrap_err()
             .to_string();
         assert!(
-            why.contains(&format!("needs {} MiB", 3 * 1024 + 256 + 64 + 2 * 1024)),
+            why.contains(&format!("needs {} MiB", 3 * 1024 + 256 + 64 + 256 + 1024)),
             "{why}"
         );
     }

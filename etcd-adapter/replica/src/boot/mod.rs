@@ -26,7 +26,7 @@ use crate::end::End;
 use crate::env::{DataDirectory, Env, InMemory};
 use crate::failover::served::{self, ServedPosition, Writer};
 use crate::name::Identity;
-use crate::process::store_space::StoreSpace;
+use crate::process::store_space::{FileSystem, StoreSpace};
 use crate::record::{Forked, Record};
 use crate::store::Store;
 use begin::Sources;
@@ -128,10 +128,10 @@ pub async fn boot(
         (Source::Cluster(_), None) => {
             std::fs::create_dir_all(&config.data_dir)
                 .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
-            if !config.shares_disk {
+            if config.file_system == FileSystem::Own {
                 directory::warn_if_not_in_memory(&config.data_dir);
             }
-            Some(StoreSpace::begin(&config.data_dir, config.space)?)
+            Some(StoreSpace::begin(&config.data_dir, config.space)?.on(config.file_system))
         }
     };
     let served = store_space

@@ -25,6 +25,8 @@ use std::time::Duration;
 use etcd_http2::connection::Transport;
 use etcd_state::kind::Kind;
 
+use crate::process::store_space::FileSystem;
+
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
 pub use commands::JournalFlags;
@@ -74,9 +76,8 @@ pub struct Config {
     /// Where a second copy of the record is kept, because a reboot empties a data directory on
     /// tmpfs.
     pub record_dir: Option<PathBuf>,
-    /// The store is on a disk that other programs use too, as a member's is. There is no flag for
-    /// it.
-    pub shares_disk: bool,
+    /// A member's file system counts as shared. There is no flag for it.
+    pub file_system: FileSystem,
     pub source: Source,
     /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
     pub joins_existing: bool,
@@ -424,7 +425,7 @@ fn build(
             .text("record-dir")
             .filter(|dir| !dir.is_empty())
             .map(own_dir),
-        shares_disk: false,
+        file_system: FileSystem::Own,
         source,
         listen_client,
         listen_metrics,

@@ -1,11 +1,12 @@
 //! Disk space of the store: when writes must stop, and how much space is kept in reserve.
 //!
-//! All adapters hold the same data, so a write that fills one adapter's disk fills the disks of
-//! all. When the free space falls below a reserve, the adapter raises the NOSPACE alarm through the
-//! journal, long before a full disk would stop the adapter. Deletes and compactions are still
-//! accepted then, and use the reserve. A preallocated file, the ballast, holds back further space.
-//! The ballast is deleted whenever the store is opened. So even after the disk has filled up, the
-//! adapter has room to replay the journal until it reaches the deletes that free space again.
+//! When the free space falls below a reserve, the adapter refuses writes, long before a full disk
+//! would stop it. [`FileSystem`] says whether that concerns the other adapters. Deletes and
+//! compactions are still accepted then, and use the reserve.
+//!
+//! A preallocated file, the ballast, holds back further space. The ballast is deleted whenever the
+//! store is opened. So even after the disk has filled up, the adapter has room to replay the
+//! journal until it reaches the deletes that free space again.
 
 use std::fs;
 use std::io;
@@ -24,6 +25,10 @@ const RESERVE_PERCENT: u64 = 15;
 /// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and
 /// compactions need no more space on a larger disk.
 const RESERVE_MAX: u64 = 4 << 30;
+/// The same limit on a shared file system, which is often nearly full: a kubelet only begins to
+/// free space at 85 %. One half is for merging the store's files, and the other half is what a
+/// member's node keeps free.
+const SHARED_RESERVE_MAX: u64 = 512 << 20;
 /// The size of the ballast, in percent of the file system.
 const BALLAST_PERCENT: u64 = 5;
 /// Upper limit for the ballast, in bytes. The ballast must make room for the entries that a restart
@@ -36,6 +41,17 @@ const REDUNDANT: &str = "redundant";
 /// The size in bytes up to which RocksDB merges the store's files.
 const FILE_BYTES: u64 = 64 << 20;
 
+/// Which programs write to the store's file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileSystem {
+    /// Only the adapter does. All adapters hold the same data, so a shortage means that the cluster
+    /// has too much of it, and raises the NOSPACE alarm for all.
+    Own,
+    /// Other programs may fill it and free it again. So a shortage concerns only this adapter, and
+    /// ends by itself.
+    Shared,
+}
+
 /// Size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
@@ -47,8 +63,8 @@ impl Space {
     /// The reserve once the store's files have their full size. Warnings use it instead of the
     /// present reserve, because that jumps when files are merged, and writes would then stop
     /// without a warning.
-    pub fn full_reserve(self) -> u64 {
-        reserve(self, FILE_BYTES)
+    pub fn full_reserve(self, file_system: FileSystem) -> u64 {
+        reserve(self, file_system, FILE_BYTES)
     }
 
     /// The size of the ballast, in bytes.
@@ -58,9 +74,9 @@ impl Space {
 
     /// The bytes by which the store can still grow before writes stop, if the ballast is yet to be
     /// created.
-    pub fn room(self) -> u64 {
+    pub fn room(self, file_system: FileSystem) -> u64 {
         self.free
-            .saturating_sub(self.full_reserve() + self.ballast())
+            .saturating_sub(self.full_reserve(file_system) + self.ballast())
     }
 }
 
@@ -81,6 +97,7 @@ pub fn measure(path: &Path) -> io::Result<Space> {
 pub struct StoreSpace {
     dir: PathBuf,
     measure: Measure,
+    file_system: FileSystem,
     below_reserve: Arc<AtomicBool>,
     below_half_reserve: Arc<AtomicBool>,
 }
@@ -95,9 +112,19 @@ impl StoreSpace {
         Ok(StoreSpace {
             dir: dir.to_owned(),
             measure,
+            file_system: FileSystem::Own,
             below_reserve: Arc::default(),
             below_half_reserve: Arc::default(),
         })
+    }
+
+    /// Keeps the reserve of this kind of file system, instead of that of [`FileSystem::Own`].
+    #[must_use]
+    pub fn on(self, file_system: FileSystem) -> StoreSpace {
+        StoreSpace {
+            file_system,
+            ..self
+        }
     }
 
     /// Whether the free space was below the reserve at the last [`StoreSpace::refresh`].
@@ -118,10 +145,8 @@ impl StoreSpace {
     /// The file system as it is now, and the bytes of it that will stay free at least.
     pub fn with_reserve(&self) -> io::Result<(Space, u64)> {
         let space = (self.measure)(&self.dir)?;
-        Ok((
-            space,
-            reserve(space, self.biggest_file()?).max(space.full_reserve()),
-        ))
+        let full_reserve = space.full_reserve(self.file_system);
+        Ok((space, self.reserve(space)?.max(full_reserve)))
     }
 
     /// Warns if writes will stop before the store has grown to `needs_bytes`. Call it before the
@@ -131,7 +156,7 @@ impl StoreSpace {
         let (Ok(space), Ok(files)) = ((self.measure)(&self.dir), file_sizes(&self.dir)) else {
             return;
         };
-        let holds_bytes = files.iter().sum::<u64>() + space.room();
+        let holds_bytes = files.iter().sum::<u64>() + space.room(self.file_system);
         if holds_bytes < needs_bytes {
             tracing::warn!(
                 trouble = %Trouble::DISK_FILLING,
@@ -194,7 +219,7 @@ impl StoreSpace {
     /// that stops writes.
     pub fn falls_short(&self, part: u64) -> io::Result<bool> {
         let space = (self.measure)(&self.dir)?;
-        Ok(space.free < reserve(space, self.biggest_file()?) / part)
+        Ok(space.free < self.reserve(space)? / part)
     }
 
     /// Creates the ballast, if it fits without using the reserve. Returns whether there is a
@@ -206,7 +231,7 @@ impl StoreSpace {
         }
         let space = (self.measure)(&self.dir)?;
         let bytes = space.ballast();
-        if space.free < reserve(space, self.biggest_file()?) + bytes {
+        if space.free < self.reserve(space)? + bytes {
             return Ok(false);
         }
         let file = fs::File::create(&path)?;
@@ -220,9 +245,10 @@ impl StoreSpace {
         Ok(true)
     }
 
-    /// The size of the store's largest file, in bytes.
-    fn biggest_file(&self) -> io::Result<u64> {
-        Ok(file_sizes(&self.dir)?.into_iter().max().unwrap_or(0))
+    /// The reserve for the files that the store has now, in bytes.
+    fn reserve(&self, space: Space) -> io::Result<u64> {
+        let biggest_file = file_sizes(&self.dir)?.into_iter().max().unwrap_or(0);
+        Ok(reserve(space, self.file_system, biggest_file))
     }
 }
 
@@ -244,9 +270,13 @@ pub fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// The bytes that must stay free. The reserve is at least four times the store's largest file,
 /// because a RocksDB compaction writes its output files before it deletes its input files.
-fn reserve(space: Space, biggest_file: u64) -> u64 {
+fn reserve(space: Space, file_system: FileSystem, biggest_file: u64) -> u64 {
+    let bytes_max = match file_system {
+        FileSystem::Own => RESERVE_MAX,
+        FileSystem::Shared => SHARED_RESERVE_MAX,
+    };
     (space.total / 100 * RESERVE_PERCENT)
-        .min(RESERVE_MAX)
+        .min(bytes_max)
         .max(4 * biggest_file)
 }
 
@@ -275,8 +305,8 @@ mod tests {
             total: 1_000_000,
             free: 0,
         };
-        assert_eq!(reserve(space, 0), 150_000);
-        assert_eq!(reserve(space, 100_000), 400_000);
+        assert_eq!(reserve(space, FileSystem::Own, 0), 150_000);
+        assert_eq!(reserve(space, FileSystem::Own, 100_000), 400_000);
     }
 
     #[test]
@@ -285,8 +315,8 @@ mod tests {
             total: 1 << 40,
             free: 0,
         };
-        assert_eq!(reserve(space, 0), RESERVE_MAX);
-        assert_eq!(reserve(space, 2 << 30), 8 << 30);
+        assert_eq!(reserve(space, FileSystem::Own, 0), RESERVE_MAX);
+        assert_eq!(reserve(space, FileSystem::Own, 2 << 30), 8 << 30);
     }
 
     #[test]
@@ -340,7 +370,8 @@ mod tests {
             for size in text.split(before).skip(1) {
                 let total = size.split_once('G').unwrap().0.parse::<u64>().unwrap() << 30;
                 assert!(
-                    Space { total, free: total }.room() >= config.limits.quota_bytes.unwrap(),
+                    Space { total, free: total }.room(FileSystem::Own)
+                        >= config.limits.quota_bytes.unwrap(),
                     "{file}"
                 );
             }
@@ -350,7 +381,11 @@ mod tests {
                 total: tier.store_bytes,
                 free: tier.store_bytes,
             };
-            assert!(space.room() >= tier.compressed_bytes(), "{}", tier.name);
+            assert!(
+                space.room(FileSystem::Own) >= tier.compressed_bytes(),
+                "{}",
+                tier.name
+            );
         }
     }
 

@@ -218,7 +218,7 @@ impl Maintenance for MaintenanceService {
         let alarms = match (action, kind) {
             (None, _) => {
                 self.0.confirm().await?;
-                let own = self.0.replica.journal_alarm();
+                let own = self.0.replica.own_alarm();
                 let all: Vec<_> = self
                     .0
                     .replica
@@ -272,7 +272,7 @@ impl Maintenance for MaintenanceService {
         if let Some(nodes) = shared.replica.nodes_of_member() {
             nodes.refresh_stale_leader().await;
         }
-        let own_alarm = shared.replica.journal_alarm();
+        let own_alarm = shared.replica.own_alarm();
         let read = shared.replica.view.published(|state| {
             let alarms: Vec<_> = state.alarms().chain(own_alarm).collect();
             // Never 0, because etcdctl divides by it.

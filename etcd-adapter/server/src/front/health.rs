@@ -109,7 +109,7 @@ impl Health {
                 } = *shared.replica.apply_status.lock();
                 let has_alarm = |kind| shared.replica.view.has_alarm(kind);
                 let is_full = has_alarm(AlarmKind::NoSpace)
-                    || shared.replica.journal_alarm().is_some()
+                    || shared.replica.own_alarm().is_some()
                     || shared.replica.is_below_reserve();
                 let in_force = shared.replica.partitions.in_force();
                 let partitions = in_force.as_deref().map_or(&[][..], InForce::all);
@@ -314,7 +314,7 @@ impl HealthSource for Health {
             }
             Check::NoSpaceAlarm => {
                 if shared.replica.view.has_alarm(AlarmKind::NoSpace)
-                    || shared.replica.journal_alarm().is_some()
+                    || shared.replica.own_alarm().is_some()
                 {
                     Err("NOSPACE".into())
                 } else {

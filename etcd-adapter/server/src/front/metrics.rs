@@ -166,7 +166,7 @@ fn shows_a_leader(replica: &Replica) -> bool {
 
 fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
     let m = &*shared.metrics;
-    let own_alarm = shared.replica.journal_alarm();
+    let own_alarm = shared.replica.own_alarm();
     let alarms_of = |state: &State| state.alarms().chain(own_alarm).collect::<Vec<_>>();
     let (leader, alarms) = shared
         .replica
