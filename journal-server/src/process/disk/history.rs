@@ -15,12 +15,19 @@ use std::time::Duration;
 
 use journal_log::disk::{Fs, Space};
 use journal_log::{PurgedSegments, SegmentFile};
+use proto::NodeKind;
 
 use crate::process::env::{Env, WallClock};
 use crate::state::Registered;
 
 /// The history takes at most this many bytes on any disk, which bounds the number of its files.
 const BYTES_MAX: u64 = 64 << 30;
+/// The same on a member, whose data directory `kubeadm upgrade` copies to the root file system.
+const MEMBER_BYTES_MAX: u64 = 1 << 30;
+/// A member's history grows only if this many times its limit and its journals are spare. A full
+/// history needs twice its size to stay. The rest takes a copy of the data directory, which also
+/// holds the store and etcd's old files.
+const AMPLE_FACTOR: u64 = 4;
 /// The history leaves one part in this many of the file system free, because a kubelet on the same
 /// file system evicts pods once less than 15 % are free.
 const FREE_PART: u64 = 6;
@@ -32,19 +39,48 @@ const WARNING_BYTES_MAX: u64 = 8 << 30;
 pub const DIR: &str = "history";
 const SUFFIX: &str = ".old";
 
-/// The bytes that the history may take. `space` counts the history as free. `needed_bytes` must
-/// stay free for ordinary entries to be admitted, and `quota_left` is what the journals leave of
-/// the node's quota.
-///
-/// The history gets only half of the spare space. The other half takes what is written until the
-/// next sample, and a copy of the history, which kubeadm makes before an upgrade.
-pub fn bytes_max(space: Space, needed_bytes: u64, quota_left: Option<u64>) -> u64 {
+/// The bytes that no other use has a claim on. `space` counts the history as free. `needed_bytes`
+/// must stay free for ordinary entries to be admitted, and `quota_left` is what the journals leave
+/// of the node's quota.
+pub fn spare_bytes(space: Space, needed_bytes: u64, quota_left: Option<u64>) -> u64 {
     let for_kubelet = space.total_bytes / FREE_PART;
     let for_adapter = (space.total_bytes / 100 * WARNING_PERCENT).min(WARNING_BYTES_MAX);
     let left_free = needed_bytes.max(for_kubelet).max(for_adapter);
     let on_disk = space.free_bytes.saturating_sub(left_free);
     let in_quota = quota_left.map_or(u64::MAX, |left| left.saturating_sub(needed_bytes));
-    (on_disk.min(in_quota) / 2).min(BYTES_MAX)
+    on_disk.min(in_quota)
+}
+
+/// What the history may take of the disk. The default is nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Limit {
+    /// Beyond this size, the oldest files are deleted.
+    bytes: u64,
+    pub takes_new_files: bool,
+}
+
+impl Limit {
+    /// The history gets only half of the spare space. The other half takes what is written until
+    /// the next sample.
+    ///
+    /// A member stops taking files long before it deletes any for lack of space. Otherwise
+    /// kubeadm's `cp -r` would lower the limit, and then fail at the files that it has displaced.
+    pub fn of(kind: NodeKind, spare_bytes: u64, journal_bytes: u64) -> Limit {
+        let half = spare_bytes / 2;
+        match kind {
+            NodeKind::Separate => Limit {
+                bytes: half.min(BYTES_MAX),
+                takes_new_files: half > 0,
+            },
+            NodeKind::Managed => {
+                let node_bytes = MEMBER_BYTES_MAX.saturating_add(journal_bytes);
+                Limit {
+                    bytes: half.min(MEMBER_BYTES_MAX),
+                    takes_new_files: spare_bytes / AMPLE_FACTOR >= node_bytes,
+                }
+            }
+        }
+    }
 }
 
 /// One file of the history.
@@ -143,7 +179,7 @@ pub struct HistoryFiles {
     node: u64,
     /// The setting `history`.
     age: Duration,
-    /// Whether the last sample has left the history any space.
+    /// Whether the last sample has left the history room for new files.
     has_room: AtomicBool,
     has_warned: AtomicBool,
 }
@@ -217,23 +253,24 @@ impl HistoryFiles {
         self.delete(&self.of_journal(journal));
     }
 
-    /// Deletes the files that are too old, or that exceed the limit. `bytes_max` gets the present
+    /// Deletes the files that are too old, or that exceed the limit. `limit_for` gets the present
     /// size of the history, and returns the limit. Returns the bytes that may count as free:
     /// those that are freed, and those that can be freed at any time.
-    pub fn prune(&self, bytes_max: impl FnOnce(u64) -> u64) -> u64 {
+    pub fn prune(&self, limit_for: impl FnOnce(u64) -> Limit) -> u64 {
         let files = self.list();
         let held_bytes = bytes_of(&files);
-        let bytes_max = if self.is_on() {
-            bytes_max(held_bytes)
+        let limit = if self.is_on() {
+            limit_for(held_bytes)
         } else {
-            0
+            Limit::default()
         };
-        self.has_room.store(bytes_max > 0, Ordering::Relaxed);
+        self.has_room
+            .store(limit.takes_new_files, Ordering::Relaxed);
         let (own, mut unwanted): (Vec<Kept>, Vec<Kept>) =
             files.into_iter().partition(|file| file.node == self.node);
         let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
         let old_below_ms = self.clock.now_ms().saturating_sub(age_ms);
-        unwanted.extend(surplus(&own, old_below_ms, bytes_max));
+        unwanted.extend(surplus(&own, old_below_ms, limit.bytes));
         if self.delete(&unwanted) {
             held_bytes
         } else {
@@ -444,7 +481,9 @@ pub(crate) mod tests {
                 free_bytes: free * GIB,
             };
             let quota_left = quota_left.map(|left: u64| left * GIB);
-            assert_eq!(bytes_max(space, needed * GIB, quota_left), expected * GIB);
+            let spare = spare_bytes(space, needed * GIB, quota_left);
+            let limit = Limit::of(NodeKind::Separate, spare, 0);
+            assert_eq!(limit.bytes, expected * GIB);
         }
     }
 
@@ -456,7 +495,7 @@ pub(crate) mod tests {
         };
         let files = open(1, 86_400);
         let count_after = |pruning: &HistoryFiles| {
-            pruning.prune(|_| u64::MAX);
+            pruning.prune(|_| Limit::of(NodeKind::Separate, u64::MAX, 0));
             files.list().len()
         };
         offer(&*env.fs, &files, 1, 0);

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use journal_service::metrics::{Histogram, SYNC_BOUNDS};
 use parking_lot::Mutex;
-use proto::Trouble;
+use proto::{NodeKind, Trouble};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -75,6 +75,7 @@ struct Inner {
     dir: PathBuf,
     thresholds: SpaceThresholds,
     quota: Option<u64>,
+    kind: NodeKind,
     history: Arc<HistoryFiles>,
     space_level: AtomicU8,
     space_levels: watch::Sender<SpaceLevel>,
@@ -119,6 +120,7 @@ impl Disk {
             dir,
             thresholds,
             quota: config.disk_quota,
+            kind: config.kind,
             history,
             space_level: AtomicU8::new(SpaceLevel::Ok as u8),
             space_levels: watch::Sender::new(SpaceLevel::Ok),
@@ -138,10 +140,10 @@ impl Disk {
             all_syncs: Histogram::new(SYNC_BOUNDS),
         }));
         // A start lists the history only if the disk has filled up meanwhile.
-        if disk.history_bytes_max(space) == 0 {
-            disk.sampled(disk.make_room(space), 0);
-        } else {
+        if disk.history_limit(space).takes_new_files {
             disk.sampled(space, 0);
+        } else {
+            disk.sampled(disk.make_room(space), 0);
         }
         Ok(disk)
     }
@@ -157,14 +159,16 @@ impl Disk {
             free_bytes: space.free_bytes.saturating_add(history_bytes),
             ..space
         };
-        let bytes_max = |history_bytes: u64| self.history_bytes_max(without(history_bytes));
-        without(self.0.history.prune(bytes_max))
+        let limit_for = |history_bytes: u64| self.history_limit(without(history_bytes));
+        without(self.0.history.prune(limit_for))
     }
 
-    fn history_bytes_max(&self, space: Space) -> u64 {
+    fn history_limit(&self, space: Space) -> history::Limit {
         let needed_bytes = self.0.thresholds.low().saturating_add(self.kept_free());
-        let left_of = |quota: u64| quota.saturating_sub(self.journal_bytes());
-        history::bytes_max(space, needed_bytes, self.0.quota.map(left_of))
+        let journal_bytes = self.journal_bytes();
+        let left_of = |quota: u64| quota.saturating_sub(journal_bytes);
+        let spare_bytes = history::spare_bytes(space, needed_bytes, self.0.quota.map(left_of));
+        history::Limit::of(self.0.kind, spare_bytes, journal_bytes)
     }
 
     /// The data directory.
@@ -513,7 +517,7 @@ mod tests {
     use journal_log::disk::fault::FaultDisk;
     use tokio::time::sleep;
 
-    use super::history::tests::{FILE_BYTES, offer};
+    use super::history::tests::{FILE_BYTES, entries, offer};
     use super::*;
     use crate::process::env::Drive;
     use crate::process::health::Health;
@@ -551,5 +555,47 @@ mod tests {
         assert!(!levels.has_changed().unwrap(), "writes were refused");
         kept_with_free(0).await;
         assert_eq!(disk.space_level(), SpaceLevel::Floor);
+    }
+
+    /// The history grows as far as it may, on disks with any amount of free space. Then kubeadm
+    /// copies it, with the journals, and with a store and etcd's old files of the same size.
+    #[test]
+    fn a_copy_of_a_members_directory_displaces_no_history() {
+        const GIB: u64 = 1 << 30;
+        let mut sizes = Vec::new();
+        for free in 0..60 {
+            let env = Env::production(FaultDisk::new(1).mount());
+            let flags = ["node", "--name=a", "--data-dir=/data", "--space-low=8MiB"];
+            let mut config = Config::load(flags, Default::default()).unwrap();
+            config.kind = NodeKind::Managed;
+            env.fs.create_dir(&config.data_dir).unwrap();
+            let files = HistoryFiles::new(&env, &config.data_dir, 1, config.history);
+            let disk = Disk::open(env.fs.clone(), &config, files.clone()).unwrap();
+            disk.set_journal_bytes(GIB);
+            let held_bytes = || history::bytes_of(&files.of_journal(1));
+            let sample_with = |copy_bytes: u64| {
+                disk.make_room(Space {
+                    total_bytes: 60 * GIB,
+                    free_bytes: (free * GIB).saturating_sub(held_bytes() + copy_bytes),
+                });
+            };
+            sample_with(0);
+            for number in 0..8 {
+                let mut segment = entries(10 * number).segment;
+                segment.path = config.data_dir.join(number.to_string());
+                segment.frames_end = GIB / 4;
+                env.fs.create(&segment.path).unwrap();
+                files.keep(1, None, &segment);
+                sample_with(0);
+            }
+            let before = held_bytes();
+            sample_with(before + 3 * GIB);
+            assert_eq!(held_bytes(), before, "with {free} GiB free");
+            sizes.push(before);
+            sample_with(free * GIB);
+            assert_eq!(held_bytes(), 0, "a full disk keeps no history");
+        }
+        sizes.dedup();
+        assert_eq!(sizes, [0, GIB]);
     }
 }
