@@ -8,5 +8,6 @@
 
 mod members;
 mod ports;
+mod purge;
 mod separate;
 mod undelete;

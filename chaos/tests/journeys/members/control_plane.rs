@@ -71,6 +71,11 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     pub async fn start(site: &Site, programs: &Programs) -> ControlPlane {
+        ControlPlane::start_after("", site, programs).await
+    }
+
+    /// Runs `script` on each machine before anything is installed there.
+    pub async fn start_after(script: &str, site: &Site, programs: &Programs) -> ControlPlane {
         let hosts = Default::default();
         let servers = Default::default();
         let machines = Default::default();
@@ -85,6 +90,7 @@ impl ControlPlane {
         };
         for index in 0..3 {
             let machine = boot(site, index).await;
+            machine.shell().run(script).await.unwrap();
             if index == 0 {
                 std::fs::create_dir(machine.path("/mnt/programs")).unwrap();
                 for (name, file) in &programs.0 {

@@ -2,6 +2,7 @@
 //! back.
 
 mod control_plane;
+mod disks;
 mod lost_machines;
 mod ports;
 mod second_cluster;

@@ -16,6 +16,7 @@ mod upgrade;
 use local_cluster::installed::{DocPage, Machine, Shell, Site};
 use local_cluster::{CertificateFiles, Recorder, Server, Workload, Written, peer};
 
+use crate::purge::OldSecret;
 use crate::undelete::Undeletes;
 
 /// Limit on the commands of a procedure for a bad day, including the one that sets up the shell.
@@ -68,6 +69,20 @@ async fn the_separate_shape_works_as_its_pages_say() {
     journey.split_pods_off_and_merge_them().await;
     journey.leave_for_etcd_and_return().await;
     journey.no_procedure_was_left_out();
+}
+
+#[tokio::test]
+async fn the_separate_shape_purges_old_secrets() {
+    let Some(journey) = Journey::begin().await else {
+        return;
+    };
+    journey.install().await;
+    let operator = journey
+        .operator_on(0)
+        .after("unset ETCDCTL_USER ETCD_ARCHIVE_KEY_FILE");
+    let secret = OldSecret::store(&operator, &journey.hosts).await;
+    secret.encrypt_and_restore(&journey.backup).await;
+    secret.delete_copies("/run/etcd-adapter").await;
 }
 
 struct Journey {
