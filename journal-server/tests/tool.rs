@@ -267,12 +267,9 @@ fn a_missing_log_is_damage_but_a_torn_end_is_not() {
         .windows(4)
         .enumerate()
         .filter(|(_, window)| window == b"JfRm");
-    // Corrupt the last two frames, which both record the clean stop. They count as torn, not as
-    // damaged, because no later frame proves that they were synced.
-    frames
-        .rev()
-        .take(2)
-        .for_each(|(at, _)| flip(&last, at as u64 + 30));
+    // The last two frames both record the clean stop. Their write ends within the first one.
+    let (stop, _) = frames.rev().nth(1).unwrap();
+    std::fs::write(&last, &bytes[..stop + 30]).unwrap();
     let output = journal(&["verify", "DIR"], torn.path());
     assert_eq!(code(&output), 0, "{}", text(&output));
     assert!(

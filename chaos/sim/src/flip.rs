@@ -1,10 +1,10 @@
 //! Bit flips on a bad disk.
 //!
-//! After a kill, the disk may hold no proof that the last write batch was synced. Damage in that
-//! batch then looks like a torn write, and recovery cuts the batch from the log. The node has then
-//! lost entries that it acknowledged, and must get them from the other nodes. But the simulation's
-//! other faults could destroy those nodes' copies, and the entries would be lost for good. So
-//! [`anywhere`] never damages such a batch. A scenario tests that case separately, with [`last`].
+//! After a kill, the disk may hold no proof that the last write batch was synced. A lost sector in
+//! that batch then looks like a torn write, and recovery cuts the batch from the log. The node has
+//! then lost entries that it acknowledged, and must get them from the other nodes. But the
+//! simulation's other faults could destroy those nodes' copies, and the entries would be lost for
+//! good. So [`within`] does no such damage. A scenario tests that case separately, with [`last`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +22,6 @@ use rand::rngs::StdRng;
 const DRAWS: usize = 16;
 
 /// Flips one bit, either in the node file or in a group's log, and returns the file and the offset.
-/// In a log, the bit is always in data that recovery can prove to have been synced.
 pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(PathBuf, u64)> {
     let groups = disk.files(&data_dir.join("groups"));
     let mut files: Vec<PathBuf> = groups.iter().flat_map(|group| disk.files(group)).collect();
@@ -45,8 +44,8 @@ pub enum Damage {
     UnreadablePage,
 }
 
-/// Damages one of `files`, and returns the file and the offset. In a log, the damage is always in
-/// data that recovery can prove to have been synced.
+/// Damages one of `files`, and returns the file and the offset. In a log, the damage never looks
+/// like a torn write.
 pub fn within(
     disk: &FaultDisk,
     data_dir: &Path,
@@ -83,8 +82,8 @@ pub fn within(
     None
 }
 
-/// Flips one bit in the last frame of a group's log. Returns whether recovery can prove that the
-/// frame had been synced.
+/// Damages the last entries of a group's log: either a bit flips, or their first sector reads as
+/// zeros. Returns whether recovery must recognise that as damage.
 pub fn last(
     disk: &FaultDisk,
     data_dir: &Path,
@@ -92,14 +91,28 @@ pub fn last(
     rng: &mut StdRng,
 ) -> anyhow::Result<bool> {
     let dir = data_dir.join("groups").join(group.to_string());
-    let torn_before = torn(disk, data_dir, std::slice::from_ref(&dir))?;
     let file = disk
         .files(&dir)
         .into_iter()
         .rfind(|path| written(disk, path) > 0)
         .context("the group's files are empty")?;
-    disk.flip(&file, written(disk, &file) - 1, 1 << rng.random_range(0..8));
-    Ok(torn(disk, data_dir, &[dir])? == torn_before)
+    let bytes = disk.durable_bytes(&file).context("the file is gone")?;
+    // Byte 28 of a frame header is the frame's kind, and kind 2 holds entries (docs/FORMATS.md).
+    let is_entries = |header: &[u8]| header.starts_with(b"JfRm") && header[28] == 2;
+    let Some(frame) = bytes.windows(29).rposition(is_entries) else {
+        // A new segment has just begun.
+        return Ok(true);
+    };
+    if rng.random_bool(0.5) {
+        let at = frame as u64 + rng.random_range(0..220);
+        disk.flip(&file, at, 1 << rng.random_range(0..8));
+        return Ok(true);
+    }
+    let sector_end = (frame + 1).next_multiple_of(512);
+    for (at, byte) in (frame..sector_end).zip(&bytes[frame..]) {
+        disk.flip(&file, at as u64, *byte);
+    }
+    Ok(false)
 }
 
 /// Flips one bit in the entry with this payload.

@@ -33,8 +33,7 @@ pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> an
         group(cluster, *host).is_some_and(|group| group.progress().applied > position.0)
     };
     eventually("all nodes have the entry", || hosts.iter().all(has_entry)).await?;
-    // Later writes prove that the entry was synced, so that recovery does not take the damage for a
-    // torn write.
+    // The entry need not be the last one of the log.
     sleep(Duration::from_millis(rng.random_range(200..800))).await;
 
     hosts.shuffle(rng);

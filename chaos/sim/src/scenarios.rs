@@ -956,7 +956,7 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     node.set_enabled(false);
     node.end(End::Kill, "a fault");
     eventually("the process has ended", || node.server().is_none()).await?;
-    let proven = node.flip_last(cluster.journals[0].id().0)?;
+    let is_repairable = node.flip_last(cluster.journals[0].id().0)?;
     // In half of the runs, force a new election. The new leader does not know what node `a`
     // acknowledged earlier. So if `a` has lost an entry, that leader sends the entry again instead
     // of quarantining `a`.
@@ -974,8 +974,8 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
             "the other nodes refused an entry"
         );
     }
-    // If recovery can prove that the damaged frame was synced, the node repairs the frame from its
-    // peers. Otherwise recovery cuts the frame as a torn write. The leader then either sends the
+    // The node repairs a flipped bit from its peers. A sector of zeros looks like a torn write,
+    // unless a later frame proves its sync, so recovery cuts it. The leader then either sends the
     // entry again or, if it remembers the node's acknowledgement, quarantines the node.
     let quarantined = || !cluster.world.members().quarantined.is_empty();
     eventually("the node gets the missing entry or is quarantined", || {
@@ -984,7 +984,7 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     .await?;
     if quarantined() {
         ensure!(
-            !proven && !new_leader,
+            !is_repairable && !new_leader,
             "the node was quarantined although it could have been repaired"
         );
         ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");

@@ -1,14 +1,13 @@
-//! Bit flips in the files of nodes. If a damaged entry is known to have been synced, the node must
-//! repair it from other nodes. The node must never serve the damaged bytes, and never truncate the
+//! Bit flips in the files of nodes. The node must repair a damaged entry
+//! from other nodes. The node must never serve the damaged bytes, and never truncate the
 //! entry as a torn write.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytes::Bytes;
 use local_cluster::check::history::EntryId;
-use local_cluster::{eventually, let_pass};
+use local_cluster::eventually;
 
 use crate::support::ClusterTest;
 
@@ -84,7 +83,7 @@ async fn two_damaged_nodes_repair_each_other() {
         .await
         .unwrap();
     for number in &damaged {
-        wait_for_idle_mark(
+        wait_for_batch(
             &test.cluster.node(*number).dir(),
             &entries.last().unwrap().1,
         )
@@ -112,7 +111,6 @@ async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     let mut test = ClusterTest::begin().await;
     let damaged = test.follower().await;
     test.end().await;
-    let_pass(Duration::from_millis(300), "the node writes its idle mark").await;
     let node = test.cluster.node(damaged);
     node.kill9();
     let file = node.dir().join("groups/0/0000000000000001.seg");
@@ -165,10 +163,9 @@ async fn a_node_without_peers_reports_its_damage_and_waits() {
     assert_repaired(&test, &[damaged]).await;
 }
 
-/// Waits until a node has written this payload, and its idle mark after it. The idle mark is a
-/// frame of kind 8 that proves that all earlier frames were synced.
-async fn wait_for_idle_mark(dir: &Path, payload: &[u8]) {
-    eventually("the node has written its idle mark", async || {
+/// Waits until a node has written this payload, and the frame of kind 8 that ends its batch.
+async fn wait_for_batch(dir: &Path, payload: &[u8]) {
+    eventually("the node has written the whole batch", async || {
         let Some((file, at)) = find(dir, payload) else {
             return false;
         };
@@ -190,7 +187,7 @@ async fn stop_and_pick(
     let entries = local_cluster::check::traffic::read_all(test.journal.as_ref())
         .await
         .unwrap();
-    wait_for_idle_mark(
+    wait_for_batch(
         &test.cluster.node(damaged).dir(),
         &entries.last().unwrap().1,
     )

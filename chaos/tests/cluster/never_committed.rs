@@ -1,12 +1,11 @@
 //! A node has a damaged entry that was never replicated, so no other node can repair it.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use futures::future::join_all;
 use journal_client::{Entry, Journal};
 use local_cluster::check::history::EntryId;
-use local_cluster::{Options, eventually, let_pass};
+use local_cluster::{Options, eventually};
 
 use crate::file_flipped::{find, flip};
 use crate::support::ClusterTest;
@@ -46,7 +45,6 @@ async fn cut_off(
     .await;
     test.end().await;
     assert_ne!(test.leader().await, old);
-    let_pass(Duration::from_millis(300), "the node writes its idle mark").await;
     let node = test.cluster.node(old);
     node.kill9();
     // Find the entries in the old leader's files. None of them was committed: `test.end()` above

@@ -237,7 +237,7 @@ fn run(writer: &mut Writer) {
                 let result = writer.perform(&batch);
                 writer.done(batch, result);
             }
-            Step::Idle { .. } | Step::Closed => return,
+            Step::Idle | Step::Closed => return,
         }
     }
 }

@@ -16,7 +16,7 @@ proto::declare_metrics! {
     Histogram journal_segment_queue_age_seconds(journal) "How long the oldest entry of a write waited in the queue";
     Counter journal_segment_rotations_total(journal) "Segments begun";
     Counter journal_segment_torn_frames_cut_total(journal)
-        "Torn log ends (no proof of a sync) that were cut at a start";
+        "Torn log ends (writes that a crash interrupted) that were cut at a start";
     Counter journal_segment_damaged_frames_found_total(journal) "Synced frames that could not be read";
     Counter journal_segment_frames_repaired_total(journal) "Damaged frames filled from other nodes";
     Gauge journal_segment_damaged_segments(journal) "Segments with open holes";

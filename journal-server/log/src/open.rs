@@ -24,7 +24,7 @@ use crate::shared::{KeeperWakeup, Shared, State};
 use crate::types::{Error, Ids, Options};
 use crate::write::Writer;
 use crate::write::keeper::Keeper;
-use crate::write::layout::{FrameLayout, SyncProof};
+use crate::write::layout::FrameLayout;
 use crate::write::ops::DiskOps;
 
 /// An opened journal: ready, or damaged and in need of repair from its peers.
@@ -99,7 +99,7 @@ fn start(
         .write(begin_incarnation)
         .map_err(location.writing())?;
     let Continuation {
-        mut layout,
+        layout,
         preallocator,
         mut index,
         ..
@@ -108,9 +108,6 @@ fn start(
         layout.registers.outline.purged(),
         layout.registers.outline.last(),
     );
-    // Only a later frame can prove to recovery that the State frame itself was synced. `Missing`
-    // makes the writer add a Mark frame for that purpose once it is idle.
-    layout.proof = SyncProof::Missing;
 
     let registers = &layout.registers;
     let last = registers.outline.last();

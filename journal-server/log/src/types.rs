@@ -7,7 +7,6 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use proto::ENTRY_OVERHEAD_BYTES;
@@ -260,9 +259,6 @@ pub struct Options {
     pub batch_entries: usize,
     /// Maximum number of bytes of entries in one frame (a single entry may exceed it).
     pub frame_bytes: usize,
-    /// How long the queue must have been empty before the writer adds an idle mark: a frame that
-    /// proves that the last write batch was synced.
-    pub idle_mark: Duration,
     /// Distance in bytes between the frames that the sparse index points to.
     pub index_step_bytes: u64,
     /// Create the log if it does not exist. If false, opening a log that has no readable segment
@@ -386,7 +382,6 @@ impl Default for Options {
             batch_bytes: 4 << 20,
             batch_entries: 4096,
             frame_bytes: 1 << 20,
-            idle_mark: Duration::from_millis(10),
             index_step_bytes: 64 << 10,
             create: true,
             read_all: false,

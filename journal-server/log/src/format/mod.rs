@@ -78,8 +78,8 @@ pub enum FrameKind {
     /// An installed snapshot: the log begins after `at`. `sub` is 1 if all entries were dropped,
     /// and 0 if the entries after `at` are kept. `aux`: the chain at `at`.
     Snapshot = 7,
-    /// Carries no data, and only proves that all earlier frames are synced. `sub` says why it was
-    /// written: 1 after a short idle time, 2 at a clean stop, 3 after a long idle time.
+    /// Carries no data. Its header describes the frames before it, in case they are damaged. `sub`
+    /// says why it was written: 1 to end a write batch, 2 at a clean stop, 3 in an idle log.
     Mark = 8,
     /// The last frame of a segment. Payload: the segment's index (`SealIndex`).
     Seal = 9,
@@ -101,19 +101,19 @@ impl FrameKind {
     /// A Mark frame proves that the frames before it are synced, but it may share a block with
     /// them. If that block were lost, the proof would be lost too, and recovery would mistake the
     /// damage for the end of the log. So a Mark frame has a second copy. The exception is the mark
-    /// written after a short idle time (`SUB_IDLE`), because such a mark may follow every entry,
+    /// that ends a write batch (`SUB_BATCH_END`), because such a mark may follow every entry,
     /// and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
         matches!(self, State | Vote | Truncate | Purge | Version | Snapshot)
-            || (self == Mark && sub != SUB_IDLE)
+            || (self == Mark && sub != SUB_BATCH_END)
     }
 }
 
 pub(crate) const SUB_DROPPED: u8 = 1;
-pub(crate) const SUB_IDLE: u8 = 1;
+pub(crate) const SUB_BATCH_END: u8 = 1;
 pub(crate) const SUB_STOP: u8 = 2;
-pub(crate) const SUB_LONG_IDLE: u8 = 3;
+pub(crate) const SUB_IDLE: u8 = 3;
 pub(crate) const SUB_INCARNATION: u8 = 1;
 
 /// The value of `truncated_low` in a segment without truncations.

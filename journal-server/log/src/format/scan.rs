@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -189,6 +190,35 @@ pub(crate) enum FrameRead {
     BadPayload(FrameHeader),
     /// There is no valid header, or the frame would end beyond the readable range.
     NoFrame,
+}
+
+impl FrameRead {
+    /// The ranges of the file that fail their checksums, in the frame that was read at `offset`.
+    pub(crate) fn bad_bytes(&self, offset: u64) -> Vec<Range<u64>> {
+        let payload = offset + FRAME_HEADER_BYTES as u64;
+        let mut ranges = Vec::new();
+        match self {
+            FrameRead::Other(..) => {}
+            FrameRead::NoFrame => ranges.push(offset..payload),
+            FrameRead::BadPayload(header) if header.kind == FrameKind::Entries => {
+                ranges.push(payload..payload + header.table_bytes() as u64);
+            }
+            FrameRead::BadPayload(header) => {
+                ranges.push(payload..payload + u64::from(header.payload_len));
+            }
+            FrameRead::Entries(frame) => {
+                let mut start = payload + frame.header.table_bytes() as u64;
+                for (record, entry) in frame.records.iter().zip(frame.entries(0, u64::MAX)) {
+                    let end = start + u64::from(record.len);
+                    if entry.is_err() {
+                        ranges.push(start..end);
+                    }
+                    start = end;
+                }
+            }
+        }
+        ranges
+    }
 }
 
 /// The frame header at `offset`, if there is one. Ignores a header from an incarnation before

@@ -1,5 +1,39 @@
 //! The central decision of crash recovery: is an unreadable frame a torn write, or data corruption?
-//! The decision is a pure function of the scan's results.
+//!
+//! A frame is torn only if nothing proves that it was synced, and it also looks torn.
+//!
+//! # Proofs of a sync
+//!
+//! - The writer syncs one write batch before it lays out the next, and every frame header records
+//!   in `synced_upto` how far the segment was synced. So each batch proves all earlier ones. After
+//!   two idle seconds, and at a clean stop, the writer adds a Mark frame to prove the last batch.
+//! - A segment is sealed and synced before the first write to the next segment.
+//! - A segment is deleted only after a purge mark that covers it is synced. So if segments are gone
+//!   and no earlier frame holds such a purge mark, then this frame or a later one was synced.
+//!
+//! # What a torn frame looks like
+//!
+//! The writer writes only over zeros, or beyond the end of the file. It hands each batch to the
+//! kernel in one call for each segment, and a device writes a sector completely or not at all. So
+//! there are two ways to tear a frame:
+//!
+//! 1. The write stops at some byte, because the process dies or the disk is full, or a power cut
+//!    takes the file's new length. Then only zeros follow the frame.
+//! 2. A power cut takes some sectors. Then the frame begins with a zero, or a whole sector of zeros
+//!    reaches into bytes that fail their checksum.
+//!
+//! A synced frame with a flipped bit looks like neither. It is followed by the Mark that ends every
+//! batch, and its first byte has three bits set. The exception is an entry that itself holds a
+//! whole sector of zeros. ADR 3 lists what remains.
+
+use std::io;
+use std::ops::Range;
+
+use crate::format::scan::{FrameRead, Window, dirty_end, is_zero};
+use crate::format::{FRAME_HEADER_BYTES, FrameHeader};
+
+/// The bytes that every device writes completely or not at all.
+const SECTOR: u64 = 512;
 
 /// The cause of an unreadable frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -7,94 +41,39 @@ pub(crate) enum BadFrame {
     /// A torn write: a crash interrupted it before it was acknowledged. Recovery cuts the frame and
     /// everything after it, without asking other nodes.
     Torn,
-    /// Corruption of a frame that had been synced. Never cut it, because its entries may have been
-    /// acknowledged.
+    /// Corruption of a frame that may have been synced. Never cut it, because its entries may have
+    /// been acknowledged.
     Damaged,
 }
 
-/// Classifies the unreadable frame at `at`. Every frame header records in `synced_upto` the offset
-/// up to which the segment was synced when that frame was written. `synced_offsets` are these
-/// values from the readable frames after `at`. `followed` is true if another segment was begun
-/// after the frame's segment.
-///
-/// The writer syncs one write batch before it lays out the next. So the headers of every batch
-/// prove that all earlier batches were synced. Only the last batch has no such proof. Recovery
-/// cannot tell whether that batch was never acknowledged, or was synced with no later frame to
-/// record the sync.
-///
-/// To supply the proof for the last batch, the writer adds a Mark frame (the idle mark) ten
-/// milliseconds after the last write. That mark may share a disk block with the batch, so one bad
-/// block can destroy both the batch and its proof. So after two seconds, and at a clean stop, the
-/// writer adds another mark, which has a copy in the next block.
-///
-/// A following segment is a proof too, because a segment is sealed and synced before the first
-/// write to the next segment.
-///
-/// The caller checks one more proof. A segment is deleted only after a purge mark that covers it is
-/// synced. So if segments are gone and no frame before `at` holds such a purge mark, then the mark
-/// is in a frame at or after `at`, and that frame was synced.
-pub(crate) fn classify(
+/// Classifies the unreadable frame at `at`, which nothing proves to be synced. `header` is its
+/// header, if that is readable.
+pub(crate) fn classify_unproven(
+    window: &mut Window,
     at: u64,
-    synced_offsets: impl IntoIterator<Item = u64>,
-    followed: bool,
-) -> BadFrame {
-    let is_proven = synced_offsets
-        .into_iter()
-        .any(|synced_upto| synced_upto > at);
-    if is_proven || followed {
-        BadFrame::Damaged
-    } else {
-        BadFrame::Torn
+    header: Option<&FrameHeader>,
+    unread: &FrameRead,
+) -> io::Result<BadFrame> {
+    if is_zero(&window.get(at, 1)?) {
+        return Ok(BadFrame::Torn);
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_frame_proven_to_be_synced_is_never_torn() {
-        let rows: &[(&str, &[u64], bool, BadFrame)] = &[
-            ("nothing after it", &[], false, BadFrame::Torn),
-            (
-                "frames of its own write batch after it",
-                &[4096, 4096],
-                false,
-                BadFrame::Torn,
-            ),
-            (
-                "a frame whose synced_upto ends just before it",
-                &[8192],
-                false,
-                BadFrame::Torn,
-            ),
-            (
-                "a frame of the next write batch",
-                &[8193],
-                false,
-                BadFrame::Damaged,
-            ),
-            (
-                "frames of its own write batch, then one of the next",
-                &[4096, 4096, 9000],
-                false,
-                BadFrame::Damaged,
-            ),
-            ("a mark", &[8500], false, BadFrame::Damaged),
-            ("a segment that follows", &[], true, BadFrame::Damaged),
-            (
-                "a segment that follows, and frames of its own write batch",
-                &[4096],
-                true,
-                BadFrame::Damaged,
-            ),
-        ];
-        for (what, synced_offsets, followed, verdict) in rows {
-            assert_eq!(
-                classify(8192, synced_offsets.iter().copied(), *followed),
-                *verdict,
-                "{what}"
-            );
+    let end = header.map_or(at + FRAME_HEADER_BYTES as u64, FrameHeader::end);
+    if dirty_end(window, end)? == end {
+        return Ok(BadFrame::Torn);
+    }
+    for bytes in unread.bad_bytes(at) {
+        if touches_blank_sector(window, bytes)? {
+            return Ok(BadFrame::Torn);
         }
     }
+    Ok(BadFrame::Damaged)
+}
+
+fn touches_blank_sector(window: &mut Window, bytes: Range<u64>) -> io::Result<bool> {
+    for sector in bytes.start / SECTOR..bytes.end.div_ceil(SECTOR) {
+        if is_zero(&window.get(sector * SECTOR, SECTOR)?) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

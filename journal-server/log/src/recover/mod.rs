@@ -27,11 +27,15 @@
 //! - Bad frame, and the only proof that it was synced is in a torn write batch: damaged. Then:
 //!   hole; the torn batch is kept until the repair, so that the proof survives any number of
 //!   restarts.
-//! - Bad frame, after it only frames of its own write batch: torn. Then: cut together with those
-//!   frames, without asking peers.
+//! - Bad frame with a sector of zeros, after it only frames of its own write batch: torn. Then: cut
+//!   together with those frames, without asking peers.
+//! - Bad frame without a sector of zeros, after it only frames of its own write batch: damaged.
+//!   Then: hole.
+//! - Garbage up to the end of the log, without a readable header: beyond repair. Then: refused,
+//!   untouched.
 //! - The process was killed, but the machine kept running: data in the page cache, perhaps
 //!   unsynced. Then: synced first, then read.
-//! - Bad last frame, nothing after it: torn. Then: cut, and the leader sends its entries again; if
+//! - Bad frame, only zeros after it: torn. Then: cut, and the leader sends its entries again; if
 //!   that leader had received this node's acknowledgement of them, it quarantines the node instead.
 //! - Bad last frame, followed by a Mark frame (which an idle log writes as proof of its last sync):
 //!   damaged. Then: hole.
@@ -50,7 +54,7 @@
 //! - A frame was written twice, and one copy is bad: harmless. Then: the other copy is read.
 //! - Both copies of a vote are bad, a frame follows: recoverable, because that frame's header
 //!   repeats the vote. Then: skipped.
-//! - Both copies of a vote are bad, nothing follows: torn: the vote counts as never synced, and a
+//! - Both copies of a vote are torn, no later batch follows: the vote was never synced, and a
 //!   node sends a vote only after syncing it. Then: cut.
 //! - Both copies of a segment's header are bad, its frames were synced: beyond repair. Then:
 //!   refused, untouched.

@@ -127,8 +127,8 @@ impl Damaged {
         &self.holes
     }
 
-    /// The durable vote. The vote is known even if its frame is damaged: a frame counts as damaged
-    /// only if a later write exists, and every later frame repeats the vote.
+    /// The durable vote. The vote is known even if its frame is damaged, because every later frame
+    /// repeats it. A log without a readable header after such damage does not open.
     pub fn vote(&self) -> Option<Vote> {
         self.vote
     }

@@ -16,7 +16,7 @@ use crate::format::scan::{
     EntriesFrame, FrameRead, Window, header_at, next_header, read_frame, second_copy,
 };
 use crate::format::{
-    DATA_START, FrameHeader, FrameKind, HeaderState, SUB_LONG_IDLE, SegmentHeader, TRAILER_BYTES,
+    DATA_START, FrameHeader, FrameKind, HeaderState, SUB_IDLE, SegmentHeader, TRAILER_BYTES,
     encode_trailer, record_of,
 };
 use crate::recover::read_header;
@@ -392,7 +392,7 @@ impl<'a> SegmentCopy<'a> {
         } else if let Some(vote) = header_state.vote {
             layout.vote(ops, vote)?;
         } else {
-            layout.mark(ops, SUB_LONG_IDLE)?;
+            layout.mark(ops, SUB_IDLE)?;
         }
         self.perform(0)
     }

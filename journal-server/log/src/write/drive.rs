@@ -29,9 +29,9 @@ impl Writer {
             let batch = match self.take() {
                 Step::Write(batch) => batch,
                 Step::Closed => return,
-                Step::Idle { mark_due } => {
-                    let is_idle = wait(&shared, self.idle_timeout(mark_due));
-                    match is_idle.then(|| self.idle(mark_due)).flatten() {
+                Step::Idle => {
+                    let is_idle = wait(&shared, self.idle_timeout());
+                    match is_idle.then(|| self.idle()).flatten() {
                         Some(batch) => batch,
                         None => continue,
                     }
@@ -73,11 +73,11 @@ where
         let batch = match writer.take() {
             Step::Write(batch) => batch,
             Step::Closed => return,
-            Step::Idle { mark_due } => {
+            Step::Idle => {
                 if !park(&shared) {
                     continue;
                 }
-                let woken = match writer.idle_timeout(mark_due) {
+                let woken = match writer.idle_timeout() {
                     Some(idle_timeout) => {
                         tokio::time::timeout(idle_timeout, shared.notify.notified())
                             .await
@@ -88,7 +88,7 @@ where
                         true
                     }
                 };
-                match (!woken).then(|| writer.idle(mark_due)).flatten() {
+                match (!woken).then(|| writer.idle()).flatten() {
                     Some(batch) => batch,
                     None => continue,
                 }

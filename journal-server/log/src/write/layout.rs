@@ -18,8 +18,8 @@ use crate::format::outline::{Outline, Versions};
 use crate::format::{
     BLOCK, DATA_START, DOUBLE_PAYLOAD_MAX, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES,
     FRAME_WRITERS_MAX, FrameHeader, FrameKind, HeaderState, Hints, NOT_TRUNCATED, Place,
-    SUB_DROPPED, SealIndex, SegmentHeader, TRAILER_BYTES, align_up, align8, encode_table,
-    encode_trailer, encode_versions, second_copy_offset,
+    SUB_BATCH_END, SUB_DROPPED, SealIndex, SegmentHeader, TRAILER_BYTES, align_up, align8,
+    encode_table, encode_trailer, encode_versions, second_copy_offset,
 };
 use crate::shared::index::Segment;
 use crate::shared::preallocated::Preallocator;
@@ -116,21 +116,12 @@ pub(crate) struct FrameLayout {
     pending: Vec<LogEntry>,
     pending_weight: usize,
     pending_writers: WriterTable,
-    pub proof: SyncProof,
+    /// True until an idle or a stopping writer adds the Mark that proves the last batch's sync.
+    pub is_mark_due: bool,
     /// True in a repair, whose file joins the log only after it is synced. Each frame then states
     /// that all earlier frames are synced. Without this proof, recovery would take damage in them
     /// for a torn write, and cut the log.
     pub is_synced_before_use: bool,
-}
-
-/// Which Mark frame on disk proves that the last write batch was synced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SyncProof {
-    Missing,
-    /// A mark that may be in the same block as the batch.
-    Single,
-    /// A mark that has a second copy in another block.
-    Double,
 }
 
 /// What a frame header states about the log before the frame.
@@ -164,7 +155,7 @@ impl FrameLayout {
             pending: Vec::new(),
             pending_weight: 0,
             pending_writers: WriterTable::default(),
-            proof: SyncProof::Double,
+            is_mark_due: false,
             is_synced_before_use: false,
         }
     }
@@ -277,7 +268,7 @@ impl FrameLayout {
         }
         let mut staged_from = table_from;
         for entry in self.pending.drain(..) {
-            if entry.body.len() <= COPY_BODY_MAX {
+            if entry.body.len() <= COPY_BODY_MAX || !ops.has_spare_slices() {
                 ops.staged.extend_from_slice(&entry.body);
             } else {
                 ops.note_staged(staged_from);
@@ -305,7 +296,7 @@ impl FrameLayout {
         self.registers.outline.push(first, count as u64);
         self.registers.chain = chain;
         self.active.offset += own;
-        self.proof = SyncProof::Missing;
+        self.is_mark_due = true;
         Ok(())
     }
 
@@ -514,24 +505,25 @@ impl FrameLayout {
         Ok(())
     }
 
+    /// Adds a Mark with two copies, which proves that all earlier batches are synced.
     pub(crate) fn mark(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
-        let is_double = FrameKind::Mark.is_double(sub);
-        self.rotate_if_full(
-            ops,
-            if is_double {
-                double_len(0)
-            } else {
-                FRAME_HEADER_BYTES as u64
-            },
-        )?;
+        self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
         self.put_frame(ops, FrameKind::Mark, sub, None, None, before, &[]);
-        self.proof = if is_double {
-            SyncProof::Double
-        } else {
-            SyncProof::Single
-        };
+        self.is_mark_due = false;
+        Ok(())
+    }
+
+    /// Adds the Mark that ends a batch, in the same write and before the same sync. It shows
+    /// recovery that the write did not stop early, and its header tells what a damaged frame before
+    /// it held. `rotate_if_full` has left room for it.
+    pub(crate) fn mark_batch_end(&mut self, ops: &mut DiskOps) -> io::Result<()> {
+        self.flush(ops)?;
+        if !ops.is_empty() {
+            let before = self.before();
+            self.put_frame(ops, FrameKind::Mark, SUB_BATCH_END, None, None, before, &[]);
+        }
         Ok(())
     }
 
@@ -667,7 +659,7 @@ impl FrameLayout {
         let end = encode_frame(&self.ids, header, payload, &mut ops.staged);
         ops.note_staged(from);
         self.active.offset = end;
-        self.proof = SyncProof::Missing;
+        self.is_mark_due = true;
     }
 
     /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does
@@ -678,7 +670,8 @@ impl FrameLayout {
         // frame. The 32 bytes are for the place and the term that the new frame may add to that
         // index.
         let seal = (FRAME_HEADER_BYTES + active.index.encoded_len() + 32) as u64;
-        let needed = active.offset + len + align8(seal) + TRAILER_BYTES;
+        let batch_end = FRAME_HEADER_BYTES as u64;
+        let needed = active.offset + len + batch_end + align8(seal) + TRAILER_BYTES;
         if needed <= self.segment_bytes || active.offset <= active.opened_upto {
             return Ok(());
         }

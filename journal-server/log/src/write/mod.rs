@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::format::{SUB_IDLE, SUB_LONG_IDLE, SUB_STOP};
+use super::format::{SUB_IDLE, SUB_STOP};
 use super::types::{Done, LogEntry, LogId, next_position};
 use crate::shared::{Item, Shared, failed_error};
-use crate::write::layout::{FrameLayout, SyncProof};
+use crate::write::layout::FrameLayout;
 use crate::write::ops::{DiskOps, apply_effect};
 
 /// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger
@@ -33,7 +33,7 @@ const KEEP_STAGED_BYTES: usize = 1 << 20;
 /// memory. It also writes a Mark frame, which proves that the last batch was synced. This mark has
 /// a second copy in another block. A shorter time would waste disk space, because each such mark
 /// uses up to a block.
-const LONG_IDLE: Duration = Duration::from_secs(2);
+const IDLE_AFTER: Duration = Duration::from_secs(2);
 
 /// The average size of write batches follows about this many of the latest ones, so that one large
 /// entry is no flood.
@@ -47,10 +47,8 @@ const AVERAGED_BATCHES: u64 = 64;
 pub enum Step {
     /// Perform this batch, then report with [`Writer::done`].
     Write(WriteBatch),
-    /// Nothing is queued. `mark_due` is true if no Mark frame proves yet that the last batch was
-    /// synced. In that case, wait for [`crate::Options::idle_mark`], and if the queue is still
-    /// empty, write the batch that [`Writer::mark`] returns.
-    Idle { mark_due: bool },
+    /// Nothing is queued. If that lasts, write the batch that [`Writer::mark`] returns.
+    Idle,
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
 }
@@ -145,9 +143,7 @@ impl Writer {
                 items.push(item);
             }
             if items.is_empty() && !state.closing {
-                return Step::Idle {
-                    mark_due: self.layout.proof == SyncProof::Missing,
-                };
+                return Step::Idle;
             }
         }
         let closes = items.is_empty();
@@ -155,16 +151,13 @@ impl Writer {
         Step::Write(batch)
     }
 
-    /// Lays out a Mark frame, which proves that the last batch was synced. A batch gets up to two
-    /// marks: first one with a single copy (the idle mark), and later one with two copies, which
-    /// survives the loss of a block. Returns `None` if the log already ends with a two-copy mark,
-    /// or if a request has been queued in the meantime.
+    /// Lays out a Mark frame, which proves that the last batch was synced. It has two copies, so it
+    /// survives the loss of a block. Returns `None` if the log already ends with such a mark, or if
+    /// a request has been queued in the meantime.
     pub fn mark(&mut self) -> Option<WriteBatch> {
-        let sub = match self.layout.proof {
-            SyncProof::Missing => SUB_IDLE,
-            SyncProof::Single => SUB_LONG_IDLE,
-            SyncProof::Double => return None,
-        };
+        if !self.layout.is_mark_due {
+            return None;
+        }
         {
             let mut state = self.shared.state.lock();
             if !state.queue.is_empty() || state.failed.is_some() || state.closing {
@@ -173,7 +166,7 @@ impl Writer {
             self.layout.registers.hint(std::mem::take(&mut state.hints));
         }
         let mut batch = self.empty_batch(0);
-        let laid_out = self.layout.mark(&mut batch.ops, sub);
+        let laid_out = self.layout.mark(&mut batch.ops, SUB_IDLE);
         self.finish_batch(&mut batch, laid_out);
         Some(batch)
     }
@@ -355,8 +348,12 @@ impl Writer {
                 laid_out = Err(error);
             }
         }
-        if closes && laid_out.is_ok() {
-            laid_out = self.layout.mark(&mut batch.ops, SUB_STOP);
+        if laid_out.is_ok() {
+            laid_out = if closes {
+                self.layout.mark(&mut batch.ops, SUB_STOP)
+            } else {
+                self.layout.mark_batch_end(&mut batch.ops)
+            };
         }
         batch.oldest = oldest;
         if let Some(oldest) = oldest {
@@ -424,19 +421,14 @@ impl Writer {
 
     /// How long to wait for new requests before `Writer::idle` runs, which writes a mark and frees
     /// memory.
-    pub(crate) fn idle_timeout(&self, mark_due: bool) -> Option<Duration> {
-        if mark_due {
-            return Some(self.shared.options.idle_mark);
-        }
-        (self.layout.proof == SyncProof::Single || !self.shared.state.lock().ring.is_empty())
-            .then_some(LONG_IDLE)
+    pub(crate) fn idle_timeout(&self) -> Option<Duration> {
+        let has_work = self.layout.is_mark_due || !self.shared.state.lock().ring.is_empty();
+        has_work.then_some(IDLE_AFTER)
     }
 
     /// Runs when no request came within `Writer::idle_timeout`.
-    pub(crate) fn idle(&mut self, mark_due: bool) -> Option<WriteBatch> {
-        if !mark_due {
-            self.free_memory();
-        }
+    pub(crate) fn idle(&mut self) -> Option<WriteBatch> {
+        self.free_memory();
         self.mark()
     }
 

@@ -77,6 +77,14 @@ impl DiskOps {
         self.ops.is_empty() && self.open.is_none()
     }
 
+    /// Whether the open write can take a body as a slice of its own, with staged bytes before and
+    /// after it. A write must fit into one system call. Between two calls, the kernel could put a
+    /// half-filled sector on the disk, which recovery would take for damage.
+    pub(crate) fn has_spare_slices(&self) -> bool {
+        let first_part = self.open.map_or(self.parts.len(), |(_, first)| first);
+        self.parts.len() - first_part + 3 <= SLICES_MAX
+    }
+
     /// Empties the batch for reuse, and keeps up to `keep` bytes of its staging memory.
     pub(crate) fn recycle(&mut self, keep: usize) {
         self.staged.clear();
@@ -159,26 +167,16 @@ impl DiskOps {
                     offset,
                     parts,
                 } => {
-                    let mut offset = *offset;
-                    let mut bytes = 0u64;
+                    debug_assert!(parts.len() <= SLICES_MAX);
+                    slices.clear();
                     for part in &self.parts[parts.clone()] {
                         let slice = match part {
                             Part::Staged(range) => &self.staged[range.clone()],
                             Part::Body(body) => &body[..],
                         };
                         slices.push(io::IoSlice::new(slice));
-                        bytes += slice.len() as u64;
-                        if slices.len() == SLICES_MAX {
-                            file.write_all_at(&slices, offset)?;
-                            offset += bytes;
-                            bytes = 0;
-                            slices.clear();
-                        }
                     }
-                    if !slices.is_empty() {
-                        file.write_all_at(&slices, offset)?;
-                        slices.clear();
-                    }
+                    file.write_all_at(&slices, *offset)?;
                 }
             }
         }

@@ -1,7 +1,6 @@
-//! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. If a damaged frame
-//! is proven to have been synced, the log must report or repair the damage, and must never cut the
-//! frame. If there is no such proof, the frame counts as torn: recovery cuts it, and must count it
-//! in its report. Readers never get data that was not written.
+//! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. The log must
+//! report or repair the damage, and must never cut a request, not even the last one. Readers
+//! never get data that was not written.
 
 use std::path::{Path, PathBuf};
 
@@ -14,18 +13,12 @@ use super::machine::{DIR, IDS, Machine, OpenError, patch};
 use super::model::{LogState, Request, check, read_state};
 use super::without_bug;
 
-/// Offset of the first frame of a segment. Before it lie two copies of the segment's header.
-const FIRST_FRAME: usize = 8192;
-
 /// Counts of the outcomes.
 #[derive(Debug, Default)]
 struct Outcomes {
     /// The log reads back unchanged, because the flip hit padding, removed entries, or data that is
     /// stored twice.
     harmless: u64,
-    /// Nothing proved that the flipped frame was synced, so recovery cut it and reported it as
-    /// torn.
-    cut: u64,
     /// Recovery found the damage, and it was repaired with the original entries.
     repaired_at_start: u64,
     /// Recovery found the damage, and the original entries could not repair it.
@@ -37,7 +30,7 @@ struct Outcomes {
 }
 
 #[test]
-fn a_flipped_bit_is_never_served() {
+fn a_flipped_bit_is_never_served_or_cut() {
     let mut outcomes = Outcomes::default();
     for seed in 0..super::number("FLIP_CASES").unwrap_or(400) {
         flip_some(seed, &mut outcomes).unwrap_or_else(|why| panic!("{why}\nflip case {seed}"));
@@ -50,7 +43,6 @@ fn a_flipped_bit_is_never_served() {
     );
     for (what, count) in [
         ("harmless", outcomes.harmless),
-        ("cut", outcomes.cut),
         ("repaired at the start", outcomes.repaired_at_start),
         ("repaired under a reader", outcomes.repaired),
     ] {
@@ -178,7 +170,6 @@ fn open_and_repair(machine: &Machine, outcomes: &mut Outcomes) -> Result<bool, S
 /// A log after random requests without faults, with nothing left to write.
 pub fn random_log(rng: &mut SmallRng) -> Result<Machine, String> {
     let mut machine = Machine::new(rng, without_bug);
-    machine.keep_before = true;
     match machine.open() {
         Ok(_) => {}
         Err(OpenError::Stopped) => {
@@ -200,22 +191,21 @@ pub fn random_log(rng: &mut SmallRng) -> Result<Machine, String> {
 
 fn flip_some(seed: u64, outcomes: &mut Outcomes) -> Result<(), String> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut machine = random_log(&mut rng)?;
-    let proven = machine.proven;
-    let before = machine.before_last.take();
+    let machine = random_log(&mut rng)?;
     for _ in 0..20 {
         let flipped = machine.fork();
         let (path, offset) = some_byte(&flipped.disk, &mut rng);
         flipped
             .disk
             .flip(&path, offset, 1 << rng.random_range(0..8));
-        let unproven = before
-            .as_ref()
-            .is_some_and(|before| in_last_batch(before, &machine.disk, &path, offset));
-        check_outcome(&flipped, proven, unproven, outcomes).map_err(|why| {
+        // One flipped bit must never stop the log from opening, because it damages only one frame,
+        // and the headers of the neighbouring frames show what that frame held.
+        let opens = open_and_repair(&flipped, outcomes);
+        let checked = opens.and_then(|opens| check(opens, || "the log does not open".into()));
+        checked.map_err(|why| {
             let history = machine.oracle.history();
             format!(
-                "{why}\n{history}\nflipped byte {offset} of {}, unproven: {unproven}",
+                "{why}\n{history}\nflipped byte {offset} of {}",
                 path.display()
             )
         })?;
@@ -236,80 +226,6 @@ pub fn some_byte(disk: &FaultDisk, rng: &mut SmallRng) -> (PathBuf, u64) {
         .collect();
     let (path, end) = &written[rng.random_range(0..written.len())];
     (path.clone(), rng.random_range(0..*end))
-}
-
-/// True if the byte belongs to the last write batch, and no later frame or segment proves that this
-/// batch was synced.
-pub fn in_last_batch(before: &FaultDisk, after: &FaultDisk, path: &Path, offset: u64) -> bool {
-    let newest = after.files(Path::new(DIR)).into_iter().rfind(|path| {
-        after
-            .durable_bytes(path)
-            .is_some_and(|bytes| bytes.iter().any(|byte| *byte != 0))
-    });
-    let (Some(old), Some(new)) = (before.durable_bytes(path), after.durable_bytes(path)) else {
-        return false;
-    };
-    // The last write replaced zeros, and a frame never begins with a zero byte. So the first byte
-    // that differs is where that write begins.
-    let Some(begins) = old.iter().zip(&new).position(|(old, new)| old != new) else {
-        return false;
-    };
-    newest.as_deref() == Some(path) && begins >= FIRST_FRAME && offset >= begins as u64
-}
-
-fn check_outcome(
-    machine: &Machine,
-    proven: usize,
-    unproven: bool,
-    outcomes: &mut Outcomes,
-) -> Result<(), String> {
-    let original = &machine.oracle.requested;
-    let opened = journal_log::open(
-        machine.disk.mount(),
-        Path::new(DIR),
-        IDS,
-        machine.options.clone(),
-    );
-    let (log, mut writer, report) = match opened {
-        Ok(Opened::Ready {
-            log,
-            writer,
-            report,
-            ..
-        }) => (log, writer, report),
-        Ok(Opened::Damaged(damaged)) => {
-            check(!unproven, || {
-                format!(
-                    "a torn write was classified as damage: {:?}",
-                    damaged.holes()
-                )
-            })?;
-            return repair_at_start(damaged, original, outcomes);
-        }
-        // One flipped bit must never stop the log from opening, because it damages only one frame,
-        // and the headers of the neighbouring frames show what that frame held.
-        Err(error) => return Err(format!("refused: {error}")),
-    };
-    match read_state(&log) {
-        Ok(found) => {
-            let reached = machine.oracle.matching_prefix(&found, proven)?;
-            if found == *original {
-                outcomes.harmless += 1;
-            } else {
-                outcomes.cut += 1;
-                check(report.torn_frames > 0, || {
-                    format!("only {reached} requests survived, but no cut was reported")
-                })?;
-            }
-            Ok(())
-        }
-        Err(_) => {
-            check(!unproven, || {
-                "a reader found damage that recovery should have cut as torn".into()
-            })?;
-            repair_running(&log, &mut writer, original, outcomes)
-        }
-    }
 }
 
 /// Repairs a log that was found damaged at startup. Offers the original entries, as peers would.

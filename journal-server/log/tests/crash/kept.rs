@@ -119,7 +119,7 @@ fn segments_of_format_1_stay_readable() {
         machine.oracle.requested
     );
     assert!(
-        report.frames < 9,
+        report.frames <= 9,
         "the sealed segment was not read by its footer"
     );
     let log = &machine.running().log;

@@ -37,13 +37,6 @@ pub struct Machine {
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
     running: Option<Running>,
-    /// Number of requests that were answered before the last write. The frames of that write prove
-    /// that these requests were synced, so recovery must not cut them as torn, whichever single
-    /// frame is damaged.
-    pub proven: usize,
-    /// A copy of the disk from before the last write, if `keep_before` is set.
-    pub before_last: Option<FaultDisk>,
-    pub keep_before: bool,
 }
 
 pub struct Running {
@@ -133,9 +126,6 @@ impl Machine {
             wrap_fs,
             salt: rng.next_u64(),
             running: None,
-            proven: 0,
-            before_last: None,
-            keep_before: false,
         }
     }
 
@@ -189,9 +179,6 @@ impl Machine {
             wrap_fs: self.wrap_fs,
             salt: self.salt,
             running: None,
-            proven: 0,
-            before_last: None,
-            keep_before: false,
         }
     }
 
@@ -354,16 +341,13 @@ impl Machine {
     pub fn step_writer(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let batch = match self.running().writer().take() {
             Step::Write(batch) => Some(batch),
-            Step::Idle { mark_due } if rng.random_bool(if mark_due { 0.7 } else { 0.3 }) => {
-                self.running().writer().mark()
-            }
-            Step::Idle { .. } | Step::Closed => None,
+            Step::Idle if rng.random_bool(0.5) => self.running().writer().mark(),
+            Step::Idle | Step::Closed => None,
         };
         let Some(batch) = batch else { return Ok(()) };
         if rng.random_bool(0.1) {
             self.step_keeper();
         }
-        self.note_batch(&batch);
         let result = self.running().writer().perform(&batch);
         while rng.random_bool(0.2) {
             self.random_request(rng);
@@ -395,19 +379,6 @@ impl Machine {
     /// Writes the idle mark if it is due. The mark proves that all earlier frames are synced.
     pub fn mark(&mut self) -> Result<(), String> {
         self.write_queued()?;
-        let writer = self.running().writer();
-        if let Step::Idle { mark_due: true } = writer.take()
-            && let Some(batch) = writer.mark()
-        {
-            self.perform(batch)?;
-        }
-        Ok(())
-    }
-
-    /// Writes the idle mark, and then the mark with two copies that the writer adds after a long
-    /// idle time.
-    pub fn mark_twice(&mut self) -> Result<(), String> {
-        self.mark()?;
         self.running()
             .writer()
             .mark()
@@ -415,20 +386,10 @@ impl Machine {
     }
 
     fn perform(&mut self, batch: WriteBatch) -> Result<(), String> {
-        self.note_batch(&batch);
         let writer = self.running().writer();
         let result = writer.perform(&batch);
         writer.done(batch, result);
         self.note_answers()
-    }
-
-    fn note_batch(&mut self, batch: &WriteBatch) {
-        if batch.bytes() > 0 {
-            self.proven = self.oracle.answered();
-            if self.keep_before {
-                self.before_last = Some(self.disk.fork());
-            }
-        }
     }
 
     /// Closes the log as in a clean stop. Without an error, every request is durable afterwards.

@@ -240,7 +240,7 @@ impl Oracle {
 
     /// Returns the length of the prefix of the requests that results in `found`. Fails if there is
     /// no such prefix, or if it is shorter than `floor`.
-    pub fn matching_prefix(&self, found: &LogState, floor: usize) -> Result<usize, String> {
+    fn matching_prefix(&self, found: &LogState, floor: usize) -> Result<usize, String> {
         let mut state = self.base.clone();
         // Several prefixes may match, because some requests change nothing. Keep the longest,
         // because a shorter one could fall below `floor` although nothing was lost.
@@ -398,7 +398,8 @@ pub fn stamp(number: u64) -> Stamp {
 
 /// A body whose bytes identify the entry.
 pub fn body(len: usize, stamp: u64) -> Bytes {
-    let mut bytes = vec![stamp as u8; len];
+    // No zeros, because a flipped bit beside a sector of zeros looks like a torn write.
+    let mut bytes = vec![(stamp as u8).max(1); len];
     let stamp = stamp.to_le_bytes();
     let head = len.min(stamp.len());
     bytes[..head].copy_from_slice(&stamp[..head]);

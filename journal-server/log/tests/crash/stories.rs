@@ -436,15 +436,17 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     machine.write_queued().unwrap();
     machine = machine.fork();
     let (path, bytes) = segments(&machine).swap_remove(0);
-    // Damage both copies of the vote, and the body of the next frame. That frame's header proves
-    // the vote's sync.
+    // Damage both copies of the vote and the end of their batch, and tear the next frame. That
+    // frame's header proves the vote's sync.
     let copies = (before.len()..voted.len()).filter(|at| bytes[*at..].starts_with(b"JfRm"));
     let copies: Vec<_> = copies.collect();
-    assert_eq!(copies.len(), 2);
+    assert_eq!(copies.len(), 3);
     for at in copies {
         assert!(machine.disk.flip(&path, at as u64 + 50, 1));
     }
-    assert!(machine.disk.flip(&path, bytes.len() as u64 - 20, 1));
+    for (at, byte) in bytes.iter().enumerate().skip(voted.len() + 300) {
+        assert!(machine.disk.flip(&path, at as u64, *byte));
+    }
     machine.disk.crash_with(Loss::ALL, &mut rng);
     let open = |machine: &Machine| {
         journal_log::open(
@@ -490,8 +492,7 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     append(&mut machine, 1, 1, 300);
     machine.write_queued().unwrap();
     let (path, before) = segments(&machine).swap_remove(0);
-    machine.mark().unwrap();
-    append(&mut machine, 1, 1, 300);
+    append(&mut machine, 1, 1, 1500);
     append(&mut machine, 1, 1, 6000);
     // The next segment's file exists, and the frames and the trailer are written, but their sync
     // never completes.
@@ -510,8 +511,11 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
         "the next segment must be empty"
     );
     let torn = frame_of(&machine, bytes, 1);
-    for at in [before.len() as u64 + 50, torn + 300] {
-        assert!(machine.disk.flip(&path, at, 1));
+    // Damage the Mark that ends the first batch, and take a sector from the next frame's body.
+    assert!(machine.disk.flip(&path, before.len() as u64 - 50, 1));
+    let sector = (torn + 300).next_multiple_of(512);
+    for at in sector..sector + 512 {
+        assert!(machine.disk.flip(&path, at, bytes[at as usize]));
     }
     must_recover(&mut machine, &mut rng);
     assert_eq!(machine.oracle.requested.entries.len(), 1);
@@ -945,8 +949,8 @@ fn long_frames_are_repaired_within_their_space() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// A lost block may hold the last entries and the idle mark that proves that they were synced. The
-/// next start would cut those entries as torn. The running log still knows of the sync, so it must
+/// A lost block may hold the last entries and the Mark that ends their batch. The next start could
+/// not tell what the block held. The running log still knows that, so it must
 /// report a hole and repair it.
 #[test]
 fn damage_up_to_the_end_of_a_running_log_is_repaired() {
@@ -955,7 +959,6 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
         append(&mut machine, 1, count, 300);
         machine.write_queued().unwrap();
     }
-    machine.mark().unwrap();
     let (path, bytes) = segments(&machine).swap_remove(0);
     let lost = frame_of(&machine, &bytes, 2);
     let mark = (lost as usize + 8..bytes.len())

@@ -4,6 +4,7 @@
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,6 +23,9 @@ use super::model::{Request, body};
 use super::without_bug;
 
 const BLOCK: u64 = 4096;
+const SECTOR: u64 = 512;
+/// The bytes of the Mark that ends a write batch.
+const BATCH_END: u64 = 192;
 
 struct Case {
     machine: Machine,
@@ -99,6 +103,25 @@ impl Case {
             self.machine.disk.flip(path, offset + 20, 1),
             "nothing to flip at {offset}"
         );
+    }
+
+    /// Zeroes the rest of the sector at this offset, as if the last write had not reached it.
+    fn tear(&self, (path, offset): &(PathBuf, u64)) {
+        self.overwrite(path, *offset..(offset + 1).next_multiple_of(SECTOR), 0);
+    }
+
+    fn overwrite(&self, path: &Path, range: Range<u64>, byte: u8) {
+        let old = self.machine.disk.durable_bytes(path).unwrap();
+        for at in range.start..range.end.min(old.len() as u64) {
+            assert!(self.machine.disk.flip(path, at, old[at as usize] ^ byte));
+        }
+    }
+
+    fn fork(&self) -> Case {
+        Case {
+            machine: self.machine.fork(),
+            rng: self.rng.clone(),
+        }
     }
 
     fn open(&self) -> Result<Opened, journal_log::Error> {
@@ -236,7 +259,7 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
     let place = case.append(3);
     case.append(2);
     case.power_cut();
-    case.flip(&place);
+    case.tear(&place);
     case.must_wait_for(2, 2);
 }
 
@@ -364,7 +387,7 @@ fn good_entries_between_a_purged_and_a_truncated_bad_body_are_no_hole() {
     let (path, frame) = case.end();
     case.submit(8);
     case.machine.write_queued().unwrap();
-    let end = case.end().1;
+    let end = case.end().1 - BATCH_END;
     case.machine.submit(Request::Purge(LogId::new(1, 2)));
     case.machine
         .submit(Request::Truncate(Some(LogId::new(1, 4))));
@@ -418,7 +441,7 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
     case.power_cut();
     // Damage only the body, so that the header still shows where the frame ends.
     assert!(case.machine.disk.flip(&path, damaged + 300, 1));
-    case.flip(&torn);
+    case.tear(&torn);
     for _ in 0..3 {
         let holes: Vec<(u64, u64)> = case
             .damaged()
@@ -435,10 +458,7 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
             .unwrap()
     );
     // The new file lacks the torn batch, and must prove the sync by itself.
-    let again = Case {
-        machine: case.machine.fork(),
-        rng: case.rng.clone(),
-    };
+    let again = case.fork();
     again.flip(&(path, damaged));
     assert_eq!(again.damaged().holes().len(), 1);
     let Ok(Opened::Ready { log, .. }) = filling.reopen() else {
@@ -463,7 +483,7 @@ fn a_bad_frame_inside_an_unsynced_batch_is_torn() {
         case.end().1 > place.1 + 4 * 500,
         "each of the four entries must have its own frame"
     );
-    case.flip(&place);
+    case.tear(&place);
     case.must_be_cut_to(Some(1));
 }
 
@@ -492,12 +512,74 @@ fn unsynced_frames_are_synced_before_they_are_read() {
 }
 
 #[test]
-fn an_unproven_bad_last_frame_is_cut() {
+fn a_write_that_stopped_at_any_byte_is_cut() {
+    let mut whole = default_case();
+    let (path, frame) = whole.append(3);
+    let end = whole.end().1;
+    whole.power_cut();
+    // The frame ends with a few zeros of padding.
+    for stop in frame + 1..end - BATCH_END - 8 {
+        let case = whole.fork();
+        case.overwrite(&path, stop..end, 0);
+        let (log, _) = case.ready();
+        assert_eq!(log.last(), Some(LogId::new(1, 1)), "at {stop}");
+    }
+}
+
+/// The entry was acknowledged, and the power failed before any later write could prove its sync.
+#[test]
+fn a_flip_anywhere_in_the_last_frame_is_a_hole() {
+    let mut whole = default_case();
+    let (path, frame) = whole.append(3);
+    let end = whole.end().1;
+    whole.power_cut();
+    for at in (frame..end - BATCH_END - 8).step_by(7) {
+        let case = whole.fork();
+        assert!(case.machine.disk.flip(&path, at, 1 << (at % 8)));
+        case.must_wait_for(2, 2);
+    }
+}
+
+#[test]
+fn zeros_in_another_entry_do_not_make_a_flip_look_torn() {
     let mut case = default_case();
-    let place = case.append(3);
     case.power_cut();
-    case.flip(&place);
-    case.must_be_cut_to(Some(1));
+    case.machine.options.frame_bytes = 64 << 10;
+    case.machine.open().unwrap();
+    let zeros = LogEntry::new(LogId::new(1, 0), Kind::Entry, vec![0; 2000]);
+    case.machine.submit(Request::Append(vec![zeros]));
+    case.append(1);
+    let (path, end) = case.end();
+    case.power_cut();
+    case.flip(&(path, end - BATCH_END - 100));
+    case.must_wait_for(1, 1);
+}
+
+#[test]
+fn garbage_up_to_the_end_of_the_log_is_refused() {
+    let mut case = default_case();
+    let (path, frame) = case.append(3);
+    let end = case.end().1;
+    case.power_cut();
+    case.overwrite(&path, frame..end, 0x55);
+    let before = case.bytes();
+    let refusal = case.open().err().unwrap().to_string();
+    let advice = format!("truncate --size {frame} ");
+    assert!(refusal.contains(&advice), "{refusal}");
+    assert!(case.bytes() == before);
+}
+
+#[test]
+fn a_batch_of_many_large_entries_takes_one_write() {
+    let mut case = case(16 << 20);
+    let entry = |at| LogEntry::new(LogId::new(1, at), Kind::Entry, body(2100, at));
+    let entries = (0..1100).map(entry).collect();
+    case.machine.submit(Request::Append(entries));
+    let before = case.machine.disk.count(Op::Write);
+    case.machine.write_queued().unwrap();
+    assert_eq!(case.machine.disk.count(Op::Write), before + 1);
+    case.power_cut();
+    case.machine.open().unwrap();
 }
 
 #[test]
@@ -506,7 +588,7 @@ fn a_bad_last_frame_before_an_idle_mark_is_a_hole() {
     let place = case.append(3);
     case.machine.mark().unwrap();
     case.power_cut();
-    case.flip(&place);
+    case.tear(&place);
     case.must_wait_for(2, 2);
 }
 
@@ -516,7 +598,7 @@ fn a_bad_last_frame_before_a_clean_stop_is_a_hole() {
     let place = case.append(3);
     case.machine.close().unwrap();
     case.power_cut();
-    case.flip(&place);
+    case.tear(&place);
     case.must_wait_for(2, 2);
 }
 
@@ -524,14 +606,12 @@ fn a_bad_last_frame_before_a_clean_stop_is_a_hole() {
 /// sync. The last mark has a second copy in the next block, so the proof survives.
 #[test]
 fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
-    for end in [Machine::mark_twice, Machine::close] {
+    for end in [Machine::mark, Machine::close] {
         let mut case = default_case();
         let (path, offset) = case.append(3);
         end(&mut case.machine).unwrap();
         case.power_cut();
-        for at in (offset..(offset + 1).next_multiple_of(BLOCK)).step_by(8) {
-            assert!(case.machine.disk.flip(&path, at, 1));
-        }
+        case.overwrite(&path, offset..(offset + 1).next_multiple_of(BLOCK), 0);
         case.must_wait_for(2, 2);
     }
 }
@@ -584,7 +664,7 @@ fn a_bad_frame_before_an_executed_purge_is_damaged() {
     );
     // No later frame proves that this frame was synced. The deleted segments prove it, because the
     // keeper deletes segments only after the purge in this write batch is durable.
-    case.flip(&place);
+    case.tear(&place);
     let (log, report) = case.ready();
     assert_eq!(
         (log.purged(), log.last()),
@@ -606,7 +686,7 @@ fn a_hint_above_the_recovered_log_is_dropped() {
     case.machine.write_queued().unwrap();
     case.power_cut();
     // The frame of the entry is torn, but its header, which carries the hints, is readable.
-    assert!(case.machine.disk.flip(&place.0, place.1 + 192 + 40, 1));
+    case.overwrite(&place.0, place.1 + 192 + 40..u64::MAX, 0);
     let (log, report) = case.ready();
     assert_eq!(
         (log.last(), report.torn_frames),
@@ -666,7 +746,7 @@ fn a_vote_with_two_bad_copies_is_recovered_from_later_frames() {
 }
 
 #[test]
-fn an_unproven_vote_with_two_bad_copies_is_dropped() {
+fn an_unproven_vote_with_two_torn_copies_is_dropped() {
     let mut case = default_case();
     case.append(1);
     case.machine.mark().unwrap();
@@ -678,10 +758,10 @@ fn an_unproven_vote_with_two_bad_copies_is_dropped() {
     }));
     case.machine.write_queued().unwrap();
     case.power_cut();
-    case.flip(&place);
-    case.flip(&(place.0.clone(), (place.1 + 192).next_multiple_of(BLOCK)));
-    let (log, report) = case.ready();
-    assert_eq!((log.vote(), report.torn_frames), (None, 1));
+    case.tear(&place);
+    case.tear(&(place.0.clone(), (place.1 + 192).next_multiple_of(BLOCK)));
+    let (log, _) = case.ready();
+    assert_eq!(log.vote(), None);
     assert_eq!(log.last(), Some(LogId::new(1, 0)));
 }
 
@@ -718,7 +798,7 @@ fn cut_frames_never_reappear() {
     case.submit(6);
     case.machine.write_queued().unwrap();
     case.power_cut();
-    case.flip(&place);
+    case.tear(&place);
     case.must_be_cut_to(Some(0));
     case.power_cut();
     let bytes = case.machine.disk.durable_bytes(&place.0).unwrap();

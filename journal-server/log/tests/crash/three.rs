@@ -1,7 +1,7 @@
 //! Three nodes hold copies of one log: the log itself, a slightly shorter copy, and a slightly
 //! longer one. Each node may have a flipped bit. The nodes repair each other as they would over the
 //! network. In the end each node must hold its original log, or report what it lacks. No node may
-//! return other data, or cut anything that was proven to be synced.
+//! return other data, or cut anything.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use journal_log::{self, Damaged, Error, Kind, Log, LogEntry, LogId, Opened, Writ
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::flips::{in_last_batch, random_log, some_byte};
+use super::flips::{random_log, some_byte};
 use super::machine::{DIR, IDS, Machine, options, patch};
 use super::model::{LogState, Request, body, check, read_state};
 use super::without_bug;
@@ -17,8 +17,6 @@ use super::without_bug;
 #[derive(Debug, Default)]
 struct Outcomes {
     as_before: u64,
-    /// The flip hit frames without a proof that they were synced.
-    torn: u64,
     repaired_at_start: u64,
     repaired_later: u64,
     /// No other node has the missing entries.
@@ -29,16 +27,10 @@ struct Outcomes {
 struct Replica {
     machine: Machine,
     original: LogState,
-    proven: usize,
-    before_last: Option<journal_log::disk::fault::FaultDisk>,
 }
 
 enum Node {
-    Runs {
-        log: Log,
-        writer: Box<Writer>,
-        torn: bool,
-    },
+    Runs { log: Log, writer: Box<Writer> },
     Waits(Box<Damaged>),
 }
 
@@ -64,7 +56,6 @@ fn flips_on_three_nodes_are_repaired_or_refused() {
     super::print_result(&format!("flips on three nodes: {outcomes:?}"));
     for (what, count) in [
         ("as before", outcomes.as_before),
-        ("torn", outcomes.torn),
         ("repaired at the start", outcomes.repaired_at_start),
         ("repaired later", outcomes.repaired_later),
         ("left waiting", outcomes.waits),
@@ -91,7 +82,6 @@ fn replicas(rng: &mut SmallRng) -> Result<Vec<Replica>, String> {
 fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machine, String> {
     let mut machine = Machine::new(rng, without_bug);
     machine.options = options(rng);
-    machine.keep_before = true;
     machine.open().map_err(|why| format!("{why:?}"))?;
     for request in requests {
         machine.submit(request.clone());
@@ -120,14 +110,10 @@ fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machin
 }
 
 impl Replica {
-    fn of(mut machine: Machine) -> Replica {
-        let proven = machine.proven;
-        let before_last = machine.before_last.take();
+    fn of(machine: Machine) -> Replica {
         Replica {
             original: machine.oracle.requested.clone(),
             machine,
-            proven,
-            before_last,
         }
     }
 }
@@ -138,7 +124,6 @@ fn flip_each(
     outcomes: &mut Outcomes,
 ) -> Result<(), String> {
     let mut nodes = Vec::new();
-    let mut unproven = Vec::new();
     for replica in replicas {
         let machine = replica.machine.fork();
         if rng.random_bool(0.8) {
@@ -146,10 +131,6 @@ fn flip_each(
             machine
                 .disk
                 .flip(&path, offset, 1 << rng.random_range(0..8));
-            let last = |before| in_last_batch(before, &replica.machine.disk, &path, offset);
-            unproven.push(replica.before_last.as_ref().is_some_and(last));
-        } else {
-            unproven.push(false);
         }
         let opened = journal_log::open(
             machine.disk.mount(),
@@ -181,30 +162,17 @@ fn flip_each(
             &can_read[(number + 1) % 3][..],
             &can_read[(number + 2) % 3][..],
         ];
-        check_outcome(
-            node,
-            &replicas[number],
-            &others,
-            unproven[number],
-            repaired[number],
-            outcomes,
-        )
-        .map_err(|why| format!("node {number}: {why}"))?;
+        check_outcome(node, &replicas[number], &others, repaired[number], outcomes)
+            .map_err(|why| format!("node {number}: {why}"))?;
     }
     Ok(())
 }
 
 fn node(opened: Opened) -> Node {
     match opened {
-        Opened::Ready {
-            log,
-            writer,
-            report,
-            ..
-        } => Node::Runs {
+        Opened::Ready { log, writer, .. } => Node::Runs {
             log,
             writer: Box::new(writer),
-            torn: report.torn_frames > 0,
         },
         Opened::Damaged(damaged) => Node::Waits(Box::new(damaged)),
     }
@@ -275,7 +243,6 @@ fn check_outcome(
     node: Node,
     replica: &Replica,
     others: &[&[LogEntry]],
-    unproven: bool,
     repaired: bool,
     outcomes: &mut Outcomes,
 ) -> Result<(), String> {
@@ -285,7 +252,7 @@ fn check_outcome(
             return Err("one flipped bit destroyed the state".into());
         }
         Node::Waits(damaged) => damaged.holes().to_vec(),
-        Node::Runs { log, torn, .. } => match read_state(log) {
+        Node::Runs { log, .. } => match read_state(log) {
             Ok(found) => {
                 let expected = LogState {
                     versions: found.versions.clone(),
@@ -300,22 +267,11 @@ fn check_outcome(
                     }
                     return Ok(());
                 }
-                check(*torn, || {
-                    format!("{found:?} is left, and no cut was reported")
-                })?;
-                replica
-                    .machine
-                    .oracle
-                    .matching_prefix(&found, replica.proven)?;
-                outcomes.torn += 1;
-                return Ok(());
+                return Err(format!("only {found:?} is left"));
             }
             Err(_) => log.holes(),
         },
     };
-    check(!unproven, || {
-        format!("a torn write was classified as damage: {missing:?}")
-    })?;
     check(!missing.is_empty(), || {
         "a read failed, but the log reports no hole".into()
     })?;

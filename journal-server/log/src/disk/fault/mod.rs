@@ -5,11 +5,11 @@
 //!
 //! A [`FaultDisk`] is the hardware; [`FaultDisk::mount`] returns the file system as one process
 //! sees it. A process ends by [`FaultDisk::kill`] (the page cache survives) or by
-//! [`FaultDisk::crash`] (a power cut: any part of the unsynced data is kept, lost or torn). After a
+//! [`FaultDisk::crash`] (a power cut: any part of the unsynced data is kept or lost). After a
 //! process has ended, every call on its mounts or files returns an error and changes nothing.
 //!
 //! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced
-//! data survives, bytes next to a torn write keep their value, and a rename is atomic. It
+//! data survives, a sector is written completely or not at all, and a rename is atomic. It
 //! guarantees nothing more: unsynced sectors reach the device in any order. Unsynced changes of a
 //! directory are also unordered, unless they concern the same name.
 
@@ -98,8 +98,6 @@ impl Fault {
 pub struct Loss {
     /// Probability that a sector, a file length or a change of a name is kept.
     kept: f64,
-    /// Probability that a lost sector is torn instead of keeping its old content.
-    torn: f64,
     /// If true, the device wrote in order: once a sector, length or change of a name is lost, all
     /// later ones are too.
     ordered: bool,
@@ -111,26 +109,22 @@ impl Loss {
     /// Everything unsynced is lost.
     pub const ALL: Loss = Loss {
         kept: 0.0,
-        torn: 0.0,
         ordered: false,
         ended: false,
     };
     /// Nothing is lost: all unsynced data reached the device before the power cut.
     pub const NONE: Loss = Loss {
         kept: 1.0,
-        torn: 0.0,
         ordered: false,
         ended: false,
     };
 
-    /// Draws a random kind of crash: how much is lost (from nothing to everything), whether only a
-    /// suffix is lost, and how often lost sectors are torn.
+    /// Draws a random kind of crash: how much is lost (from nothing to everything), and whether
+    /// only a suffix is lost.
     pub fn draw(rng: &mut dyn RngCore) -> Loss {
         let kept = [0.0, 0.1, 0.5, 0.5, 0.9, 0.97, 1.0][rng.random_range(0..7)];
-        let torn = [0.0, 0.1, 0.5, 1.0][rng.random_range(0..4)];
         Loss {
             kept,
-            torn,
             ordered: rng.random_bool(0.25),
             ended: false,
         }
@@ -140,10 +134,6 @@ impl Loss {
         let kept = !self.ended && rng.random_bool(self.kept);
         self.ended |= self.ordered && !kept;
         kept
-    }
-
-    fn tears(&self, rng: &mut dyn RngCore) -> bool {
-        rng.random_bool(self.torn)
     }
 
     fn is_none(&self) -> bool {
@@ -612,14 +602,10 @@ impl File for Handle {
                 outcome = Outcome::Failed(libc::EIO);
             }
         }
-        let mut at = offset;
-        for buffer in buffers {
-            let left = usize::try_from(offset + allowed - at).unwrap_or(usize::MAX);
-            let part = &buffer[..buffer.len().min(left)];
-            if !part.is_empty() {
-                pages.write(part, at);
-                at += part.len() as u64;
-            }
+        // The kernel fills a page from all buffers before it lets the page be written back.
+        let parts: Vec<&[u8]> = buffers.iter().map(|buffer| &buffer[..]).collect();
+        if allowed > 0 {
+            pages.write(&parts.concat()[..allowed as usize], offset);
         }
         outcome.into_result()
     }

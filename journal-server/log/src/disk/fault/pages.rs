@@ -42,8 +42,6 @@ struct Cached {
     /// Sectors that a failed sync dropped, one bit each. To drop a sector is to mark it clean
     /// without writing it, so its new content is only in the cache.
     stale: u8,
-    /// For each sector, the byte range that unsynced writes touched.
-    touched: [(u16, u16); SECTORS],
     /// Earlier contents of sectors that were overwritten while dirty. A power cut may leave one of
     /// these on the device, because the kernel may write a dirty sector back at any time.
     older: Vec<(usize, [u8; SECTOR])>,
@@ -155,7 +153,7 @@ impl Pages {
         self.cache.retain(|_, it| it.dirty != 0);
     }
 
-    /// Cuts the power. Unsynced data is kept, lost or torn, sector by sector.
+    /// Cuts the power. Unsynced data is kept or lost, sector by sector.
     pub(super) fn crash(&mut self, loss: &mut Loss, rng: &mut dyn RngCore) {
         let len = match self.len {
             len if len <= self.device_len => self.device_len,
@@ -168,8 +166,7 @@ impl Pages {
         };
         for (page, cached) in std::mem::take(&mut self.cache) {
             for sector in (0..SECTORS).filter(|sector| cached.dirty & bit(*sector) != 0) {
-                let old = sector_of(self.on_device(page), sector);
-                if let Some(bytes) = cached.after_crash(sector, &old, loss, rng) {
+                if let Some(bytes) = cached.after_crash(sector, loss, rng) {
                     put(block_mut(&mut self.device, page), sector, &bytes);
                 }
             }
@@ -238,16 +235,9 @@ impl Cached {
         self.dirty |= self.stale;
         self.stale = 0;
         for sector in within.start / SECTOR..within.end.div_ceil(SECTOR) {
-            let start = within.start.max(sector * SECTOR) - sector * SECTOR;
-            let end = within.end.min((sector + 1) * SECTOR) - sector * SECTOR;
-            let mut low = start as u16;
-            let mut high = end as u16;
             if self.dirty & bit(sector) != 0 {
                 self.older.push((sector, sector_of(&self.block, sector)));
-                low = low.min(self.touched[sector].0);
-                high = high.max(self.touched[sector].1);
             }
-            self.touched[sector] = (low, high);
             self.dirty |= bit(sector);
         }
         if bytes.len() == PAGE as usize && bytes == ZEROES {
@@ -257,12 +247,11 @@ impl Cached {
         }
     }
 
-    /// Draws the content of a dirty sector after a power cut. `None` if the device keeps its `old`
+    /// Draws the content of a dirty sector after a power cut. `None` if the device keeps its old
     /// content.
     fn after_crash(
         &self,
         sector: usize,
-        old: &[u8; SECTOR],
         loss: &mut Loss,
         rng: &mut dyn RngCore,
     ) -> Option<[u8; SECTOR]> {
@@ -276,20 +265,7 @@ impl Cached {
                 new
             });
         }
-        if !loss.tears(rng) {
-            return None;
-        }
-        let mut torn = *old;
-        let low = usize::from(self.touched[sector].0);
-        let high = usize::from(self.touched[sector].1);
-        let cut = rng.random_range(low..=high);
-        match rng.random_range(0..4) {
-            0 => torn[low..cut].copy_from_slice(&new[low..cut]),
-            1 => torn[cut..high].copy_from_slice(&new[cut..high]),
-            2 => torn[low..high].fill(0),
-            _ => rng.fill_bytes(&mut torn[low..high]),
-        }
-        Some(torn)
+        None
     }
 }
 
@@ -373,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn unsynced_sectors_are_kept_lost_and_torn_each_on_its_own() {
+    fn unsynced_sectors_are_kept_or_lost_each_on_its_own() {
         let mut kept = 0;
         let mut lost = 0;
         let mut torn = 0;
@@ -398,7 +374,7 @@ mod tests {
             mixed += usize::from(kinds.iter().any(|kind| *kind != kinds[0]));
         }
         assert!(
-            kept > 100 && lost > 100 && torn > 50 && mixed > 50,
+            kept > 100 && lost > 100 && torn == 0 && mixed > 50,
             "{kept} {lost} {torn} {mixed}"
         );
     }
@@ -435,7 +411,6 @@ mod tests {
             pages.crash(
                 &mut Loss {
                     kept: 0.7,
-                    torn: 0.0,
                     ordered: false,
                     ended: false,
                 },

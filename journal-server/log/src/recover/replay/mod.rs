@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::gap::{After, Gap};
-use super::classify::{BadFrame, classify};
+use super::classify::{BadFrame, classify_unproven};
 use super::report::Report;
 use crate::disk::File;
 use crate::format::outline::Outline;
@@ -50,7 +50,7 @@ pub(crate) struct BegunSegment {
 /// What replay reports about a segment, besides holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
-    /// A torn write: the end of the log is unreadable, and nothing proves that these bytes were
+    /// A torn write: the end of the log is incomplete, and nothing proves that these bytes were
     /// ever synced.
     Torn {
         segment: u64,
@@ -462,17 +462,9 @@ impl Replay {
                 incarnation = self.take(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
                 continue;
             }
-            let (mut verdict, next) = self
-                .classify_at(&mut window, begun, at, incarnation, known_end)
+            let (verdict, next) = self
+                .classify_at(&mut window, begun, at, &unread, incarnation, known_end)
                 .map_err(reading)?;
-            // Deleted segments can also prove that this frame was synced. If the outline is
-            // incomplete, some entries above the purge mark replayed so far were in segments that
-            // are deleted now. A segment is deleted only after a purge mark that covers it is
-            // synced. Replay has not seen that newer mark yet, so the mark is in this frame or a
-            // later one. Either way this frame was synced.
-            if !self.registers.outline.is_complete() {
-                verdict = BadFrame::Damaged;
-            }
             if verdict == BadFrame::Torn {
                 // If the torn frame follows a gap (synced frames that cannot be read), its header
                 // may still be readable. That header is then the only record of the vote and of
@@ -488,7 +480,7 @@ impl Replay {
                     self.registers.vote = header.vote;
                     tail.sealed = true;
                 }
-                self.cut_torn(&mut window, begun, at, !tail.sealed)?;
+                self.cut_torn(&mut window, begun, &mut tail)?;
                 break;
             }
             match unread {
@@ -585,6 +577,9 @@ impl Replay {
             }
             FramesEnd::Synced(_) | FramesEnd::Open => {
                 if let Some(gap) = self.gap.take() {
+                    if gap.header.is_none() && matches!(frames_end, FramesEnd::Open) {
+                        return Err(unknown_end(begun, gap.offset));
+                    }
                     self.close_final_gap(&mut tail, gap);
                 }
             }
@@ -620,16 +615,19 @@ impl Replay {
         }
     }
 
-    /// Decides whether the unreadable frame at `at` was synced, and finds the next readable header.
+    /// Decides whether the unreadable frame at `at` is torn, and finds the next readable header.
+    /// `classify.rs` has the argument.
     fn classify_at(
-        &mut self,
+        &self,
         window: &mut Window,
         begun: &BegunSegment,
         at: u64,
+        unread: &FrameRead,
         incarnation: u32,
         known_end: Option<u64>,
     ) -> std::io::Result<(BadFrame, Option<u64>)> {
-        let mut synced_offsets = Vec::new();
+        // The outline is incomplete if segments are deleted whose purge mark is still to come.
+        let mut is_synced = known_end.is_some() || !self.registers.outline.is_complete();
         let mut next = None;
         let mut from = at + 8;
         while let Some(header) = next_header(window, &self.ids, begun.number, from, incarnation)? {
@@ -637,27 +635,29 @@ impl Replay {
                 break;
             }
             next.get_or_insert(header.offset);
-            synced_offsets.push(header.synced_upto);
             from = header.offset + 8;
-            // Stop at the first proof that the frame was synced. If `known_end` is set, no proof
-            // from a header is needed, because all frames before that end were synced.
-            if header.synced_upto > at || known_end.is_some() {
+            is_synced |= header.synced_upto > at;
+            if is_synced {
                 break;
             }
         }
-        Ok((classify(at, synced_offsets, known_end.is_some()), next))
+        if is_synced {
+            return Ok((BadFrame::Damaged, next));
+        }
+        let header = header_at(window, &self.ids, begun.number, at, incarnation)?;
+        let verdict = classify_unproven(window, at, header.as_ref(), unread)?;
+        Ok((verdict, next))
     }
 
-    /// Cuts a torn end, which was never acknowledged. Zeroes the torn bytes on disk if the writer
-    /// continues in this segment (`writer_continues`), because only zeros may follow the writer's
-    /// new frames.
+    /// Cuts the torn end at `tail.offset`, which was never acknowledged. The writer must write only
+    /// over zeros. So this either zeroes the torn bytes, or closes the segment to the writer.
     fn cut_torn(
         &mut self,
         window: &mut Window,
         begun: &BegunSegment,
-        at: u64,
-        writer_continues: bool,
+        tail: &mut Tail,
     ) -> Result<(), Error> {
+        let at = tail.offset;
         let reading = |error| Error::Io {
             what: format!("reading {}", begun.path.display()),
             source: error,
@@ -677,12 +677,11 @@ impl Replay {
             });
         }
         // While there is a hole, keep the torn bytes: they may hold the only proof that the damaged
-        // frame before them was synced. They are cleared when the log is reopened after the repair.
-        if self.clears_torn_bytes
-            && writer_continues
-            && self.gap.is_none()
-            && self.open_holes.is_empty()
-        {
+        // frame before them was synced.
+        if self.gap.is_some() || !self.open_holes.is_empty() {
+            tail.sealed = true;
+        }
+        if self.clears_torn_bytes && !tail.sealed {
             tracing::info!(
                 journal = self.ids.group,
                 segment = begun.number,
@@ -695,6 +694,10 @@ impl Replay {
                 what: format!("clearing {}", begun.path.display()),
                 source: error,
             };
+            // The first byte is cleared by itself, so that the rest looks torn wherever another
+            // crash interrupts its clearing.
+            begun.file.zero(at, at + 1).map_err(clearing)?;
+            begun.file.sync().map_err(clearing)?;
             begun.file.zero(at, upto).map_err(clearing)?;
             for block in unreadable {
                 begun.file.zero(block, block + BLOCK).map_err(clearing)?;
@@ -723,6 +726,21 @@ impl Replay {
             });
         }
         Ok(())
+    }
+}
+
+/// The refusal of a log that ends with damage in which no header can be read. Peers cannot repair
+/// that, because nothing tells which entries and votes were there.
+fn unknown_end(begun: &BegunSegment, offset: u64) -> Error {
+    let why = format!(
+        "it is damaged from byte {offset} to its end, and acknowledged writes may have been there. \
+         Replace this node. If it has the last copy, back the file up, and give up the damaged end \
+         with `truncate --size {offset} {}`",
+        begun.path.display()
+    );
+    Error::Invalid {
+        path: begun.path.clone(),
+        why,
     }
 }
 
