@@ -67,7 +67,7 @@ pub use journal_client::transport::Channel;
 pub use node::Node;
 pub use peers::{build_peer, peer, repository};
 pub use ports::{Ports, is_free};
-pub use power::Unsynced;
+pub use power::{Disk, FileSystem, Unsynced};
 pub use process::{Process, Signal, sibling_program};
 pub use recorder::{Recorder, Workload, Written};
 pub use sent_bytes::SentBytes;

@@ -1,8 +1,9 @@
 //! Power cuts (power loss) on a real file system.
 //!
-//! Each node and each server keeps its data on a disk of its own, which is ext4 on a loop device. A
-//! cut kills all processes, and shuts the file systems down without a flush, so the page cache is
-//! lost. Whatever has reached the loop device stays, so a cut does not model a disk's own cache.
+//! Each node and each server keeps its data on a disk of its own, which is ext4 or xfs on a loop
+//! device. A cut kills all processes, and shuts the file systems down without a flush, so the page
+//! cache is lost. Whatever has reached the loop device stays, so a cut does not model a disk's own
+//! cache.
 //!
 //! The disks are mounted in a mount namespace that only the test's thread and its children are in.
 //! The kernel removes the mounts and frees the loop devices when they have ended, even if the test
@@ -34,9 +35,6 @@ use crate::tool::run;
 const DISK_BYTES: u64 = 4 << 30;
 /// The size in bytes of a block of the file system, and of the ranges that are written back.
 const BLOCK_BYTES: usize = 4096;
-/// `discard` keeps the image small. Without `noauto_da_alloc`, ext4 would itself write out a file
-/// that a program renames over another without a sync.
-const MOUNT_OPTIONS: &str = "loop,discard,noauto_da_alloc";
 /// The major number of Linux's loop devices.
 const LOOP_MAJOR: u32 = 7;
 
@@ -69,6 +67,37 @@ impl Unsynced {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileSystem {
+    Ext4,
+    Xfs,
+}
+
+impl FileSystem {
+    pub const ALL: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
+
+    fn format(self, image: &Path) -> anyhow::Result<()> {
+        let (program, flags) = match self {
+            // Few inodes and a small journal, because the image may be in memory.
+            FileSystem::Ext4 => (
+                "mkfs.ext4",
+                format!("-q -b {BLOCK_BYTES} -N 20000 -J size=16"),
+            ),
+            FileSystem::Xfs => ("mkfs.xfs", format!("-q -b size={BLOCK_BYTES}")),
+        };
+        succeed(Command::new(program).args(flags.split(' ')).arg(image))
+    }
+
+    /// `discard` keeps the image small. Without `noauto_da_alloc`, ext4 would itself write out a
+    /// file that a program renames over another without a sync.
+    fn mount_flags(self) -> [&'static str; 4] {
+        match self {
+            FileSystem::Ext4 => ["-t", "ext4", "-o", "loop,discard,noauto_da_alloc"],
+            FileSystem::Xfs => ["-t", "xfs", "-o", "loop,discard"],
+        }
+    }
+}
+
 impl Setup {
     /// Like [`Setup::prepare`], with disks whose power can be cut. With
     /// [`Setup::stores_in_memory`], an adapter's disk holds only its record, as in the package's
@@ -80,7 +109,7 @@ impl Setup {
             .and_then(|()| deployment.preload_halt());
         if let Err(error) = prepared {
             skipped(&format!(
-                "power cuts need root, loop devices, mkfs.ext4 and a C compiler: {error:#}"
+                "power cuts need root, loop devices, mkfs.ext4, mkfs.xfs and a C compiler: {error:#}"
             ));
             return Ok(None);
         }
@@ -158,14 +187,10 @@ impl Deployment {
     }
 
     fn mount_disks(&mut self) -> anyhow::Result<()> {
-        sys::unshare_mounts().context("cannot make a mount namespace")?;
-        HAS_OWN_MOUNTS.set(true);
-        // Otherwise a mount below a shared one would appear on the host, too.
-        succeed(Command::new("mount").args(["--make-rprivate", "/"]))?;
         let nodes = self.nodes().iter().map(Node::dir);
         let dirs: Vec<PathBuf> = nodes.chain(self.iter().map(disk_of)).collect();
-        for dir in dirs {
-            self.disks.push(Disk::create(dir)?);
+        for (dir, file_system) in dirs.into_iter().zip(FileSystem::ALL.iter().cycle()) {
+            self.disks.push(Disk::create(dir, *file_system)?);
         }
         for adapter in self.iter().filter(|server| has_store_in_memory(server)) {
             adapter.set_flag("record-dir", &disk_of(adapter).to_string_lossy());
@@ -199,22 +224,24 @@ fn has_store_in_memory(server: &Server) -> bool {
 
 /// A mounted file system. Its image is a file beside the mount point.
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub struct Disk {
     dir: PathBuf,
+    file_system: FileSystem,
 }
 
 impl Disk {
-    fn create(dir: PathBuf) -> anyhow::Result<Disk> {
-        let disk = Disk { dir };
+    /// Mounts an empty disk at `dir`, in this thread's own mount namespace.
+    pub fn create(dir: PathBuf, file_system: FileSystem) -> anyhow::Result<Disk> {
+        if !has_own_mounts() {
+            sys::unshare_mounts().context("cannot make a mount namespace")?;
+            // Otherwise a mount below a shared one would appear on the host, too.
+            succeed(Command::new("mount").args(["--make-rprivate", "/"]))?;
+            HAS_OWN_MOUNTS.set(true);
+        }
+        let disk = Disk { dir, file_system };
         fs::create_dir(&disk.dir)?;
         File::create(disk.image())?.set_len(DISK_BYTES)?;
-        // Few inodes and a small journal, because the image may be in memory.
-        let flags = format!("-q -b {BLOCK_BYTES} -N 20000 -J size=16");
-        succeed(
-            Command::new("mkfs.ext4")
-                .args(flags.split(' '))
-                .arg(disk.image()),
-        )?;
+        file_system.format(&disk.image())?;
         disk.mount()?;
         let root = disk.root()?;
         root.set_permissions(Permissions::from_mode(0o700))?;
@@ -229,7 +256,7 @@ impl Disk {
     fn mount(&self) -> anyhow::Result<()> {
         succeed(
             Command::new("mount")
-                .args(["-t", "ext4", "-o", MOUNT_OPTIONS])
+                .args(self.file_system.mount_flags())
                 .arg(self.image())
                 .arg(&self.dir),
         )
@@ -249,18 +276,18 @@ impl Disk {
         Ok(root)
     }
 
-    fn shut_down(&self, unsynced: Unsynced) -> anyhow::Result<()> {
+    pub fn shut_down(&self, unsynced: Unsynced) -> anyhow::Result<()> {
         let root = self.root()?;
         if unsynced == Unsynced::PartlyKept {
             write_back_half(&self.dir).context("cannot write pages back")?;
-            // The sync of any changed inode commits the journal of ext4, with all names and sizes.
+            // The sync of any changed inode commits the file system's journal, with names and sizes.
             root.set_modified(SystemTime::now())?;
             root.sync_all()?;
         }
         sys::shut_down(&root).context("cannot shut the file system down")
     }
 
-    async fn remount(&self) -> anyhow::Result<()> {
+    pub async fn remount(&self) -> anyhow::Result<()> {
         // A killed child of a child, such as `etcdutl`, may still have a file open.
         let unmount = async || run(Command::new("umount").arg(&self.dir));
         eventually("the disk is unmounted", unmount).await?;
@@ -310,7 +337,7 @@ mod sys {
     use std::io;
     use std::os::fd::AsRawFd;
 
-    /// `EXT4_IOC_SHUTDOWN`.
+    /// `EXT4_IOC_SHUTDOWN`, which equals `XFS_IOC_GOINGDOWN`.
     const SHUTDOWN: libc::c_ulong = 0x8004_587D;
     /// `EXT4_GOING_FLAGS_NOLOGFLUSH`, which writes neither data nor the file system's journal.
     const NO_FLUSH: u32 = 2;

@@ -20,7 +20,8 @@ const TAIL_BYTES: &str = "ETCD_CHECKPOINT_TAIL_BYTES";
 /// member, so that the first trim takes a whole file out of the log.
 const TRIMMED_MIB: usize = 20;
 /// The troubles that would show that a process has taken a power cut for something worse.
-const ALARMS: [Trouble; 3] = [
+const ALARMS: [Trouble; 4] = [
+    Trouble::DAMAGED,
     Trouble::FORKED,
     Trouble::NODE_QUARANTINED,
     Trouble::DISAGREES,

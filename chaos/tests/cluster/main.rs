@@ -51,6 +51,7 @@ mod stale;
 mod stalled;
 #[path = "../support/nodes.rs"]
 mod support;
+mod torn;
 mod trimmed_beyond;
 mod unread;
 mod untrusted;
