@@ -42,8 +42,7 @@ use journal_service::stderr;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit code of `compare` for too little data, and of `recover`, `split` and `undelete` for a plan
-/// that needs `--yes`.
+/// Exit code of `compare` for too little data, and of any plan that needs `--yes`.
 const UNDECIDED: u8 = 3;
 
 /// How a command has ended that has not failed.
@@ -51,6 +50,13 @@ enum Conclusion {
     Done,
     /// The command exits with [`UNDECIDED`], and prints this reason.
     Undecided(&'static str),
+}
+
+impl Conclusion {
+    /// Every command that discards data ends so after its plan, unless it has `--yes`.
+    const NEEDS_YES: Conclusion = Conclusion::Undecided(
+        "nothing was changed: to carry out this plan, run the same command with --yes",
+    );
 }
 
 /// The log filter of commands: warnings, and the progress of a replay.
@@ -193,7 +199,7 @@ fn start(command: Command) -> anyhow::Result<Conclusion> {
         match command {
             Command::Status(args) => status::run(args).await?,
             Command::Import(args) => import::run(args).await?,
-            Command::Restore(args) => restore::run(args).await?,
+            Command::Restore(args) => return restore::run(args).await,
             Command::Recover(args) => return recover::run(args).await,
             Command::History(args) => history::run(args).await?,
             Command::Undelete(args) => return undelete::run(args).await,

@@ -292,8 +292,7 @@ fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
     ensure!(failures.is_empty(), failures.join("\n"));
     let outcomes = || ends.iter().filter_map(|(_, end)| end.as_ref().ok());
     if outcomes().any(|it| matches!(it, Outcome::Planned)) {
-        let why = "nothing was changed: to carry out this plan, run the same command with --yes";
-        return Ok(Conclusion::Undecided(why));
+        return Ok(Conclusion::NEEDS_YES);
     }
     if outcomes().any(|it| matches!(it, Outcome::Recovered(_))) {
         println!("The cluster works again. Its clients list everything anew.");

@@ -3,18 +3,19 @@
 //! Clients may remember revisions that this state does not have. A restore therefore raises the
 //! current revision above any that clients may remember. The source is not changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::restore::{self, env, members_to_keep, read_adapter, read_store};
+use etcd_recovery::restore::{
+    self, SUMMARY_MAX, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
+};
 use etcd_recovery::split::merge::{Beside, Merge, check_not_before_split};
 use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::{Content, Destination, Line, until_stopped};
@@ -24,30 +25,28 @@ use etcd_replica::config::{Journal, LoadError};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::fence::Fence;
-use etcd_replica::summary::reported_ms;
+use etcd_replica::summary::{Summary, reported_ms};
 use journal_client::{Description, FillingKind};
 use proto::JournalName;
 
+use crate::Conclusion;
 use crate::archive::{JOURNAL_PREFIX, When, open, source_of};
 use crate::flags::{JournalFlags, Work};
 use crate::import;
-use crate::rescue::{Access, ENDPOINTS, names_adapter};
+use crate::rescue::{Access, ENDPOINTS, endpoints_of_shell, names_adapter};
 use crate::split::journals;
-
-/// Longest wait for the adapter that says which kinds are split off. A restore may be the remedy
-/// for adapters that do not answer, so it goes on without that answer.
-const SUMMARY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 #[command(
     mut_arg("journal", |flag| flag.help("The journal to create or replace [default: kubernetes]")),
     after_help = "\
-Revisions are raised, so that clients list again instead of trusting their caches. Stop the API servers first. An \
-interrupted restore can be run again. To go on from the furthest copy instead, run `etcd-adapter recover`.
+Revisions are raised, so that clients list again instead of trusting their caches. With --replace, stop the API \
+servers first. The command then only prints its plan, and exits with 3, until you add --yes. An interrupted restore can \
+be run again. To go on from the furthest copy instead, run `etcd-adapter recover`.
 
 Examples:
   etcd-adapter restore --from backup.db --replace --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --dry-run \\
+  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --yes \\
     --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from http://10.0.0.11:2379 --replace --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from /run/etcd-adapter --file rescue.db
@@ -76,9 +75,9 @@ pub struct Args {
     /// For --merge: the source of a kind, such as its snapshot, in any form that --from takes
     #[arg(long, value_name = "PLACE", requires = "merge")]
     merge_from: Vec<String>,
-    /// Read the source and print what would be restored and lost, but change nothing
+    /// Carry out the plan of --replace
     #[arg(long)]
-    dry_run: bool,
+    yes: bool,
     /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default:
     /// --journal-endpoints]
     #[arg(
@@ -94,8 +93,8 @@ pub struct Args {
     /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The client URL of one adapter or member. It is asked which kinds are split off, and for the
-    /// ids that members keep
+    /// The client URL of one adapter or member. It is asked whether API servers run, which kinds
+    /// are split off, and for the ids that members keep
     #[arg(long, value_name = "URL", env = ENDPOINTS, default_value = "127.0.0.1:2379", value_parser = first_of_list)]
     endpoint: String,
     #[command(flatten)]
@@ -124,7 +123,7 @@ enum Form {
 
 type Fences = BTreeMap<Kind, Fence>;
 
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
     if let Some(file) = &args.file {
         ensure!(!file.exists(), "{} exists already", file.display());
     }
@@ -144,12 +143,9 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             // A recovery must not take this file for a copy of the main journal.
             held.content.source = None;
         }
-        if args.dry_run {
-            println!("{DRY_RUN}");
-            return Ok(());
-        }
-        return write_file(&held.content, file)
-            .with_context(|| format!("cannot write {}", file.display()));
+        write_file(&held.content, file)
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        return Ok(Conclusion::Done);
     }
     let journal = args.journal.journal()?;
     let name = &journal.name;
@@ -175,7 +171,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     };
     // A dry run reads the source first, so that an operator can compare sources before the new
     // nodes run.
-    if args.dry_run {
+    if args.is_dry_run() {
         let (held, fences) = read.await?;
         let replaced = destination.check().await?;
         destination.check_name(&held.content).await?;
@@ -188,12 +184,13 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             .report_loss(content, replaced.as_ref(), &mut print)
             .await;
         args.print_commands(&journal, form, content, &fences)?;
-        println!("{DRY_RUN}");
-        return Ok(());
+        args.check_api_servers(&journal, replaced.as_ref()).await?;
+        return Ok(Conclusion::NEEDS_YES);
     }
     let mut source_fences = Fences::new();
     let read = async {
         let replaced = destination.check().await?;
+        args.check_api_servers(&journal, replaced.as_ref()).await?;
         let members = members(replaced.as_ref()).await?;
         let (held, fences) = read.await?;
         // This check comes before the next step closes any journal.
@@ -241,10 +238,8 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
              Adapters that have served another journal follow only a restore with --replace."
         );
     }
-    Ok(())
+    Ok(Conclusion::Done)
 }
-
-const DRY_RUN: &str = "This was a dry run: nothing was changed.";
 
 fn print(line: String) {
     println!("{line}");
@@ -278,6 +273,36 @@ fn form_of(from: &str) -> anyhow::Result<Form> {
 }
 
 impl Args {
+    /// Only a replacement discards writes, so only it needs consent.
+    fn is_dry_run(&self) -> bool {
+        self.replace && !self.yes
+    }
+
+    /// Fails if this restore would replace the data of a running API server.
+    async fn check_api_servers(
+        &self,
+        journal: &Journal,
+        replaced: Option<&Description>,
+    ) -> anyhow::Result<()> {
+        if !self.replace {
+            return Ok(());
+        }
+        let (address, dialer) = self.access.dialer(&self.endpoint)?;
+        let mut addresses = BTreeSet::from([address.to_owned()]);
+        addresses.extend(endpoints_of_shell());
+        let names = [journal.name.as_str(), journal.main_name.as_str()];
+        let is_affected = |adapter: &Summary| {
+            let has_cluster = replaced.is_some_and(|it| it.cluster_id == adapter.cluster_id);
+            // An adapter also follows onto new nodes at the addresses that it has.
+            let has_node = adapter
+                .nodes
+                .iter()
+                .any(|it| journal.endpoints.contains(it));
+            names.contains(&adapter.journal_name.as_str()) && (has_cluster || has_node)
+        };
+        check_api_servers_stopped(&addresses, &dialer, is_affected, &print).await
+    }
+
     /// Finds out what `--from` names, and checks that the other flags suit it.
     fn check_flags(&self) -> anyhow::Result<Form> {
         let from = &self.from;
@@ -341,7 +366,7 @@ impl Args {
 
     /// Whether this is the way back from a split, which merges the running journals into one.
     fn merges_in_place(&self) -> anyhow::Result<bool> {
-        if !self.merge || !self.replace || self.dry_run {
+        if !self.merge || !self.replace || self.is_dry_run() {
             return Ok(false);
         }
         let name = self.journal.journal()?.name;
@@ -465,7 +490,7 @@ impl Args {
                 );
             }
         }
-        if self.dry_run {
+        if self.is_dry_run() {
             for (kind, fence) in present {
                 let nodes = fence.nodes.join(",");
                 let place = if nodes.is_empty() { "" } else { ", on " };

@@ -103,9 +103,7 @@ impl Args {
             let all = &main.fenced().await? | &kinds;
             println!("After the split: {}", flags(&all, scheme, &addresses));
             split.check(&moves).await?;
-            return Ok(Conclusion::Undecided(
-                "this was a dry run, and nothing was changed: add --yes",
-            ));
+            return Ok(Conclusion::NEEDS_YES);
         }
         split.carry_out(moves).await?;
         let all = main.fenced().await?;

@@ -20,7 +20,8 @@ use tokio::time::timeout;
 use tonic::Streaming;
 
 use crate::support::{
-    compressible, lose_disks, metric_value, put, restart_nodes, serves, wait_archiver_metric,
+    compressible, lose_disks, metric_value, put, read_source, restart_nodes, serves,
+    wait_archiver_metric,
 };
 
 const NOTHING_LOST: &str = "Verdict: no known adapter acknowledged more.";
@@ -487,7 +488,7 @@ async fn no_journal_gets_the_data_of_another() {
     };
     restore(&url, &["--file", &snapshot]).unwrap();
     for from in [url.as_str(), snapshot.as_str(), "journal:events"] {
-        let refused = restore(from, &["--replace"]).unwrap_err();
+        let refused = restore(from, &["--replace", "--yes"]).unwrap_err();
         assert!(refused.contains("pass --journal events"), "{refused}");
     }
     recover(&deployment, &[&snapshot])
@@ -916,19 +917,9 @@ fn small() -> Options {
 
 /// Waits until the newest moment of the archive has this number of keys.
 async fn wait_archived(deployment: &Deployment, keys: usize) {
-    let mut newest = tool(
-        deployment,
-        &[
-            "restore",
-            "--file=unused",
-            "--dry-run",
-            "--from",
-            &deployment.archive(),
-        ],
-    );
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
     eventually("the keys are archived", async || {
-        run(&mut newest).is_ok_and(has_keys)
+        read_source(deployment, &deployment.archive(), &[]).is_ok_and(has_keys)
     })
     .await
     .unwrap();

@@ -354,7 +354,7 @@ async fn an_undelete_says_what_has_stopped_it() {
 
     // After a restore, only the closed journal has the moment.
     let restored = expect(
-        "restore --from journal:kubernetes --replace",
+        "restore --from journal:kubernetes --replace --yes",
         0,
         "is published",
     );

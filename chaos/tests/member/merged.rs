@@ -27,25 +27,22 @@ async fn etcd_takes_a_merged_snapshot_and_refuses_a_part() {
     let nodes = format!("--journal-endpoints={}", pods.journal_endpoints().join(","));
     let _main_archiver = deployment.archiver(&[]).unwrap();
     let _pods_archiver = deployment.archiver(&["--kind=pods", &nodes]).unwrap();
-    let merges = |from: &str, flags: &[&str]| {
+    let whole = deployment.path("whole.db");
+    let merges = |from: &str| {
+        drop(std::fs::remove_file(&whole));
         let mut restore = deployment.tool("etcd-adapter", &["restore", "--merge", "--from", from]);
-        let printed = run(restore.args(flags))?;
+        let printed = run(restore.args(["--file", &whole]))?;
         if printed.contains("Merging 2 keys of pods") {
             Ok(())
         } else {
             Err(printed)
         }
     };
-    let whole = deployment.path("whole.db");
     let archive = deployment.archive();
-    let dry_run = ["--file", whole.as_str(), "--dry-run"];
-    merges("journal:kubernetes", &dry_run).unwrap();
-    eventually("both archives have all keys", async || {
-        merges(&archive, &dry_run)
-    })
-    .await
-    .unwrap();
-    merges(&archive, &dry_run[..2]).unwrap();
+    merges("journal:kubernetes").unwrap();
+    eventually("both archives have all keys", async || merges(&archive))
+        .await
+        .unwrap();
 
     let part = deployment.path("part.db");
     let endpoint = deployment[0].client_url();

@@ -77,14 +77,9 @@ async fn recover_names_the_furthest_copy_and_changes_nothing() {
     let is_archived = async || {
         let dry_run = members.tool(
             "etcd-adapter",
-            &["restore", "--from", &archive, "--replace", "--dry-run"],
+            &["restore", "--from", &archive, "--replace"],
         );
-        let printed = members
-            .spawn(dry_run)
-            .unwrap()
-            .finish()
-            .await
-            .unwrap_or_default();
+        let printed = members.spawn(dry_run).unwrap().finish().await.unwrap_err();
         let revision = printed
             .split("It has revision ")
             .nth(1)

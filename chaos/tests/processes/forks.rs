@@ -9,7 +9,7 @@ use local_cluster::{
     Adapter, Deployment, Node, Options, Running, Signal, Timers, eventually, let_pass, run,
 };
 
-use crate::support::{put, serves, wait_archiver_metric};
+use crate::support::{put, read_source, serves, wait_archiver_metric};
 
 async fn start(adapters: usize) -> Deployment {
     let flags = [
@@ -68,15 +68,9 @@ fn tool(deployment: &Deployment, args: &[&str]) -> Result<String, String> {
 }
 
 async fn wait_archived(deployment: &Deployment, keys: usize) {
-    let args = [
-        "restore",
-        "--from",
-        &deployment.archive(),
-        "--file=unused",
-        "--dry-run",
-    ];
     let has_keys = async || {
-        tool(deployment, &args).is_ok_and(|printed| printed.contains(&format!(" {keys} keys")))
+        read_source(deployment, &deployment.archive(), &[])
+            .is_ok_and(|printed| printed.contains(&format!(" {keys} keys")))
     };
     eventually(&format!("the archive has {keys} keys"), has_keys)
         .await

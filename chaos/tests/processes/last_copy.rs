@@ -253,7 +253,13 @@ async fn an_adapter_without_its_store_refuses_an_older_journal() {
     change_volume(&old, None);
     deployment.cluster().wait_ready().await.unwrap();
     let mut restore = Command::new(local_cluster::sibling_program("etcd-adapter").unwrap());
-    restore.args(["restore", "--replace", "--from", &adapter.client_url()]);
+    restore.args([
+        "restore",
+        "--replace",
+        "--yes",
+        "--from",
+        &adapter.client_url(),
+    ]);
     assert!(
         restore
             .env("JOURNAL_ENDPOINTS", node.endpoint().to_string())
@@ -281,6 +287,7 @@ fn restore(snapshot: &str, onto: &Deployment) {
         &[
             "restore",
             "--replace",
+            "--yes",
             "--from",
             snapshot,
             "--work-dir",

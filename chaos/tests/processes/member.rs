@@ -118,7 +118,7 @@ async fn a_restore_refuses_a_learner_and_needs_no_member_list() {
     let restore = |url: &str| {
         etcd(
             member,
-            &format!("restore --from journal:kubernetes --replace --endpoint {url}"),
+            &format!("restore --from journal:kubernetes --replace --yes --endpoint {url}"),
         )
     };
 

@@ -72,6 +72,7 @@ async fn the_adapters_commands_refuse_another_programs_journal() {
             "--journal",
             name,
             "--replace",
+            "--yes",
         ]);
     }
     let archive = Archive::open(&deployment.archive()).unwrap();

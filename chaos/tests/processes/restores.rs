@@ -10,10 +10,56 @@ use std::task::Poll;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{env, restore};
 use etcd_recovery::transfer::Destination;
+use futures::{StreamExt, stream};
 use journal_client::{FillingKind, ReadJournal};
 use local_cluster::{Deployment, Options, Process, Running, eventually, run, sibling_program};
+use proto::etcd::watch_client::WatchClient;
+use proto::etcd::watch_request::RequestUnion;
+use proto::etcd::{WatchCreateRequest, WatchRequest};
 
-use crate::support::{lose_disks, put, serves, wait_archiver_metric};
+use crate::support::{lose_disks, put, read_source, serves, wait_archiver_metric};
+
+const LOSS: &str = "Not restored: 1 writes beyond the source";
+
+/// The API server uses another adapter than the one that the command is given.
+#[tokio::test]
+async fn a_replacement_needs_yes_and_stopped_api_servers() {
+    let deployment = start().await;
+    let adapter = &deployment[0];
+    let other = deployment.add().unwrap();
+    other.restart().await.unwrap();
+    put(&other, "kept").await;
+    let snapshot = deployment.path("snapshot.db");
+    run_restore(&deployment, &other.client_url(), &["--file", &snapshot]).unwrap();
+    put(adapter, "undone").await;
+
+    let endpoint = format!("--endpoint={}", adapter.client_url());
+    let plan = run_restore(&deployment, &snapshot, &["--replace", &endpoint]).unwrap_err();
+    assert!(plan.contains(LOSS) && plan.contains("with --yes"), "{plan}");
+
+    let create = RequestUnion::CreateRequest(WatchCreateRequest {
+        key: "/registry/namespaces/".into(),
+        range_end: "/registry/namespaces0".into(),
+        ..Default::default()
+    });
+    let request = WatchRequest {
+        request_union: Some(create),
+    };
+    let requests = stream::iter([request]).chain(stream::pending());
+    let mut api_server = WatchClient::new(other.channel());
+    let mut watch = api_server.watch(requests).await.unwrap().into_inner();
+    assert!(watch.message().await.unwrap().unwrap().created);
+    let replace = || run_restore(&deployment, &snapshot, &["--replace", "--yes", &endpoint]);
+    let refused = replace().unwrap_err();
+    assert!(refused.contains("stop all API servers"), "{refused}");
+    serves(adapter, &["undone"], &[]).await;
+
+    // A restore may be the remedy for an adapter that does not answer.
+    other.stop().await.unwrap();
+    let printed = replace().unwrap();
+    assert!(printed.contains("cannot tell"), "{printed}");
+    serves(adapter, &["kept"], &["undone"]).await;
+}
 
 /// A dropped future sends no further request, like a killed process. Each round lets the restore go
 /// further.
@@ -105,7 +151,7 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
     // This command waits for an adapter that never answers.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let from = format!("--from=http://{}", silent.local_addr().unwrap());
-    let waiting = command(&["restore", &from, "--file=unused", "--dry-run", &work]);
+    let waiting = command(&["restore", &from, "--file=unused", &work]);
     let waiting = Process::spawn(waiting, &logs.path().join("log")).unwrap();
     let _connection = silent.accept().unwrap();
     let other = || {
@@ -113,7 +159,6 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
             "restore",
             "--from=http://127.0.0.1:1",
             "--file=unused",
-            "--dry-run",
             &work,
         ]))
     };
@@ -130,12 +175,11 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
 async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
     let deployment = start().await;
     let adapter = &deployment[0];
-    let dry_run = ["--file=unused", "--dry-run"];
     let dir = adapter.data_dir().display().to_string();
     put(&deployment[0], "flushed").await;
     adapter.stop().await.unwrap();
     assert!(
-        !run_restore(&deployment, &dir, &dry_run)
+        !read_source(&deployment, &dir, &[])
             .unwrap()
             .contains("Not in this source")
     );
@@ -148,13 +192,12 @@ async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
     let warns =
         |printed: String| printed.contains("Not in this source") || printed.contains(" 2 keys");
     eventually("the store is read with a warning", async || {
-        run_restore(&deployment, &dir, &dry_run).is_ok_and(warns)
+        read_source(&deployment, &dir, &[]).is_ok_and(warns)
     })
     .await
     .unwrap();
     adapter.start().unwrap();
-    let answers =
-        async || run_restore(&deployment, &adapter.client_url(), &dry_run).is_ok_and(warns);
+    let answers = async || read_source(&deployment, &adapter.client_url(), &[]).is_ok_and(warns);
     eventually("the adapter is read with a warning", answers)
         .await
         .unwrap();
@@ -172,7 +215,7 @@ async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
     run_restore(&deployment, &adapter.client_url(), &["--file", &snapshot]).unwrap();
     for keys in [&["abandoned"][..], &["second", "third"]] {
         lose_all_nodes(&deployment).await;
-        run_restore(&deployment, &snapshot, &["--replace"]).unwrap();
+        run_restore(&deployment, &snapshot, &["--replace", "--yes"]).unwrap();
         serves(adapter, &["kept"], &["abandoned"]).await;
         for key in keys {
             put(&deployment[0], key).await;
@@ -182,7 +225,7 @@ async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
     put(&deployment[0], "fourth").await;
     archived(&deployment, 4, &[]).await;
     lose_all_nodes(&deployment).await;
-    let printed = run_restore(&deployment, &deployment.archive(), &["--replace"]).unwrap();
+    let printed = run_restore(&deployment, &deployment.archive(), &["--replace", "--yes"]).unwrap();
     assert!(printed.contains(" 4 keys"), "{printed}");
     put(&deployment[0], "after").await;
     serves(
@@ -213,30 +256,28 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
             .contains("add --replace")
     );
     assert!(
-        run_restore(&deployment, &snapshot, &["--replace", "--journal=typo"])
-            .unwrap_err()
-            .contains("--journal kubernetes")
+        run_restore(
+            &deployment,
+            &snapshot,
+            &["--replace", "--yes", "--journal=typo"]
+        )
+        .unwrap_err()
+        .contains("--journal kubernetes")
     );
     let node = deployment.cluster().node(0).dir().display().to_string();
     assert!(
-        run_restore(&deployment, &node, &["--replace"])
+        run_restore(&deployment, &node, &["--replace", "--yes"])
             .unwrap_err()
             .contains("etcd-adapter recover")
     );
     let two = format!("{0},{0}", adapter.client_url());
     assert!(
-        run_restore(&deployment, &two, &["--replace"])
+        run_restore(&deployment, &two, &["--replace", "--yes"])
             .unwrap_err()
             .contains("--from takes one source")
     );
-    for flags in [&["--replace", "--dry-run"][..], &["--replace"]] {
-        serves(adapter, &["undone"], &[]).await;
-        let printed = run_restore(&deployment, &snapshot, flags).unwrap();
-        assert!(
-            printed.contains("Not restored: 1 writes beyond the source"),
-            "{printed}"
-        );
-    }
+    let printed = run_restore(&deployment, &snapshot, &["--replace", "--yes"]).unwrap();
+    assert!(printed.contains(LOSS), "{printed}");
     serves(adapter, &["kept"], &["undone"]).await;
     let journals = deployment
         .cluster()
@@ -250,12 +291,7 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
         .iter()
         .find(|journal| journal.name.contains(".closed-"))
         .unwrap();
-    let printed = run_restore(
-        &deployment,
-        &format!("journal:{}", closed.name),
-        &["--file=unused", "--dry-run"],
-    )
-    .unwrap();
+    let printed = read_source(&deployment, &format!("journal:{}", closed.name), &[]).unwrap();
     assert!(printed.contains(" 2 keys"), "{printed}");
     let _archiver = start_archiver(&deployment);
     put(&deployment[0], "second").await;
@@ -271,7 +307,7 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
         .unwrap();
     wait_archiver_metric(&deployment, "archive_refuses_journal", |value| value == 1).await;
     assert_eq!(timelines(&deployment).len(), 2);
-    run_restore(&deployment, &deployment.archive(), &["--replace"]).unwrap();
+    run_restore(&deployment, &deployment.archive(), &["--replace", "--yes"]).unwrap();
     wait_archiver_metric(&deployment, "archive_refuses_journal", |value| value == 0).await;
     put(&deployment[0], "fourth").await;
     archived(&deployment, 4, &[]).await;
@@ -318,11 +354,10 @@ fn start_archiver(deployment: &Deployment) -> Running {
 
 /// Waits until a restore from the archive has this number of keys.
 async fn archived(deployment: &Deployment, keys: usize, flags: &[&str]) {
-    let flags = [&["--file=unused", "--dry-run"], flags].concat();
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
     let what = format!("the archive has {keys} keys");
     eventually(&what, async || {
-        run_restore(deployment, &deployment.archive(), &flags).is_ok_and(has_keys)
+        read_source(deployment, &deployment.archive(), flags).is_ok_and(has_keys)
     })
     .await
     .unwrap();

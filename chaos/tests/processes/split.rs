@@ -65,10 +65,19 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     assert_has(&save(main, "main.db"), "not the whole cluster");
     assert_has(&save(pods, "pods.db"), "not the whole cluster");
     for (words, why) in [
-        ("--from before.db --replace", "this state still holds pods"),
-        ("--from pods.db --replace", "pass --kind pods"),
-        ("--from main.db --kind pods --replace", "and not of pods"),
-        ("--from main.db --merge --replace", "with --merge-from"),
+        (
+            "--from before.db --replace --yes",
+            "this state still holds pods",
+        ),
+        ("--from pods.db --replace --yes", "pass --kind pods"),
+        (
+            "--from main.db --kind pods --replace --yes",
+            "and not of pods",
+        ),
+        (
+            "--from main.db --merge --replace --yes",
+            "with --merge-from",
+        ),
     ] {
         assert_has(&restore(words).unwrap_err(), why);
     }
@@ -77,15 +86,15 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     let refused = run(import.current_dir(deployment.dir())).unwrap_err();
     assert_has(&refused, "only a part of a cluster");
     continues(pods, &mut last).await;
-    let printed = restore("--from journal:kubernetes --replace --dry-run").unwrap();
+    let printed = restore("--from journal:kubernetes --replace").unwrap_err();
     assert_has(&printed, "--kind pods --from journal:kubernetes-pods");
-    restore("--from pods.db --kind pods --replace").unwrap();
+    restore("--from pods.db --kind pods --replace --yes").unwrap();
     continues(pods, &mut last).await;
 
     let printed = restore("--from main.db --merge --merge-from pods.db --file whole.db").unwrap();
     assert_has(&printed, " 3 keys, 0 leases and 0 users.\n");
     assert_has(&printed, "or `etcdutl snapshot restore`");
-    restore("--from journal:kubernetes --merge --replace").unwrap();
+    restore("--from journal:kubernetes --merge --replace --yes").unwrap();
     continues(main, &mut last).await;
     serves(main, &[NAMESPACE], &[]).await;
 
@@ -93,7 +102,7 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     split(&["--yes"]).unwrap();
     continues(pods, &mut last).await;
 
-    let printed = restore("--from before.db --merge --replace").unwrap();
+    let printed = restore("--from before.db --merge --replace --yes").unwrap();
     assert_has(
         &printed,
         "`kubernetes-pods` on the nodes of the main journal is closed",
@@ -121,18 +130,19 @@ async fn a_journal_without_a_fence_is_named_and_merged_back() {
     deployment.split_all().await.unwrap();
     continues(pods, &mut last).await;
     restore(&format!("--from {} --file pods.db", pods.client_url()));
-    let printed = restore(&format!("{restore_pods} --dry-run"));
+    let printed = self::restore(&deployment, &restore_pods).unwrap_err();
+    assert_has(&printed, "with --yes");
     assert!(!printed.contains(WARNING), "{printed}");
 
-    restore("--from before.db --merge --replace");
+    restore("--from before.db --merge --replace --yes");
     serves(main, &[OLD], &[NEW]).await;
-    assert_has(&restore(&restore_pods), WARNING);
+    assert_has(&restore(&format!("{restore_pods} --yes")), WARNING);
 
     let refused = run(&mut deployment.split("pods", &["--yes"])).unwrap_err();
     assert!(!refused.contains("delete"), "{refused}");
     let advice = "--from journal:kubernetes --merge --merge-from journal:kubernetes-pods --replace";
     assert_has(&refused, advice);
-    let printed = restore(advice);
+    let printed = restore(&format!("{advice} --yes"));
     assert_has(&printed, "Not restored: the 1 keys of pods");
     assert_has(&printed, "Check the source of pods");
     serves(main, &[OLD, NEW], &[]).await;
@@ -154,7 +164,7 @@ async fn only_the_original_closes_the_journal_on_a_kinds_nodes() {
     let printed = restore("--from journal:kubernetes --journal copy");
     assert_has(&printed, "look for them on the nodes of the main journal");
     restore("--from pods.db --journal copy --kind pods");
-    let printed = restore("--from journal:copy --journal copy --merge --replace");
+    let printed = restore("--from journal:copy --journal copy --merge --replace --yes");
     assert_has(
         &printed,
         "`copy-pods` on the nodes of the main journal is closed",
@@ -163,7 +173,7 @@ async fn only_the_original_closes_the_journal_on_a_kinds_nodes() {
 
     // The source has no fence, and this adapter knows none.
     let printed = restore(&format!(
-        "--from before.db --merge --replace --endpoint {}",
+        "--from before.db --merge --replace --yes --endpoint {}",
         pods.client_url()
     ));
     assert_has(&printed, "`kubernetes-pods` on the nodes 127.");

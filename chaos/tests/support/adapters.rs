@@ -89,6 +89,15 @@ pub async fn serves(adapter: &Adapter, present: &[&str], absent: &[&str]) {
     }
 }
 
+/// Restores a source into a file that is deleted at once. Returns what the command has printed.
+pub fn read_source(deployment: &Deployment, from: &str, flags: &[&str]) -> Result<String, String> {
+    let dir = tempfile::tempdir_in(deployment.dir()).unwrap();
+    let mut restore = deployment.tool("etcd-adapter", &["restore", "--from", from]);
+    restore.arg("--work-dir").arg(dir.path());
+    restore.arg("--file").arg(dir.path().join("read.db"));
+    local_cluster::run(restore.args(flags))
+}
+
 /// Kills these nodes at the same moment, and starts each again after `change`.
 pub fn restart_nodes(nodes: &[Node], change: impl Fn(&Node)) {
     nodes.iter().for_each(Node::kill9);

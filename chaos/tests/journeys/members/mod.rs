@@ -177,7 +177,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
         let after_moment = self.cluster.record().await.end().await;
 
         let operator = self.operator.after(&format!("MOMENT='{}'", moment.trim()));
-        let archived = r"etcd restore --from /mnt/backup --replace --dry-run | grep -oP 'It has revision \K\d+'";
+        let archived = r"(etcd restore --from /mnt/backup --replace || true) | grep -oP 'It has revision \K\d+'";
         operator
             .until(&format!(
                 "[ $({archived}) -ge {} ]",
@@ -185,8 +185,9 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             ))
             .await
             .unwrap();
+        let plan = drop_in.block("Restore", "--replace\n");
         let dry_run = operator
-            .run(&drop_in.block("Restore", "--dry-run"))
+            .run(&format!("{} || [ $? = 3 ]", plan.trim_end()))
             .await
             .unwrap();
         assert!(
@@ -194,7 +195,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             "{dry_run}"
         );
         let restored = operator
-            .run(&drop_in.block("Restore", "--replace\n"))
+            .run(&drop_in.block("Restore", "--replace --yes"))
             .await
             .unwrap();
         self.assert_lost(after_moment).await;

@@ -76,7 +76,8 @@ impl Journey {
 
     /// Waits until the newest moment of the archive has this revision.
     async fn wait_archived(&self, revision: i64) {
-        let newest = "etcd-adapter restore --from s3://backup/prod --file unused --dry-run";
+        let newest =
+            "rm -f newest.db; etcd-adapter restore --from s3://backup/prod --file newest.db";
         self.operator
             .until(&format!(
                 "{newest} 2>&1 | grep 'It has revision {revision},'"
@@ -114,8 +115,11 @@ impl Journey {
         );
         drop(serving);
 
+        let plan = self.backup.block("Restore", "--replace\n");
+        let plan = format!("{} || [ $? = 3 ]", plan.trim_end());
+        assert_has(&shell.run(&plan).await.unwrap(), "Not restored: ");
         let printed = shell
-            .run(&self.backup.block("Restore", "$MOMENT"))
+            .run(&self.backup.block("Restore", "--replace --yes"))
             .await
             .unwrap();
         assert_has(

@@ -114,7 +114,7 @@ impl Journey {
     }
 
     pub async fn a_restore_without_nodes_says_what_to_do(&self) {
-        let restore = "etcd-adapter restore --replace --from https://10.0.0.11:2379";
+        let restore = "etcd-adapter restore --replace --yes --from https://10.0.0.11:2379";
         let refused = self
             .operator
             .after(&format!(

@@ -7,6 +7,7 @@
 //! module too.
 
 mod adapters;
+mod api_servers;
 mod members;
 mod past;
 
@@ -20,6 +21,7 @@ use etcd_replica::env::Env;
 use journal_client::{Description, Published, ReadJournal};
 
 pub use self::adapters::{read_adapter, read_store};
+pub use self::api_servers::{SUMMARY_MAX, check_api_servers_stopped};
 pub use self::members::members_to_keep;
 pub use self::past::Past;
 use crate::archive::moment::{Moment, time};
