@@ -24,9 +24,9 @@ const LOSS: &str = "Not restored: 1 writes beyond the source";
 /// The API server uses another adapter than the one that the command is given.
 #[tokio::test]
 async fn a_replacement_needs_yes_and_stopped_api_servers() {
-    let deployment = start().await;
-    let adapter = &deployment[0];
+    let mut deployment = start().await;
     let other = deployment.add().unwrap();
+    let adapter = &deployment[0];
     other.restart().await.unwrap();
     put(&other, "kept").await;
     let snapshot = deployment.path("snapshot.db");
