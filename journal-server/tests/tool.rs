@@ -325,7 +325,6 @@ fn accepting_a_loss_deletes_and_records_exactly_that() {
     let data = data(60);
     data.flip_entry(20);
     data.flip_entry(40);
-    // Without a terminal, --yes is required.
     let before = data.files();
     let output = journal(&["repair", "DIR", "--accept-loss"], data.path());
     assert_eq!(code(&output), 2, "{}", text(&output));

@@ -1,23 +1,10 @@
-//! Asks for confirmation before an irreversible change.
-
-use std::io::{IsTerminal, Write};
-
-use anyhow::bail;
+//! The rule for every command that discards data: without `--yes`, it only prints its plan.
 
 use crate::tool::exit::Usage;
 
-/// Prints what is about to happen, and succeeds only if the user types `name`. Without a terminal,
-/// returns an error that asks for `--yes`.
-pub fn confirm(what: &str, name: &str, to_do: &str) -> anyhow::Result<()> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Usage(format!("use --yes to {to_do} without confirmation")).into());
-    }
-    eprint!("{what} Type `{name}` to continue: ");
-    std::io::stderr().flush()?;
-    let mut typed = String::new();
-    std::io::stdin().read_line(&mut typed)?;
-    if typed.trim() != name {
-        bail!("nothing was changed");
-    }
-    Ok(())
+/// Prints the plan, and returns the error with which the command ends.
+pub fn needs_yes(plan: &str) -> anyhow::Error {
+    println!("{plan}");
+    let advice = "nothing was changed: to carry out this plan, run the same command with --yes";
+    Usage(advice.into()).into()
 }

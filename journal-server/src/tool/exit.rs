@@ -10,7 +10,7 @@ pub const HELP: &str = "\
 Exit codes:
   0  success
   1  refused or failed; nothing was changed, unless the message says otherwise. For `verify`: damage found
-  2  invalid command line
+  2  invalid command line, or a plan that needs --yes
   3  unavailable: no node answers, or the nodes have no leader
   4  outcome unknown: check before you repeat the command
   5  conflict: the condition of `append --at` does not hold; read, then try again

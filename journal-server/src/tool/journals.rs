@@ -9,7 +9,7 @@ use journal_client::{Admin, JournalInfo, NewJournal, Retention, Stage, TrimPolic
 use journal_service::values::size;
 use proto::JournalName;
 
-use crate::tool::confirm::confirm;
+use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
 use crate::tool::format::{Table, bytes, generation, limits};
 use crate::tool::retention::{Limits, keeps};
@@ -53,10 +53,10 @@ A journal is in use while a client follows it, and for a minute after an append.
 
 Examples:
   journal delete audit --yes
-  journal delete kubernetes.closed-7      # the journal that a restore has replaced")]
+  journal delete kubernetes.closed-7 --yes  # the journal that a restore has replaced")]
 pub struct Delete {
     name: JournalName,
-    /// Do not ask for confirmation
+    /// Carry out the plan
     #[arg(long)]
     yes: bool,
     /// Delete it even if it is in use
@@ -128,7 +128,7 @@ pub async fn delete(connection: &Connection, args: Delete) -> anyhow::Result<()>
             "This permanently deletes {} and all its entries on every node.",
             args.name
         );
-        confirm(&what, args.name.as_str(), &format!("delete {}", args.name))?;
+        return Err(needs_yes(&what));
     }
     let admin = connection.admin()?;
     if !args.force {

@@ -12,7 +12,7 @@ use journal_service::values::duration;
 use proto::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::tool::confirm::confirm;
+use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
 use crate::tool::exit::Usage;
 use crate::tool::format::Table;
@@ -59,7 +59,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  journal members remove n4 --wait --yes")]
     Remove {
         node: String,
-        /// Do not ask for confirmation
+        /// Carry out the plan
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -121,7 +121,7 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
                 let what = format!(
                     "This removes {node} ({id}) from the cluster; it will no longer serve clients."
                 );
-                confirm(&what, &node, &format!("remove {node}"))?;
+                return Err(needs_yes(&what));
             }
             (Change::Remove { node: id }, Some(wait))
         }

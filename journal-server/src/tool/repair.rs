@@ -2,7 +2,7 @@
 //! Cuts each damaged log at its first damaged position, prints which positions are lost, and
 //! records the loss.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -13,8 +13,9 @@ use journal_log::inspect::verify::Verification;
 use journal_log::{self, Error, Opened, Options};
 use serde_json::json;
 
+use crate::tool::confirm::needs_yes;
 use crate::tool::data_dir::{DataDir, GroupDir, name};
-use crate::tool::exit::{Damage, Usage};
+use crate::tool::exit::Damage;
 use crate::tool::verify::{Progress, START_IS_ENOUGH, check, entries};
 
 /// The file that records accepted losses, one JSON object per line.
@@ -38,7 +39,7 @@ instead: it fetches them. The loss is recorded in DIR/accepted-losses.jsonl.
 Exit codes:
   0  done, or nothing was damaged
   1  not done, or some damage cannot be repaired this way: the node must be replaced
-  2  invalid command line, or a node runs on the directory
+  2  invalid command line, the plan needs --yes, or a node runs on the directory
 
 Example:
   journal repair /var/lib/journal --accept-loss")]
@@ -49,7 +50,7 @@ pub struct Args {
     /// Delete unreadable entries, and everything after them
     #[arg(long, required = true)]
     accept_loss: bool,
-    /// Do not ask for confirmation
+    /// Carry out the plan
     #[arg(long)]
     yes: bool,
 }
@@ -88,8 +89,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         println!("nothing is damaged; nothing was changed");
         return Ok(());
     }
-    if !losses.is_empty() {
-        confirm(&args)?;
+    if !losses.is_empty() && !args.yes {
+        return Err(needs_yes("This deletes these entries on this node."));
     }
     for loss in &losses {
         accept(&data, loss)?;
@@ -152,24 +153,6 @@ fn print_loss(group: &GroupDir, verdict: &Verification, first: u64, last: u64) {
             "  this is the catalogue: this node may forget created journals and membership changes"
         );
     }
-}
-
-fn confirm(args: &Args) -> anyhow::Result<()> {
-    if args.yes {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(Usage(
-            "no terminal to ask for confirmation: use --yes to accept the loss".into(),
-        )
-        .into());
-    }
-    eprint!("Type `lose` to delete them: ");
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    anyhow::ensure!(answer.trim() == "lose", "nothing was changed");
-    Ok(())
 }
 
 fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {

@@ -12,6 +12,7 @@ use proto::JournalName;
 
 use crate::restore::{Source, restore};
 use crate::tool::backup;
+use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
 use crate::tool::data_dir::DataDir;
 
@@ -40,6 +41,9 @@ pub struct Args {
     /// If another journal has the source's name, close it and keep it as NAME.closed-ID
     #[arg(long)]
     replace: bool,
+    /// Carry out the plan of --replace
+    #[arg(long)]
+    yes: bool,
 }
 
 pub async fn run(
@@ -48,8 +52,15 @@ pub async fn run(
         journal,
         from,
         replace,
+        yes,
     }: Args,
 ) -> anyhow::Result<()> {
+    if replace && !yes {
+        return Err(needs_yes(&format!(
+            "This closes the present journal, and gives its name to one that has only the entries of {journal} in {}.",
+            from.display()
+        )));
+    }
     let cluster = connection.cluster()?;
     let now_ms = UNIX_EPOCH.elapsed()?.as_millis() as u64;
     // A terminal that has gone away must not interrupt the restore.

@@ -5,7 +5,7 @@ use journal_client::{Retention, TrimPolicy};
 use journal_service::values::{duration, size};
 use proto::JournalName;
 
-use crate::tool::confirm::confirm;
+use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
 use crate::tool::format::{bytes, period};
 use crate::tool::journals::find;
@@ -13,17 +13,17 @@ use crate::tool::journals::find;
 #[derive(clap::Args)]
 #[command(after_help = "\
 The nodes delete the oldest entries, whether or not they were read. A new or lower limit acts within seconds and cannot
-be undone, so it asks for confirmation. A limit that is not named stays as it is.
+be undone, so it needs --yes. A limit that is not named stays as it is.
 
 Examples:
   journal retention audit
-  journal retention audit --max-age 30d --max-size 10GiB
+  journal retention audit --max-age 30d --max-size 10GiB --yes
   journal retention audit --max-age none")]
 pub struct Args {
     name: JournalName,
     #[command(flatten)]
     limits: Limits,
-    /// Do not ask for confirmation
+    /// Carry out the plan
     #[arg(long)]
     yes: bool,
 }
@@ -80,20 +80,13 @@ pub async fn run(connection: &Connection, Args { name, limits, yes }: Args) -> a
     let new = limits.over(journal.retention);
     let is_lower = |old: u64, new: u64| new > 0 && (old == 0 || new < old);
     let deletes = is_lower(old.age_seconds, new.age_seconds) || is_lower(old.bytes, new.bytes);
-    // The nodes refuse a limit for any other policy, so a question would only mislead.
+    // The nodes refuse a limit for any other policy, so a plan would only mislead.
     if deletes && !yes && journal.policy == TrimPolicy::Free {
         let what = format!(
             "Afterwards {name} {}. All other entries are deleted for good.",
             keeps(new)
         );
-        confirm(
-            &what,
-            name.as_str(),
-            &format!(
-                "set a limit under which {name} {}, and to delete the rest",
-                keeps(new)
-            ),
-        )?;
+        return Err(needs_yes(&what));
     }
     if new != old {
         journal = admin

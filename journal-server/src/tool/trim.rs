@@ -4,23 +4,23 @@ use anyhow::Context;
 use journal_client::{Journal, ReadJournal, TrimPolicy};
 use proto::{JournalName, Position};
 
-use crate::tool::confirm::confirm;
+use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-The entries are deleted for all readers, whether or not they were read. That cannot be undone, so the command asks for
-confirmation. Disk space is freed in whole segments, so not immediately for every entry.
+The entries are deleted for all readers, whether or not they were read. That cannot be undone, so the command needs
+--yes. Disk space is freed in whole segments, so not immediately for every entry.
 
 Examples:
-  journal trim audit 5000        # keeps entries at position 5000 and above
-  journal trim audit tail        # deletes all current entries")]
+  journal trim audit 5000 --yes  # keeps entries at position 5000 and above
+  journal trim audit tail --yes  # deletes all current entries")]
 pub struct Args {
     journal: JournalName,
     /// A position, or `tail`
     #[arg(value_name = "BEFORE", value_parser = parse)]
     before: Before,
-    /// Do not ask for confirmation
+    /// Carry out the plan
     #[arg(long)]
     yes: bool,
 }
@@ -55,16 +55,14 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     };
     if !args.yes {
         // `describe` needs no permission to read. Its start may be too low, which costs only a
-        // question.
+        // needless plan.
         let present = journal.describe().await?;
-        // The nodes refuse a trim for any other policy, so a question would only mislead.
+        // The nodes refuse a trim for any other policy, so a plan would only mislead.
         if before > present.start && present.policy == TrimPolicy::Free {
-            let entries = format!("the entries of {} below position {before}", args.journal);
-            confirm(
-                &format!("This deletes {entries} for good."),
-                args.journal.as_str(),
-                &format!("delete {entries}"),
-            )?;
+            let name = &args.journal;
+            let plan =
+                format!("This deletes the entries of {name} below position {before} for good.");
+            return Err(needs_yes(&plan));
         }
     }
     let start = journal

@@ -179,7 +179,10 @@ async fn an_interrupted_restore_is_invisible_and_can_be_repeated() {
 
     // Even with --replace, a repetition must not discard what was appended since.
     new.tool(&["append", "audit", "new"]);
-    let output = new.refused(&["restore", "audit", "--from", lost.data_dir(), "--replace"]);
+    let replace = ["restore", "audit", "--from", lost.data_dir(), "--replace"];
+    let plan = new.run_tool(&replace);
+    assert_eq!(plan.status.code(), Some(2), "it needs --yes: {plan:?}");
+    let output = new.refused(&[&replace[..], &["--yes"]].concat());
     assert!(output.contains("audit was already restored"), "{output}");
     assert_eq!(new.described().await.identity(), restored.identity());
 }
