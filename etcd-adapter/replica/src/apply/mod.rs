@@ -605,6 +605,12 @@ impl Applier {
                 // A new format comes with a new level, so the entry needs the next one at least.
                 return Err(Stop::Level(command::LEVEL + 1));
             }
+            // The next process reads the entry again, in case only this copy of it is damaged.
+            Err(error @ DecodeError::Damaged) => {
+                let what = format!("cannot apply position {}", entry.position);
+                let error = anyhow::Error::new(error).context(what);
+                return Err(Stop::Fatal(End::Failed(error)));
+            }
             // Empty entries are expected after a restore, which puts one at each position where the
             // old journal had one of Raft's own records. So they get no warning.
             Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {

@@ -168,6 +168,21 @@ async fn apply_skips_stray_bytes_and_stops_before_an_unknown_format() {
     assert!(applier.apply_status.lock().stopped_by_level.is_some());
 }
 
+#[tokio::test]
+async fn a_signed_entry_that_does_not_decompress_is_not_skipped() {
+    // A block that is cut, a length beyond the limit, and a header that is cut.
+    for damaged in [&b"\xf5kv\x02\x19\x1fa"[..], b"\xf5kv\x02\x19", b"\xf5kv"] {
+        let mut payloads = payloads([vec![put("before")], vec![put("after")]]);
+        payloads.insert(2, Bytes::from_static(damaged));
+        let mut applier = applier(Arc::new(Memory::new()));
+        let end = applier
+            .apply(vec![run(Position(1), &payloads)])
+            .unwrap_err();
+        assert!(end.to_string().contains("position 3"), "{end}");
+        assert!(applier.view.applied() <= Position(3));
+    }
+}
+
 /// One sweep should cover all compactions that are due, because each sweep walks the whole index.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {

@@ -19,6 +19,7 @@ pub fn read(payload: &[u8]) -> &'static str {
         }
         Err(DecodeError::AboveLevel { .. }) => "of a higher level",
         Err(DecodeError::UnknownFormat { .. }) => "of an unknown format",
+        Err(DecodeError::Damaged) => "damaged",
         Err(DecodeError::Malformed(_)) => "malformed",
     }
 }

@@ -22,8 +22,6 @@ pub enum Malformed {
     Order,
     #[error("it is nested too deeply")]
     Deep,
-    #[error("it cannot be decompressed")]
-    Compression,
     #[error("{0} bytes are left over")]
     Rest(usize),
 }

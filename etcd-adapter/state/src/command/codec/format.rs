@@ -15,7 +15,7 @@
 use bytes::Bytes;
 
 use super::DecodeError;
-use crate::command::wire::{FieldReader, Malformed, put_uint};
+use crate::command::wire::{FieldReader, put_uint};
 
 /// No text in UTF-8 contains the first of these bytes.
 pub(super) const SIGNATURE: [u8; 3] = [0xf5, b'k', b'v'];
@@ -58,7 +58,7 @@ pub(super) fn unpack(payload: Bytes) -> Result<Bytes, DecodeError> {
     };
     match lz4::block::decompress(block, Some(length as i32)) {
         Ok(entry) if entry.len() == length => Ok(entry.into()),
-        Ok(_) | Err(_) => Err(Malformed::Compression.into()),
+        Ok(_) | Err(_) => Err(DecodeError::Damaged),
     }
 }
 
@@ -83,15 +83,15 @@ impl Compressed<'_> {
             return Ok(None);
         };
         let mut reader = FieldReader::new(rest);
-        let format = reader.byte()?;
+        let format = reader.byte().map_err(|_| DecodeError::Damaged)?;
         if format != LZ4 {
             return Err(DecodeError::UnknownFormat { format });
         }
-        let length = reader.uint()?;
+        let length = reader.uint().map_err(|_| DecodeError::Damaged)?;
         let block = &rest[rest.len() - reader.left()..];
         let length_max = EXPANDED_BYTES_MAX.min(block.len().saturating_mul(EXPANSION_MAX));
         if length > length_max as u64 {
-            return Err(Malformed::Number.into());
+            return Err(DecodeError::Damaged);
         }
         let length = length as usize;
         Ok(Some(Compressed { length, block }))
@@ -144,16 +144,16 @@ mod tests {
         let block = lz4::block::compress(&too_long, None, false).unwrap();
         for payload in [payload(too_long.len(), &block), payload(1 << 20, b"\x10a")] {
             assert_eq!(decoded_len(&payload), payload.len());
-            assert_eq!(unpack(payload), Err(Malformed::Number.into()));
+            assert_eq!(unpack(payload), Err(DecodeError::Damaged));
         }
     }
 
     #[test]
-    fn a_block_of_another_length_is_malformed() {
+    fn a_block_of_another_length_is_damaged() {
         let block = lz4::block::compress(&[1; 5000], None, false).unwrap();
         for length in [0, 4999, 5001] {
             let unpacked = unpack(payload(length, &block));
-            assert_eq!(unpacked, Err(Malformed::Compression.into()));
+            assert_eq!(unpacked, Err(DecodeError::Damaged));
         }
     }
 }

@@ -64,6 +64,10 @@ pub enum DecodeError {
     /// A newer version wrote the entry, so the adapter stops here, too.
     #[error("the entry has format {format}, which this program does not know")]
     UnknownFormat { format: u8 },
+    /// The signature shows that an adapter wrote the entry. The adapter stops, because the entry may
+    /// hold acknowledged writes.
+    #[error("the entry cannot be decompressed")]
+    Damaged,
     /// No adapter can have written these bytes. Every adapter skips the entry.
     #[error("the entry is malformed: {0}")]
     Malformed(#[from] Malformed),
