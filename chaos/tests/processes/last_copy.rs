@@ -272,6 +272,9 @@ async fn an_adapter_without_its_store_refuses_an_older_journal() {
     })
     .await
     .unwrap();
+    let kept = Directory::below(&adapter.data_dir()).kept();
+    let mark = Path::new(&kept[0]).join("redundant");
+    assert!(mark.exists(), "the new journal has the store's content");
 
     adapter.wipe().unwrap();
     change_volume(&new, Some(&old));

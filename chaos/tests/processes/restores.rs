@@ -59,6 +59,11 @@ async fn a_replacement_needs_yes_and_stopped_api_servers() {
     let printed = replace().unwrap();
     assert!(printed.contains("cannot tell"), "{printed}");
     serves(adapter, &["kept"], &["undone"]).await;
+    // The adapter has found its last entry in the closed journal.
+    adapter
+        .wait_log("the old store is kept: delete it")
+        .await
+        .unwrap();
 }
 
 /// A dropped future sends no further request, like a killed process. Each round lets the restore go

@@ -28,7 +28,6 @@ use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
 use super::find::{RESTORE, is_unused, is_whole};
-use super::follow::SetAside;
 use super::load::{self, CheckpointError, Mismatch};
 use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{Loading, Progress, Step};
@@ -62,7 +61,9 @@ pub async fn newest(journal: &dyn ReadJournal) -> Result<Option<Position>, Error
     Ok(newest.or(is_whole.then_some(Position::NONE)))
 }
 
-fn registered(description: Description) -> impl Iterator<Item = (JournalId, Registered)> {
+pub(super) fn registered(
+    description: Description,
+) -> impl Iterator<Item = (JournalId, Registered)> {
     description
         .checkpoints
         .into_iter()
@@ -89,22 +90,22 @@ impl Sources<'_> {
             .data_directory
             .record()
             .context("cannot read the record in the data directory")?;
-        let (has_old, mut set_aside) = match record {
+        let has_old = match record {
             Some(earlier) if !earlier.is_of(self.description) => {
-                (false, self.follow(earlier).await?)
+                self.follow(&earlier).await?;
+                false
             }
             record => match self.reopen(record).await? {
                 Local::Usable(store, state) => return Ok((store, *state)),
-                Local::Unusable => (true, None),
-                Local::Empty => (false, None),
+                Local::Unusable => true,
+                Local::Empty => false,
             },
         };
-        let filled = self.fill(has_old, &mut set_aside).await?;
-        if let Some(old) = &set_aside
-            && let Some(space) = self.store_space
+        let filled = self.fill(has_old).await?;
+        if let Some(space) = self.store_space
             && space.falls_short(1).unwrap_or(false)
         {
-            self.make_room(old).await?;
+            space.delete_redundant();
         }
         Ok(filled)
     }
@@ -124,11 +125,7 @@ impl Sources<'_> {
 
     /// Fills a new store. `has_old` says that there is an unusable store, which the new one
     /// replaces.
-    async fn fill(
-        &self,
-        mut has_old: bool,
-        set_aside: &mut Option<SetAside>,
-    ) -> Result<(Store, State), End> {
+    async fn fill(&self, mut has_old: bool) -> Result<(Store, State), End> {
         let place = self.data_directory.place();
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
@@ -180,12 +177,6 @@ impl Sources<'_> {
                     has_old = false;
                 }
                 Err(CheckpointError::Store(error)) => {
-                    if let Some(old) = set_aside.take()
-                        && self.make_room(&old).await?
-                    {
-                        continue;
-                    }
-                    // An earlier start may have set a store aside.
                     if self.store_space.is_some_and(StoreSpace::delete_redundant) {
                         continue;
                     }

@@ -33,8 +33,8 @@ use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
 use crate::record::{Forked, Record};
 
-/// Time limit for finding out whether a journal has entries.
-const READ_MAX: Duration = Duration::from_secs(10);
+/// Time limit for reading a few entries of a journal.
+pub(super) const READ_MAX: Duration = Duration::from_secs(10);
 /// Maximum size in bytes of an entry of an ephemeral journal: the highest `entry-max` of a node.
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 

@@ -2,89 +2,68 @@
 //!
 //! The old store is first set aside, and then the record is changed. So wherever the process ends,
 //! the old store exists under the record of its own journal. It is deleted only when space is
-//! short, and only if the replacement or the closed journal has all its positions. Positions do not
-//! prove the same history, so that is no reason to delete it while there is room.
-//!
-//! A store stays redundant only while each later replacement has all of the journal before it.
+//! short, and only if a journal is shown to hold its data. Positions do not show that, because after
+//! a fork two histories have the same positions.
 
 use anyhow::{Context, anyhow};
-use proto::Position;
+use etcd_state::mvcc::ContentHash;
+use futures::StreamExt;
+use tokio::time::timeout;
 
-use super::begin::Sources;
-use super::find::check_continues;
+use super::begin::{Sources, registered};
+use super::find::{READ_MAX, check_continues};
+use super::progress::Step;
 use crate::end::End;
 use crate::record::Record;
-
-/// A store that this start has set aside.
-pub(super) struct SetAside {
-    /// Where it is kept.
-    pub place: String,
-    record: Record,
-    /// The position of its last entry. `None` if positions do not tell what the store holds.
-    last: Option<Position>,
-}
+use crate::store::Origin;
 
 impl Sources<'_> {
     /// Sets aside the store of the journal in `earlier`, if it holds anything, and records the
     /// replacement.
-    pub(super) async fn follow(&self, earlier: Record) -> Result<Option<SetAside>, End> {
-        check_continues(&earlier, self.description).map_err(End::CannotContinue)?;
+    pub(super) async fn follow(&self, earlier: &Record) -> Result<(), End> {
+        check_continues(earlier, self.description).map_err(End::CannotContinue)?;
+        self.keep_earlier_stores()?;
         let place = self.data_directory.place();
         let origin = self.open(|data_directory| {
             let store = data_directory.open()?;
             store.flush()?;
             store.origin()
         });
-        let last = match origin.await {
+        let is_redundant = match origin.await {
             Ok(None) => {
-                self.keep_earlier_stores()?;
                 self.data_directory
                     .discard()
                     .with_context(|| format!("cannot delete the store in {place}"))?;
-                self.record_replacement()?;
-                return Ok(None);
+                return Ok(self.record_replacement()?);
             }
-            Ok(Some(origin)) => (origin.journal == earlier.identity.key && !earlier.is_ahead)
-                .then_some(origin.entry),
-            Err(error) if error.is_damage() => None,
+            Ok(Some(origin)) => self.is_redundant(earlier, origin).await,
+            Err(error) if error.is_damage() => false,
             Err(error) => {
                 return Err(anyhow!(error)
                     .context(format!("cannot open the store in {place}"))
                     .into());
             }
         };
-        let is_redundant = self.replacement_holds(&earlier, last);
-        if !is_redundant {
-            self.keep_earlier_stores()?;
-        }
-        let kept = self.data_directory.set_aside(&earlier);
+        let kept = self.data_directory.set_aside(earlier);
         let place = kept.with_context(|| format!("cannot set aside the store in {place}"))?;
-        let old = SetAside {
-            place,
-            record: earlier,
-            last,
-        };
-        if is_redundant {
-            if let Some(space) = self.store_space {
-                space.mark_redundant(&old.place);
-            }
+        if let Some(space) = self.store_space.filter(|_| is_redundant) {
+            space.mark_redundant(&place);
             tracing::info!(
-                place = old.place,
+                place,
                 "the old store is kept: delete it once you have checked the new journal"
             );
         } else {
             tracing::warn!(
-                place = old.place,
+                place,
                 "the old store is kept, because it may hold writes that the restored journal lacks: read it with \
                  etcd-adapter restore, and delete it when it is no longer needed"
             );
         }
-        self.record_replacement()?;
-        Ok(Some(old))
+        Ok(self.record_replacement()?)
     }
 
-    /// The stores that earlier replacements have made redundant may be the last copies again,
-    /// because this replacement is not known to have all of the journal that held their writes.
+    /// The stores of earlier replacements may be the last copies again, because the journals that
+    /// held their data may be lost.
     fn keep_earlier_stores(&self) -> anyhow::Result<()> {
         let Some(space) = self.store_space else {
             return Ok(());
@@ -104,40 +83,46 @@ impl Sources<'_> {
             .context("cannot write the record")
     }
 
-    /// Deletes the old store if a journal holds all of it. Call this only if the new store lacks
-    /// space. Returns whether the old store was deleted.
-    pub(super) async fn make_room(&self, old: &SetAside) -> anyhow::Result<bool> {
-        if !self.replacement_holds(&old.record, old.last) && !self.closed_journal_holds(old).await {
-            return Ok(false);
+    /// Whether the old store may be deleted once space is short.
+    async fn is_redundant(&self, old: &Record, origin: Origin) -> bool {
+        if self.store_space.is_none() || old.is_ahead || origin.journal != old.identity.key {
+            return false;
         }
-        tracing::warn!(
-            place = old.place,
-            "deleting the old store to make room: the new or the closed journal holds all of it"
-        );
-        self.data_directory
-            .delete_kept(&old.place)
-            .with_context(|| format!("cannot delete {}", old.place))?;
-        Ok(true)
+        let checksum = timeout(READ_MAX, self.checksum_in_closed(old, origin)).await;
+        checksum == Ok(Some(origin.checksum)) || self.replacement_holds(origin).await
     }
 
-    fn replacement_holds(&self, old: &Record, last: Option<Position>) -> bool {
-        let source = self
-            .description
-            .filled_from
-            .as_ref()
-            .filter(|source| source.key == old.identity.key);
-        source
-            .zip(last)
-            .is_some_and(|(source, last)| last < source.position)
+    /// The checksum that the closed journal has at the position of the store's last entry.
+    async fn checksum_in_closed(&self, old: &Record, origin: Origin) -> Option<u32> {
+        if old.cluster_id != self.description.cluster_id {
+            return None;
+        }
+        // `read_checkpoint` opens any journal of the same nodes by its id.
+        let journal = self.journal.read_checkpoint(old.id);
+        let described = journal.describe().await.ok()?;
+        if !described.closed || !old.is_of(&described) || described.tail <= origin.entry {
+            return None;
+        }
+        let mut runs = journal.tail(origin.entry).await.ok()?;
+        let run = runs.next().await?.ok()?;
+        let entry = run.entries.first()?;
+        (entry.position == origin.entry).then_some(entry.crc)
     }
 
-    async fn closed_journal_holds(&self, old: &SetAside) -> bool {
-        // `checkpoint` opens any journal of the same nodes by its id.
-        let Ok(closed) = self.journal.read_checkpoint(old.record.id).describe().await else {
+    /// Whether the replacement has a checkpoint with exactly the store's keys and values.
+    async fn replacement_holds(&self, origin: Origin) -> bool {
+        let source = self.description.filled_from.as_ref();
+        if !source.is_some_and(|it| it.key == origin.journal && origin.entry < it.position) {
+            return false;
+        }
+        let hashing = self.open(|data_directory| {
+            let loaded = data_directory.open()?.load()?;
+            Ok(loaded.map(|(_, state)| ContentHash::of(&state)))
+        });
+        let step = Step::Reading(self.data_directory.place());
+        let Ok(Some(hash)) = self.progress.follow(step, hashing).await else {
             return false;
         };
-        closed.closed
-            && old.record.is_of(&closed)
-            && old.last.is_some_and(|last| last < closed.tail)
+        registered(self.description.clone()).any(|(_, checkpoint)| checkpoint.hash.0 == hash)
     }
 }

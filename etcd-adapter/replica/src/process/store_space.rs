@@ -36,7 +36,7 @@ const BALLAST_PERCENT: u64 = 5;
 /// unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
 pub(crate) const BALLAST: &str = "ballast";
-/// An empty file in a kept store whose replacement has all its positions.
+/// An empty file in a kept store whose data a journal was shown to hold.
 const REDUNDANT: &str = "redundant";
 /// The size in bytes up to which RocksDB merges the store's files.
 const FILE_BYTES: u64 = 64 << 20;

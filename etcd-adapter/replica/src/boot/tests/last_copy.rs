@@ -225,78 +225,85 @@ impl ReadJournal for Beside {
     }
 }
 
+/// Starts on a replacement, whose nodes also have the journal `other`.
+async fn follow(dir: &Path, description: &Description, other: MemoryJournal, measure: Measure) {
+    let journal = journal("a", 3).await;
+    let journal: Arc<dyn ReadJournal> = Arc::new(Beside { journal, other });
+    let sources = Sources {
+        journal: &journal,
+        description,
+        data_directory: Arc::new(Directory::below(dir)),
+        drive: Drive::Tasks,
+        progress: &Progress::default(),
+        served: Position::NONE,
+        store_space: Some(&StoreSpace::begin(dir, measure).unwrap()),
+    };
+    sources.begin().await.unwrap();
+}
+
+/// Whether a kept store is left after a later process has run short of space.
+fn outlasts_shortage(dir: &Path) -> bool {
+    StoreSpace::begin(dir, FULL).unwrap().refresh().unwrap();
+    !Directory::below(dir).kept().is_empty()
+}
+
 #[tokio::test]
 async fn a_kept_store_stays_once_its_replacement_is_lost() {
-    let space = |dir: &Path, measure| StoreSpace::begin(dir, measure).unwrap();
-    let journal = journal("a", 9).await;
-    let (dir, directory) = served(&journal).await;
-    let whole = replacement(&journal.describe().await.unwrap(), 10);
+    let old = journal("a", 9).await;
+    let (dir, _) = served(&old).await;
+    let whole = replacement(&old.describe().await.unwrap(), 10);
     let from_old_backup = Description {
         id: JournalId(3),
         generation: 8,
         filled_from: None,
         ..whole.clone()
     };
-    let journal: Arc<dyn ReadJournal> = Arc::new(journal);
-    for description in [&whole, &from_old_backup] {
-        let sources = Sources {
-            journal: &journal,
-            description,
-            data_directory: directory.clone(),
-            drive: Drive::Tasks,
-            progress: &Progress::default(),
-            served: Position::NONE,
-            store_space: Some(&space(dir.path(), ROOMY)),
-        };
-        sources.begin().await.unwrap();
-    }
-    space(dir.path(), FULL).refresh().unwrap();
-    assert_eq!(directory.kept().len(), 1);
+    old.close();
+    follow(dir.path(), &whole, old, ROOMY).await;
+    follow(
+        dir.path(),
+        &from_old_backup,
+        MemoryJournal::new("new"),
+        ROOMY,
+    )
+    .await;
+    assert!(outlasts_shortage(dir.path()));
 }
 
+/// The replacement claims all positions of the store in each case.
 #[tokio::test]
-async fn a_kept_store_gives_room_only_if_a_journal_holds_it() {
-    // Each case has the entries of the old journal, and the position that the replacement claims.
-    for (measure, entries, is_closed, claimed, is_kept) in [
-        (FULL, 9, true, 4, false),
-        (ROOMY, 9, true, 4, true),
-        (FULL, 8, true, 4, true),
-        (FULL, 9, false, 9, true),
-        (FULL, 9, false, 10, false),
-        (ROOMY, 9, false, 10, true),
+async fn a_kept_store_is_not_deleted_on_positions_alone() {
+    for (history, entries, is_closed, is_kept) in [
+        ("a", 9, true, false),
+        ("forked", 9, true, true),
+        ("a", 8, true, true),
+        ("a", 9, false, true),
     ] {
         let (dir, directory) = served(&journal("a", 9).await).await;
-        let old = journal("a", entries).await;
-        let description = &replacement(&old.describe().await.unwrap(), claimed);
+        let old = journal(history, entries).await;
+        let description = replacement(&old.describe().await.unwrap(), 10);
         if is_closed {
             old.close();
         }
-        let new: Arc<dyn ReadJournal> = Arc::new(Beside {
-            journal: journal("a", 3).await,
-            other: old,
-        });
-        let store_space = StoreSpace::begin(dir.path(), measure).unwrap();
-        let sources = Sources {
-            journal: &new,
-            description,
-            data_directory: directory.clone(),
-            drive: Drive::Tasks,
-            progress: &Progress::default(),
-            served: Position::NONE,
-            store_space: Some(&store_space),
-        };
-        sources.begin().await.unwrap();
-        assert_eq!(
-            directory.kept().len(),
-            usize::from(is_kept),
-            "{entries} entries, closed: {is_closed}, claimed: {claimed}"
-        );
-        // A later process finds that the new store has grown. The closed journal may be gone.
-        store_space.refresh().unwrap();
-        assert_eq!(directory.kept().len(), usize::from(is_kept));
-        let later = StoreSpace::begin(dir.path(), FULL).unwrap();
-        later.refresh().unwrap();
-        assert_eq!(directory.kept().len(), usize::from(is_kept && claimed < 10));
+        follow(dir.path(), &description, old, FULL).await;
+        let case = format!("{entries} entries of {history}, closed: {is_closed}");
+        assert_eq!(directory.kept().len(), usize::from(is_kept), "{case}");
+    }
+}
+
+/// The old journal is lost with its nodes.
+#[tokio::test]
+async fn a_kept_store_gives_way_to_a_checkpoint_of_its_content() {
+    for (difference, is_kept) in [(0, false), (1, true)] {
+        let old = journal("a", 9).await;
+        let (dir, directory) = served(&old).await;
+        Checkpoints::of(&old).await.register().await;
+        let mut description = replacement(&old.describe().await.unwrap(), 10);
+        let checkpoint = description.checkpoints[0].registered.as_mut().unwrap();
+        checkpoint.hash.0 ^= difference;
+        follow(dir.path(), &description, MemoryJournal::new("new"), ROOMY).await;
+        assert_eq!(directory.kept().len(), 1);
+        assert_eq!(outlasts_shortage(dir.path()), is_kept);
     }
 }
 
