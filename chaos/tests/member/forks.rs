@@ -2,6 +2,9 @@
 
 use std::process::Command;
 
+use etcd_replica::boot::Directory;
+use etcd_replica::env::DataDirectory;
+use etcd_replica::record::Forked;
 use local_cluster::{Deployment, Timers, run};
 
 use crate::operator::*;
@@ -107,4 +110,27 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
         "{troubles}"
     );
     assert!(!holder.log_text().contains("panicked"));
+}
+
+/// An adapter without a store answers no call, so it cannot tell the command of its fork.
+#[tokio::test]
+async fn recover_fails_beside_a_forked_member_without_a_store() {
+    let members = Deployment::members(3).start().await.unwrap();
+    let forked = &members[2];
+    forked.stop().await.unwrap();
+    let directory = Directory::below(&forked.data_dir().join("member/adapter"));
+    let record = directory.record().unwrap().unwrap();
+    let record = record.with_fork(Forked("another history".into()));
+    directory.keep_record(&record).unwrap();
+    directory.discard().unwrap();
+    forked.start().unwrap();
+    let votes = async || node_status(forked).await.is_some_and(|it| it.ready);
+    forked.wait_until("voting", votes).await.unwrap();
+
+    let endpoint = format!("--endpoints={}", members[0].endpoint());
+    let printed = run(&mut members.tool("etcd-adapter", &["recover", &endpoint])).unwrap_err();
+    assert!(
+        printed.contains("m2 runs, and does not answer"),
+        "{printed}"
+    );
 }

@@ -223,6 +223,13 @@ impl Recoverer {
                      loading: see its /readyz. If the nodes have new addresses, put them into its JOURNAL_ENDPOINTS"
                 )));
             }
+            // A forked adapter without a store answers no call, so only its silence shows the fork.
+            if let Some(name) = survey.silent_running_member() {
+                return Err(Cause::Failed.because(format!(
+                    "the journal works, but the member {name} runs, and does not answer: see its /readyz. If it is \
+                     forked, keep its data directory, and replace that member (drop-in.md)"
+                )));
+            }
             let Some(furthest) = running.iter().max_by_key(|it| it.applied) else {
                 return Ok(Round::Done(Outcome::Unserved));
             };

@@ -405,6 +405,13 @@ impl Survey {
             .collect()
     }
 
+    /// A member whose node answers, and whose adapter is [missing](Survey::missing).
+    pub fn silent_running_member(&self) -> Option<&str> {
+        let missing = self.missing();
+        let mut running = self.answers().filter_map(|(at, _)| self.member_at(at));
+        running.find(|member| missing.iter().any(|(name, _)| name == member))
+    }
+
     /// The name and address of each adapter that has not answered. Adapters count by name, because
     /// all of them may advertise one loopback address. An address whose name is unknown stands for
     /// the name.
