@@ -15,7 +15,7 @@ use super::rule::{Entry, Node, Rule};
 
 /// The journal's name. It is never trimmed, because it gets entries only while all members are
 /// ready to switch.
-pub const NAME: &str = "switch";
+pub const NAME: &str = etcd_recovery::recover::SWITCH_JOURNAL;
 /// Pause before a failed append or read is repeated.
 const RETRY: Duration = Duration::from_millis(100);
 /// Time limit for reading up to the tail when the journal is opened.

@@ -57,7 +57,7 @@ pub use self::given::Given;
 use self::outage::Outage;
 pub use self::plan::Mode;
 pub use self::read::{File, Work};
-pub use self::report::{Report, Verdict};
+pub use self::report::{Report, SWITCH_JOURNAL, Verdict};
 use self::round::Round;
 use self::survey::is_ahead;
 pub use self::survey::{Archived, Known, Log, Place, Survey};

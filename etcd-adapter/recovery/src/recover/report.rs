@@ -14,6 +14,9 @@ use super::survey::{Place, Survey, main_of};
 use crate::archive::moment::time;
 use crate::archive::store::ReportRecord;
 
+/// The journal in which members agree on a switch. It holds no client's data, and needs no recovery.
+pub const SWITCH_JOURNAL: &str = "switch";
+
 /// What was learned by reading a source.
 #[derive(Debug, Clone)]
 pub struct Chosen {
@@ -145,6 +148,7 @@ impl Report {
                 log.others.iter().filter(move |it| main_of(it) != main)
             })
             .map(String::as_str)
+            .filter(|name| *name != SWITCH_JOURNAL || !now.has_members())
             .collect();
         let stays = |name: &&str| {
             format!(

@@ -676,6 +676,19 @@ fn a_small_third_node_that_is_left_alone_gets_steps_that_work() {
 }
 
 #[test]
+fn a_report_does_not_name_the_members_internal_journal() {
+    let mut member = survivor();
+    member.set_kind(NodeKind::Managed);
+    let mut alone = survey_of([member]).with_log(2, 1, 50);
+    alone.logs[0].others = vec!["audit".into(), "switch".into()];
+    let notes = alone.report(None).unwrap().notes.concat();
+    assert!(
+        notes.contains("`audit`") && !notes.contains("switch"),
+        "{notes}"
+    );
+}
+
+#[test]
 fn a_journal_that_outlives_its_catalogue_is_closed_first() {
     let survey = survey_of([empty(11), empty(12), survivor()]).serving();
     let survey = survey.with(Summary {
