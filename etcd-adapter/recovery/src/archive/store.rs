@@ -52,6 +52,9 @@ const COMPRESSION_LEVEL: i32 = 3;
 /// A reader decompresses at most this many bytes of a part. The copier's parts are about a fifth of
 /// this size.
 const PART_BYTES_MAX: u64 = 256 << 20;
+/// The most unreadable parts that are passed over at the end of an archive. More are no stray
+/// objects, but a sign of another key or of damaged storage.
+const UNREADABLE_END_MAX: usize = 16;
 /// Number of parts that are prefetched while one is being consumed.
 const READ_AHEAD: usize = 2;
 /// Number of `registered` objects (the metadata of checkpoints) that are read concurrently.
@@ -493,6 +496,7 @@ impl Archive {
     /// A restore does not call this. It must fail at a damaged end, instead of restoring less.
     pub async fn without_unreadable_end(&self, mut parts: Vec<Part>) -> anyhow::Result<Vec<Part>> {
         parts.sort_by_key(|part| part.to);
+        let listed = parts.len();
         while let Some(last) = parts.last() {
             match self.read(last).await {
                 Ok(_) => break,
@@ -500,6 +504,10 @@ impl Archive {
                     return Err(error);
                 }
                 Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
+                    ensure!(
+                        listed - parts.len() < UNREADABLE_END_MAX,
+                        "the archive ends with more than {UNREADABLE_END_MAX} unreadable parts: {error:#}"
+                    );
                     tracing::warn!(
                         "an unreadable part at the end of the archive is ignored: {error:#}"
                     );

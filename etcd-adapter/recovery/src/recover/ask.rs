@@ -453,4 +453,15 @@ mod tests {
         assert_eq!(archived.last.as_ref(), contents.parts.last());
         assert!(archived.is_restorable);
     }
+
+    #[tokio::test]
+    async fn a_long_unreadable_end_is_not_passed_over() {
+        let (journal, archive, _) = written(1..=20).await;
+        let timeline = Timeline::of(&journal.describe().await.unwrap());
+        for from in 21..100 {
+            archive.forge_part(timeline, from, from + 1).await;
+        }
+        let error = list(&archive, "clocks").await.unwrap_err();
+        assert!(error.to_string().contains("unreadable parts"), "{error}");
+    }
 }
