@@ -228,13 +228,14 @@ impl Copier {
     /// archive's age without access to the archive. Never returns.
     pub async fn keep_reporting(&self, nodes: Admin) {
         loop {
+            // Wait first, because a copier that has just started has not listed the archive yet.
+            sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
             nodes
                 .report_archived(
                     &self.name,
                     self.metrics.last_entry.load(Ordering::Relaxed) * 1000,
                 )
                 .await;
-            sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
         }
     }
 
@@ -470,6 +471,10 @@ impl Copier {
         self.compare(&parts, journal, bounds).await?;
         self.metrics.refuses.store(0, Ordering::Relaxed);
         self.metrics.forked.store(0, Ordering::Relaxed);
+        if let Some(last) = parts.iter().rfind(|part| part.time_ms > 0) {
+            let seconds = last.time_ms / 1000;
+            self.metrics.last_entry.store(seconds, Ordering::Relaxed);
+        }
         let archived = parts.iter().map(|part| part.to).max();
         let start = bounds.start;
         if let Some(end) = archived.filter(|end| *end < start) {
@@ -826,6 +831,19 @@ mod tests {
         let parts = copier.archive.contents(timeline).await.unwrap().parts;
         let ends: Vec<u64> = parts.iter().map(|part| part.to.0).collect();
         assert_eq!(ends, [3, 4, 1_000_000_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restarted_copier_knows_the_age_of_the_archive() {
+        let (journal, archive, _) = written([5000, 7000].into_iter()).await;
+        let (_, copier, _) = slow_copier().await;
+        let copier = Copier {
+            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+            archive,
+            ..copier
+        };
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        assert_eq!(copier.metrics.last_entry.load(Ordering::Relaxed), 7);
     }
 
     /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the
