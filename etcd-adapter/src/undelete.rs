@@ -13,6 +13,7 @@ use etcd_recovery::undelete::{
 };
 use etcd_replica::fence::Fence;
 use journal_client::{JournalIdentity, ReadJournal};
+use journal_server::view::format::plural;
 use journal_service::values::duration;
 use proto::Position;
 use tokio::time::sleep;
@@ -77,8 +78,8 @@ pub struct Args {
     /// file. Stop the prefix's API servers first
     #[arg(long, conflicts_with = "unverified")]
     exact: bool,
-    /// Also write kinds that have no live value to show that their apiVersion and encryption key
-    /// still work
+    /// Also write kinds of which the cluster has no other object. Safe if Kubernetes' version and
+    /// encryption keys have not changed since the deletion
     #[arg(long)]
     unverified: bool,
     /// The time between the last write and the final check that nothing has vanished
@@ -162,7 +163,8 @@ impl Args {
                 "stopped after {count} of {planned} keys. Remove the cause, and run this again: {command} --yes\nThe cause"
             )
         })?;
-        if self.yes && count + done.restored.len() > 0 {
+        let restored = count + done.restored.len();
+        if self.yes && restored > 0 {
             println!(
                 "{count} keys are written. The final check follows in {:?}.",
                 self.check_after
@@ -182,8 +184,8 @@ impl Args {
              leading kube-controller-manager. Once you have removed the causes, plan again with: {command}",
             done.lost.len()
         );
-        if self.yes && count + done.restored.len() > 0 {
-            println!("Done: nothing has vanished.");
+        if self.yes && restored > 0 {
+            println!("Done: restored {}.", plural(restored, "key"));
         } else {
             println!(
                 "There is nothing to write. `etcd-adapter history` shows whether other deletions have more."

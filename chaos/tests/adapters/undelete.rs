@@ -316,7 +316,11 @@ async fn keys_come_back_from_a_snapshot_of_this_cluster() {
     let undelete = format!("undelete /app/ --from={file}");
     expect(&format!("{undelete} --at=5"), 2, "has one moment");
     expect(&undelete, 3, "also if it was deleted on purpose");
-    expect(&format!("{undelete} --yes --check-after=0s"), 0, "Done");
+    expect(
+        &format!("{undelete} --yes --check-after=0s"),
+        0,
+        "Done: restored ",
+    );
     assert_eq!(client.get("/app/a").await.unwrap().unwrap().0, "old");
 
     // A file of etcd names no journal, so Kubernetes' own identity decides.

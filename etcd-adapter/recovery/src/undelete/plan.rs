@@ -498,16 +498,16 @@ impl<'a> Planner<'a> {
                 .as_ref()
                 .filter(|_| !known.contains(&(kind, needed.clone())))
             {
-                let risk =
-                    "and one value that the API servers cannot decode breaks all lists of its kind";
                 if inhabited.contains(kind) {
                     refusals.push(format!(
-                        "no live value of {kind} has {needed}, {risk}: let the API servers write one such value first"
+                        "no live value of {kind} has {needed}, and one value that the API servers cannot decode breaks \
+                         all lists of its kind: let the API servers write one such value first"
                     ));
                 } else if !is_unverified {
                     refusals.push(format!(
-                        "there is no live value of {kind} to show that {needed} still works, {risk}: add --unverified \
-                         if Kubernetes' version and encryption keys have not changed since"
+                        "the cluster has no other {kind}, so it is unknown whether the API servers can read values with \
+                         {needed}: add --unverified if you have neither upgraded Kubernetes nor changed its encryption \
+                         keys since the deletion. One unreadable object breaks all lists of {kind}"
                     ));
                 }
             }
