@@ -35,52 +35,64 @@ const OWN: [&str; 9] = [
     "archive-key-file",
 ];
 
-/// Flags that the member acts on itself, each with its help. The adapter does not get them.
-const OF_MEMBER: [(&str, &str); 11] = [
+/// Flags that the member acts on itself. The adapter does not get them.
+const OF_MEMBER: [&str; 10] = [
+    "wal-dir",
+    "initial-cluster",
+    "initial-cluster-state",
+    "initial-cluster-token",
+    "force-new-cluster",
+    "peer-client-cert-file",
+    "peer-client-key-file",
+    "peer-skip-client-san-verification",
+    "experimental-peer-skip-client-san-verification",
+    "unsafe-no-fsync",
+];
+
+/// The flags that the help describes, each with its value. It only names the others.
+const DESCRIBED: [(&str, &str, &str); 11] = [
+    ("name", "NAME", "This member's name [default: default]"),
     (
         "data-dir",
-        "Directory of the member's data [default: NAME.etcd]",
+        "DIR",
+        "Directory of its data [default: NAME.etcd]",
     ),
     (
         "wal-dir",
-        "Directory for the journal, if it has a disk of its own",
+        "DIR",
+        "Directory for the journal, on a disk of its own",
+    ),
+    ("listen-client-urls", "URLS", "Where it listens for clients"),
+    ("advertise-client-urls", "URLS", "Where clients reach it"),
+    (
+        "listen-peer-urls",
+        "URLS",
+        "Where it listens for Raft and forwarded clients",
+    ),
+    (
+        "initial-advertise-peer-urls",
+        "URLS",
+        "Where the other members reach it",
     ),
     (
         "initial-cluster",
-        "NAME=URL,..: the members of the cluster; read only while the directory is empty",
+        "NAME=URL,..",
+        "All members; read only while the directory is empty",
     ),
     (
         "initial-cluster-state",
-        "new forms a cluster, existing joins one; read only while the directory is empty",
-    ),
-    (
-        "initial-cluster-token",
-        "Distinguishes clusters with the same members; read only while the directory is empty",
+        "STATE",
+        "new forms a cluster, and existing joins one",
     ),
     (
         "force-new-cluster",
-        "After the loss of a majority: continue with this member alone; acts once",
+        "BOOL",
+        "After a lost majority: continue alone; acts once",
     ),
-    (
-        "peer-client-cert-file",
-        "The certificate for connections to peers [default: --peer-cert-file]",
-    ),
-    (
-        "peer-client-key-file",
-        "The private key of --peer-client-cert-file",
-    ),
-    (
-        "peer-skip-client-san-verification",
-        "Do not compare a peer's certificate with its address",
-    ),
-    (
-        "experimental-peer-skip-client-san-verification",
-        "The former name of the flag above",
-    ),
-    ("unsafe-no-fsync", "No effect: the journal always syncs"),
+    (FILE, "FILE", "YAML file that replaces all flags"),
 ];
 
-/// The beginning of the help. The commands stand here, because the flags fill several screens.
+/// The beginning of the help.
 const ABOUT: &str = "\
 An etcd member that keeps its data in a journal
 
@@ -96,15 +108,15 @@ Commands (`etcd COMMAND --help` describes each):
 
 const HELP: &str = "\
 Every flag can also be set by a variable: ETCD_NAME for --name. These settings are variables only:
-  ETCD_ENGINE             journal or etcd: the cluster switches when all members ask for the other engine
-                          [default: keep the engine; a new cluster gets the journal]
+  ETCD_ENGINE             journal or etcd: the cluster switches when all members ask for the other
+                          engine [default: keep the engine; a new cluster gets the journal]
   ETCD_SWITCH_AFTER       How long all members must have been healthy before a switch [default: 5m]
   ETCD_SWITCH_PAUSE_MAX   The longest pause that a switch may cause [default: 60s]
-  ETCD_STORE_DIR          Directory of the adapter's store, such as a tmpfs [default: below --data-dir]
+  ETCD_STORE_DIR          Directory of the store, such as a tmpfs [default: below --data-dir]
   ETCD_JOURNAL_ENDPOINTS  HOST:PORT,..: journal nodes that are not members
-  ETCD_ARCHIVE            Archive continuously to s3://BUCKET/PREFIX, gs://..., az://... or an existing directory
+  ETCD_ARCHIVE            Archive to s3://BUCKET/PREFIX, gs://..., az://... or a directory
   ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
-  ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: keep everything]
+  ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: all]
   ETCD_ARCHIVE_KEY_FILE   File with the key that encrypts the archive [default: no encryption]
 The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW and JOURNAL_HISTORY, as \
 journal-server does.";
@@ -165,27 +177,31 @@ pub fn etcd_flags() -> impl Iterator<Item = (&'static str, bool)> {
     flags.filter(|(name, _)| *name != "version")
 }
 
-/// etcd's command line. The help lists every flag, because scripts look there for the flags that
-/// they may use.
+/// The end of the help, which names the remaining flags that have an effect.
+fn other_flags() -> String {
+    let names: Vec<String> = etcd_flags()
+        .map(|(name, _)| name)
+        .filter(|name| OF_MEMBER.contains(name) || FLAGS.iter().any(|flag| flag.name == *name))
+        .filter(|name| *name != "unsafe-no-fsync" && DESCRIBED.iter().all(|it| it.0 != *name))
+        .map(|name| format!("--{name}"))
+        .collect();
+    format!(
+        "These flags of etcd work too (docs/REFERENCE.md has the differences):\n  {}\n\n\
+         All other flags of etcd have no effect on the journal, and are passed to stock etcd. `etcd.stock --help` \
+         describes every flag.",
+        names.join(" ")
+    )
+}
+
+/// etcd's command line.
 fn command() -> Command {
     let arg = |(name, is_switch): (&'static str, bool)| {
-        let own = OF_MEMBER
-            .iter()
-            .find(|(own, _)| *own == name)
-            .map(|(_, help)| *help);
-        let plain = if is_switch {
-            switch(Arg::new(name)).value_name("BOOL")
-        } else {
-            Arg::new(name).value_name("VALUE")
-        };
-        let arg = match (own, FLAGS.iter().find(|flag| flag.name == name)) {
-            (Some(help), _) => plain.long(name).help(help).help_heading("This member"),
-            (None, Some(flag)) => flag.arg(None),
-            (None, None) => plain
-                .long(name)
-                .help_heading("Passed to stock etcd, and without effect on the journal"),
-        };
-        arg.allow_hyphen_values(!is_switch)
+        let arg = Arg::new(name).long(name).allow_hyphen_values(!is_switch);
+        let arg = if is_switch { switch(arg) } else { arg };
+        match DESCRIBED.iter().find(|it| it.0 == name) {
+            Some(&(_, value, help)) => arg.value_name(value).help(help),
+            None => arg.hide(true),
+        }
     };
     Command::new("etcd")
         .about(ABOUT)
@@ -197,7 +213,7 @@ fn command() -> Command {
         .arg(Arg::new("version").long("version").action(ArgAction::SetTrue).help("Print the version"))
         .args_override_self(true)
         .args(etcd_flags().map(arg))
-        .after_help(HELP)
+        .after_help(format!("{HELP}\n\n{}", other_flags()))
 }
 
 /// Parses the command line, with the program's name first.
@@ -295,7 +311,7 @@ impl Given {
                 .any(|arg| arg.get_long() == Some(name))
         };
         let is_members = |name: &str| {
-            (name != "data-dir" && OF_MEMBER.iter().any(|(own, _)| *own == name))
+            OF_MEMBER.contains(&name)
                 || ["discovery", "journal", "ephemeral", "version", "help", FILE]
                     .iter()
                     .any(|it| name.starts_with(it))
@@ -480,9 +496,7 @@ pub mod tests {
 
     /// A manifest that works here must work with stock etcd, too.
     #[test]
-    fn the_flags_are_exactly_etcds_and_the_help_lists_them() {
-        let help = command().render_help().to_string();
-        assert!(etcd_flags().all(|(name, _)| help.contains(&format!("--{name}"))));
+    fn the_flags_are_exactly_etcds() {
         for flag in ["--ephemeral", "--journal-endpoints=a:1", "--engine=etcd"] {
             assert!(
                 matches!(load(flag, &[]), Err(LoadError::Usage(_))),
@@ -510,6 +524,15 @@ pub mod tests {
         assert!(matches!(load("--kind=pods", &[]), Err(LoadError::Usage(_))));
         let refused = load("", &[("ETCD_KIND", "pods")]).unwrap_err().to_string();
         assert!(refused.contains("run a second cluster"), "{refused}");
+    }
+
+    #[test]
+    fn the_help_fits_two_screens() {
+        let help = command().term_width(100).render_help().to_string();
+        assert!(help.lines().count() <= 90, "{help}");
+        assert!(help.contains("--cert-file") && !help.contains("--max-wals"));
+        let mut table = HELP.lines().filter(|line| line.starts_with(' '));
+        assert_eq!(table.find(|line| !help.contains(line)), None, "it wraps");
     }
 
     #[test]
