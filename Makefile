@@ -28,11 +28,11 @@ OPTIMISED = --workspace --locked --profile optimised --features jemalloc
 help:
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-run: prepare ## build, start three nodes and an adapter on this machine, stop them with Ctrl-C
+run: prepare ## build, start three nodes and two adapters on this machine, stop them with Ctrl-C
 	@echo "==> building journal-server, journal, etcd-adapter and local-cluster (the first time takes some minutes)"
 	@$(CARGO) build --workspace --locked --bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
-	@echo "==> starting a cluster of three nodes, and an adapter on port 2379; its data stays in $(DIR)"
-	@exec "$(TARGET)/debug/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
+	@echo "==> starting a cluster of three nodes, and adapters on the ports 2379 and 2389; its data stays in $(DIR)"
+	@exec "$(TARGET)/debug/local-cluster" --adapters 2 --dir "$(DIR)" $(ARGS)
 
 demo: prepare ## switch etcd to the journal under a real kube-apiserver, break things, and go back
 	@echo "==> the demo needs etcd and Kubernetes, and puts them into ~/.cache unless they are there"
