@@ -7,11 +7,12 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_member::place;
+use etcd_member::{ARCHIVER_PATH, place};
 use etcd_replica::config::{Journal, kind};
 use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
 use etcd_server::front::kinds::KindSystem;
+use etcd_server::front::pages::PROCESS_SILENT;
 use etcd_server::front::status::{Report, System};
 use etcd_server::front::usage::{Usage, WALK_MAX};
 use etcd_state::kind::Kind;
@@ -245,12 +246,16 @@ async fn ask_adapters(
         let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/status"))
             .await
             .context("no answer")??;
-        let report: Report =
+        let mut report: Report =
             serde_json::from_str(&page).context("it is no adapter of this release")?;
         ensure!(
             report.journal == main || of_kinds.contains(&report.journal),
             "it does not serve the journal `{journal}`: check --journal"
         );
+        // Only a member with an archive has this page.
+        let scraped = access.certificates.page(url, ARCHIVER_PATH, None).await;
+        report.is_archiver_down =
+            scraped.is_err_and(|why| why.to_string().contains(PROCESS_SILENT));
         Ok(report)
     };
     let mut reports = BTreeMap::new();

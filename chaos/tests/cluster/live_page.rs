@@ -197,7 +197,13 @@ async fn show_three_states(setup: Setup, shape: &str) {
         "well",
         DESKTOP,
         WELL,
-        &[last.name(), "events", "The last archived entry is"],
+        &[
+            last.name(),
+            "events",
+            "The last archived entry is",
+            "kube-journal",
+            "revision ",
+        ],
     )
     .await;
     let page = first.page("/status.json").await.unwrap().body;
@@ -465,10 +471,11 @@ impl Browser {
             .unwrap();
     }
 
-    /// Waits until the page shows neither a leader nor a lag for its two journals.
+    /// Waits until the page shows neither a leader nor a lag for any journal.
     async fn wait_for_no_leaders(&mut self) {
         let shows_none = async || {
-            self.evaluate(LEADERS_AND_LAGS).await == json!(["none unknown", "none unknown"])
+            let distinct = format!("[...new Set({LEADERS_AND_LAGS})]");
+            self.evaluate(&distinct).await == json!(["none unknown"])
         };
         eventually("the page shows no leader", shows_none)
             .await

@@ -243,6 +243,15 @@ async fn an_archive_that_cannot_be_opened_shows_in_the_status() {
         .wait_until("showing the problem", shows)
         .await
         .unwrap();
+
+    // Another member's archiver would keep the archive fresh, so the command names this one.
+    let endpoint = format!("--endpoints={}", members[0].endpoint());
+    let mut check = members.tool("etcd-adapter", &["status", "--check", &endpoint]);
+    let printed = local_cluster::run(&mut check).unwrap_err();
+    assert!(
+        printed.contains("ArchiverDown: the archiver of m0"),
+        "{printed}"
+    );
 }
 
 /// The test holds up each step of the stop, by freezing the child that the member waits for.

@@ -42,6 +42,7 @@ use context::Member;
 use directory::{Origin, Record, State};
 use etcd_server::program;
 use etcd_server::program::USAGE;
+pub use metrics::ARCHIVER_PATH;
 use settings::{Engine, Given, Settings};
 use stock::{Pages, Stock};
 

@@ -137,6 +137,9 @@ const READY: &[Check] = &[
     Check::Vote,
 ];
 
+/// Begins the answer to a request for the metrics of another process, if that process is down.
+pub const PROCESS_SILENT: &str = "the process does not answer";
+
 /// All pages of one adapter. Cheap to clone.
 #[derive(Clone)]
 pub struct Pages {
@@ -204,10 +207,7 @@ impl Pages {
                 Ok(page) => respond(StatusCode::OK, CONTENT_TYPE, page),
                 Err(error) => text(
                     StatusCode::SERVICE_UNAVAILABLE,
-                    format!(
-                        "the process does not answer: {error}
-"
-                    ),
+                    format!("{PROCESS_SILENT}: {error}\n"),
                 ),
             };
         }

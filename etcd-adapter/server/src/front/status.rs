@@ -6,7 +6,7 @@
 //! other adapters from the status reports that they write to the journal. The subcommand asks each
 //! adapter for its own [`Report`], too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use etcd_replica::Replica;
@@ -42,6 +42,10 @@ pub struct Report {
     /// it knows the present.
     pub is_current: bool,
     is_corrupt: bool,
+    revision: i64,
+    /// Whether this is a member whose archiver does not answer. Only the subcommand finds that out.
+    #[serde(skip)]
+    pub is_archiver_down: bool,
     /// All adapters, as the journal shows them.
     pub adapters: Vec<Adapter>,
     /// Empty unless the adapter has begun to serve.
@@ -88,6 +92,8 @@ pub struct System {
     #[serde(flatten)]
     pub view: View,
     pub journal: String,
+    /// `None` unless an adapter that knows the present has answered.
+    pub revision: Option<i64>,
     pub adapters: Vec<Adapter>,
     pub partitions: Vec<Partition>,
     /// Says that the partitions are unknown or stale. Empty otherwise.
@@ -127,6 +133,7 @@ impl Report {
             .proposer
             .last_applied()
             .is_some_and(|sent| sent.elapsed() < SILENT_MAX);
+        report.revision = replica.view.revision();
         report.is_corrupt = replica.view.has_alarm(AlarmKind::Corrupt);
         report.adapters = adapters_in_journal(replica, report.is_current);
         if replica.is_offline {
@@ -235,7 +242,7 @@ impl System {
                 ..View::default()
             },
         };
-        view.journals.retain(|it| it.id == 0 || it.name == journal);
+        view.journals.retain(|it| it.name == journal);
         let best = reports
             .iter()
             .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
@@ -256,6 +263,7 @@ impl System {
             node_problems: view.problems.len(),
             view,
             journal: journal.to_owned(),
+            revision: best.filter(|it| it.is_current).map(|it| it.revision),
             adapters,
             partitions,
             partitions_note,
@@ -263,7 +271,10 @@ impl System {
             kinds: Vec::new(),
         };
         system.add_problems_of_adapters(silent);
-        system.add_archive();
+        system.add_archive(reports);
+        if system.lacks_majority() {
+            system.drop_consequences();
+        }
         let findings = [
             system.judge_nodes(reports),
             system.judge_adapters(reports),
@@ -343,7 +354,38 @@ impl System {
         self.view.problems.extend(lines);
     }
 
-    fn add_archive(&mut self) {
+    /// Whether too few voters answer for the journal to have a leader.
+    fn lacks_majority(&self) -> bool {
+        self.own_journal().is_some_and(|journal| {
+            let answering = self.view.nodes.iter().filter(|node| node.answers);
+            let voters = answering.filter(|node| journal.voters.contains(&node.name));
+            !journal.voters.is_empty() && voters.count() <= journal.voters.len() / 2
+        })
+    }
+
+    /// Leaves out the problems that only repeat that a majority is down.
+    fn drop_consequences(&mut self) {
+        let consequences = [
+            Trouble::NO_LEADER,
+            Trouble::NO_MAJORITY,
+            Trouble::NO_JOURNAL,
+            Trouble::STALE,
+        ];
+        let prefixes = consequences.map(|trouble| format!("{trouble}:"));
+        let is_cause = |problem: &String| !prefixes.iter().any(|it| problem.starts_with(it));
+        let of_nodes = self.view.problems.iter().take(self.node_problems);
+        self.node_problems = of_nodes.filter(|it| is_cause(it)).count();
+        self.view.problems.retain(is_cause);
+    }
+
+    fn add_archive(&mut self, reports: &[Report]) {
+        let down = reports.iter().filter(|it| it.is_archiver_down);
+        // A member may have answered at two addresses.
+        let names: BTreeSet<&str> = down.map(|it| it.own.name.as_str()).collect();
+        for name in names {
+            let problem = format!("ArchiverDown: the archiver of {name} does not answer");
+            self.view.problems.push(problem);
+        }
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let archived_ms = self.own_journal().map(|it| it.archived_ms);
         self.archive = match archived_ms {
@@ -690,6 +732,27 @@ pub(super) mod tests {
             );
             assert_eq!(view.is_sound(), expected == "All is well.", "{expected}");
         }
+    }
+
+    #[test]
+    fn a_lost_majority_is_listed_without_its_consequences() {
+        let mut answers = nodes(None).unwrap();
+        for name in ["n1", "n2"] {
+            answers.insert(name.into(), Err("refused".into()));
+        }
+        let left = answers.get_mut("n3").unwrap().as_mut().unwrap();
+        left.ready = false;
+        left.troubles = vec!["no-leader: k; switch".into(), "disk-low: 1 %".into()];
+        left.groups.push(GroupStatus::default());
+        let reports = [report(Unready, &["no-journal", "stale"], Unknown)];
+        let view = System::of("k", Ok(answers), &reports, &BTreeMap::new()).view;
+        let expected = [
+            "node-down: n1 does not answer: refused",
+            "node-down: n2 does not answer: refused",
+            "disk-low: n3 is not ready: 1 %",
+        ];
+        assert_eq!(view.problems, expected);
+        assert_eq!(view.journals.len(), 1, "the catalogue is not shown");
     }
 
     #[test]
