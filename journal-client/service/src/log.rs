@@ -49,8 +49,10 @@ impl Log {
             .into_iter()
             .reduce(|one, other| BoxMakeWriter::new(Tee::new(one, other)));
         let all = all.map_or_else(|| writer(&Output::Stderr), Ok)?;
+        // rustls warns about harmless details of handshakes, so any client could fill the log.
+        let filter = format!("rustls=error,{}", self.level);
         let builder = tracing_subscriber::fmt()
-            .with_env_filter(&self.level)
+            .with_env_filter(filter)
             .with_writer(all)
             .with_ansi(false);
         // Ignore failed writes to the log, which occur if its reader is gone. The subscriber would
