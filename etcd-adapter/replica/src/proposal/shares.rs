@@ -5,6 +5,9 @@
 //! commands wait in its own queue, where they delay no other partition, and are refused if that
 //! queue is full (backpressure).
 //!
+//! Small commands have a queue of their own in each partition, so that a flood of large ones neither
+//! refuses nor holds up another client's lock.
+//!
 //! The essential partitions form one class, and all others a second. Each class has its own limits
 //! for bytes in flight and in queues, so no flood of ordinary commands can use the reserve of the
 //! essential ones. Within a class, partitions take turns (round robin).
@@ -34,6 +37,8 @@ const YIELDING_BYTES_MAX: usize = 256 << 10;
 const CLASS_BYTES_MAX: usize = 4 * PARTITION_BYTES_MAX;
 /// Bytes that a queued command counts beside its own, for the memory of its call.
 const CALL_BYTES: usize = 2 << 10;
+/// A command of at most this many bytes is small. That covers locks, leases and deletions.
+const SMALL_COMMAND_BYTES: usize = 4 << 10;
 
 /// The partition whose share a command uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,18 +123,49 @@ struct Class<T> {
 
 struct Partition<T> {
     in_flight: usize,
-    queued: usize,
-    /// The waiting commands and their bytes, by ticket.
-    queue: BTreeMap<u64, (usize, T)>,
+    small: Queue<T>,
+    large: Queue<T>,
+    /// Bytes of small commands that may overtake the next large one. Each large command grants its
+    /// own size, so a flood of small ones leaves the large ones half of the bytes.
+    may_overtake: usize,
     awaits_turn: bool,
+}
+
+struct Queue<T> {
+    /// The waiting commands and their bytes, by ticket.
+    commands: BTreeMap<u64, (usize, T)>,
+    /// The sum of [`Share::held_bytes`] over the commands.
+    held: usize,
+}
+
+impl<T> Queue<T> {
+    fn new() -> Self {
+        Queue {
+            commands: BTreeMap::new(),
+            held: 0,
+        }
+    }
+
+    /// The ticket and the bytes of the oldest command.
+    fn first(&self) -> Option<(u64, usize)> {
+        let (ticket, (bytes, _)) = self.commands.first_key_value()?;
+        Some((*ticket, *bytes))
+    }
+
+    fn remove(&mut self, share: &Share, ticket: u64) -> Option<(usize, T)> {
+        let (bytes, command) = self.commands.remove(&ticket)?;
+        self.held -= share.held_bytes(bytes);
+        Some((bytes, command))
+    }
 }
 
 impl<T> Partition<T> {
     fn new() -> Self {
         Partition {
             in_flight: 0,
-            queued: 0,
-            queue: BTreeMap::new(),
+            small: Queue::new(),
+            large: Queue::new(),
+            may_overtake: 0,
             awaits_turn: false,
         }
     }
@@ -138,8 +174,52 @@ impl<T> Partition<T> {
         self.in_flight == 0 || self.in_flight + bytes <= limit
     }
 
+    fn queued_commands(&self) -> usize {
+        self.small.commands.len() + self.large.commands.len()
+    }
+
+    fn has_queued(&self) -> bool {
+        self.queued_commands() > 0
+    }
+
     fn is_idle(&self) -> bool {
-        self.in_flight == 0 && self.queue.is_empty() && !self.awaits_turn
+        self.in_flight == 0 && !self.has_queued() && !self.awaits_turn
+    }
+
+    fn queue_for(&mut self, bytes: usize) -> &mut Queue<T> {
+        if bytes <= SMALL_COMMAND_BYTES {
+            &mut self.small
+        } else {
+            &mut self.large
+        }
+    }
+
+    fn remove(&mut self, share: &Share, ticket: u64) -> Option<(usize, T)> {
+        let small = self.small.remove(share, ticket);
+        small.or_else(|| self.large.remove(share, ticket))
+    }
+
+    /// Puts the next command in flight, if there is room for it. That is the oldest command, unless
+    /// a small one may overtake it.
+    fn admit_next(&mut self, share: &Share, limit: usize) -> Option<(usize, T)> {
+        let small = self.small.first();
+        let oldest = small.into_iter().chain(self.large.first()).min();
+        let overtaking = small.filter(|(_, bytes)| *bytes <= self.may_overtake);
+        let (ticket, bytes) = overtaking.or(oldest)?;
+        if !self.has_room(bytes, limit) {
+            return None;
+        }
+        let admitted = self.remove(share, ticket)?;
+        self.in_flight += bytes;
+        self.may_overtake = if self.small.commands.is_empty() {
+            // Otherwise a trickle of small commands could hold up one that needs the whole limit.
+            0
+        } else if bytes <= SMALL_COMMAND_BYTES {
+            self.may_overtake.saturating_sub(bytes)
+        } else {
+            bytes
+        };
+        Some(admitted)
     }
 }
 
@@ -168,7 +248,7 @@ impl<T> Class<T> {
         let result = change(partition);
         if partition.is_idle() {
             self.partitions.remove(name);
-        } else if !partition.queue.is_empty() && !partition.awaits_turn {
+        } else if partition.has_queued() && !partition.awaits_turn {
             partition.awaits_turn = true;
             self.turns.push_back(name.clone());
         }
@@ -192,7 +272,7 @@ impl<T> Shares<T> {
 
     /// Admits, queues or refuses a command of `bytes`, which must not be 0.
     ///
-    /// A partition may queue as many bytes as its class has left (a dynamic threshold). So one
+    /// A queue may hold as many bytes as its class has left (a dynamic threshold). So one
     /// flood takes half of the space, and any number of floods leave a newcomer as much as each of
     /// them has. An empty queue takes any command.
     pub fn offer(&mut self, share: &Share, bytes: usize, command: T) -> Offer<T> {
@@ -203,24 +283,26 @@ impl<T> Shares<T> {
             .partitions
             .entry(share.name.clone())
             .or_insert_with(Partition::new);
-        if has_turn && partition.queue.is_empty() && partition.has_room(bytes, limit) {
+        let is_first = !partition.has_queued();
+        if has_turn && is_first && partition.has_room(bytes, limit) {
             partition.in_flight += bytes;
             class.in_flight += bytes;
             return Offer::Admitted(command);
         }
         let held = share.held_bytes(bytes);
-        if !partition.queue.is_empty()
-            && partition.queued + held > self.queued_bytes_max.saturating_sub(class.queued)
+        let queue = partition.queue_for(bytes);
+        if !queue.commands.is_empty()
+            && queue.held + held > self.queued_bytes_max.saturating_sub(class.queued)
         {
             return Offer::Refused(command);
         }
-        if partition.queue.is_empty() && !partition.awaits_turn {
+        self.tickets += 1;
+        queue.commands.insert(self.tickets, (bytes, command));
+        queue.held += held;
+        if is_first && !partition.awaits_turn {
             partition.awaits_turn = true;
             class.turns.push_back(share.name.clone());
         }
-        self.tickets += 1;
-        partition.queue.insert(self.tickets, (bytes, command));
-        partition.queued += held;
         class.queued += held;
         Offer::Queued(self.tickets)
     }
@@ -250,15 +332,8 @@ impl<T> Shares<T> {
                 partition.awaits_turn = false;
                 let share = Share { name, is_essential };
                 let limit = share.limit(has_essential_in_flight);
-                while partition
-                    .queue
-                    .first_key_value()
-                    .is_some_and(|(_, (bytes, _))| partition.has_room(*bytes, limit))
-                    && let Some((_, (bytes, command))) = partition.queue.pop_first()
-                {
-                    partition.queued -= share.held_bytes(bytes);
+                while let Some((bytes, command)) = partition.admit_next(&share, limit) {
                     class.queued -= share.held_bytes(bytes);
-                    partition.in_flight += bytes;
                     class.in_flight += bytes;
                     admitted.push((share.clone(), bytes, command));
                 }
@@ -282,11 +357,7 @@ impl<T> Shares<T> {
     /// Takes a command out of its queue. Returns `None` if it is no longer there.
     pub fn withdraw(&mut self, share: &Share, ticket: u64) -> Option<T> {
         let class = &mut self.classes[usize::from(share.is_essential)];
-        let take = |partition: &mut Partition<T>| {
-            let (bytes, command) = partition.queue.remove(&ticket)?;
-            partition.queued -= share.held_bytes(bytes);
-            Some((bytes, command))
-        };
+        let take = |partition: &mut Partition<T>| partition.remove(share, ticket);
         let (bytes, command) = class.change(&share.name, take)??;
         class.queued -= share.held_bytes(bytes);
         Some(command)
@@ -299,12 +370,11 @@ impl<T> Shares<T> {
             class.turns.clear();
             class.queued = 0;
             class.partitions.retain(|_, partition| {
-                commands.extend(
-                    std::mem::take(&mut partition.queue)
-                        .into_values()
-                        .map(|(_, command)| command),
-                );
-                (partition.queued, partition.awaits_turn) = (0, false);
+                for queue in [&mut partition.small, &mut partition.large] {
+                    let queue = std::mem::replace(queue, Queue::new());
+                    commands.extend(queue.commands.into_values().map(|(_, command)| command));
+                }
+                partition.awaits_turn = false;
                 !partition.is_idle()
             });
         }
@@ -316,7 +386,7 @@ impl<T> Shares<T> {
         self.classes
             .iter()
             .flat_map(|class| class.partitions.values())
-            .map(|partition| partition.queue.len())
+            .map(Partition::queued_commands)
             .sum()
     }
 }
@@ -457,6 +527,21 @@ mod tests {
         assert_eq!(shares.offer(&pods, KIB, "small"), Offer::Queued(2));
         assert_eq!(shares.withdraw(&pods, 1), Some("large"));
         assert_eq!(shares.admit(), [(pods, KIB, "small")]);
+    }
+
+    #[test]
+    fn a_flood_of_large_commands_lets_small_ones_pass() {
+        for share in [Share::of_store(false), ordinary("other")] {
+            let mut shares = Shares::new(32 * MIB);
+            flood(&mut shares, &share, 20 * KIB);
+            for _ in 0..100 {
+                assert_ne!(shares.offer(&share, KIB, ()), Offer::Refused(()));
+            }
+            shares.release(&share, 120 * KIB);
+            let admitted = shares.admit();
+            let count = |size| admitted.iter().filter(|it| it.1 == size).count();
+            assert_eq!((count(KIB), count(20 * KIB)), (60, 3));
+        }
     }
 
     /// The same names occur in both classes, as they do when a new table changes a partition while

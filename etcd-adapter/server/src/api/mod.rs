@@ -74,6 +74,8 @@ pub struct Shared {
     pub(crate) drive: Drive,
     /// The rate limit of the log lines about failed logins.
     failed_logins: Mutex<LogLimit>,
+    /// The rate limit of the log lines about writes that overload refuses.
+    overloads: Mutex<LogLimit>,
     random: Random,
     refusals: Refusals,
 }
@@ -102,6 +104,7 @@ impl Shared {
             passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
             drive: env.drive,
             failed_logins: Mutex::default(),
+            overloads: Mutex::default(),
             random: env.random.clone(),
         }
     }
@@ -192,6 +195,20 @@ impl Shared {
         self.submit_in(partition, command, caller).await
     }
 
+    /// Counts a write that is refused because too many wait, and logs the remedy.
+    fn count_overload(&self, partition: Option<&Partition>) {
+        if let Some(partition) = partition {
+            partition.count_overload();
+        }
+        if let Some(others) = self.overloads.lock().due(Instant::now()) {
+            tracing::warn!(
+                partition = partition.map(|it| &*it.name),
+                others,
+                "a write is refused, because too many wait: send fewer at once, or raise ETCD_MAX_CLIENT_MEMORY_BYTES"
+            );
+        }
+    }
+
     /// Like [`Shared::submit`], for a command whose partition is known. `None` if there are no
     /// partitions.
     async fn submit_in(
@@ -235,8 +252,8 @@ impl Shared {
         if outcome.is_ok() {
             std::mem::forget(failure);
         }
-        if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {
-            partition.count_overload();
+        if matches!(outcome, Err(ProposeError::TooMany)) {
+            self.count_overload(partition);
         }
         if let Some(kind) = kind {
             self.metrics
