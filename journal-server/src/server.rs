@@ -34,7 +34,7 @@ use crate::api::{
 use crate::config::{Config, Start};
 use crate::identity::{DirLock, Identity, NodeFile};
 use crate::journal::repair::registry::Repairs;
-use crate::journal::{Admission, Limits, NODE_INFLIGHT_BYTES, Pace, RINGS_MAX, Shared};
+use crate::journal::{Limits, NODE_INFLIGHT_BYTES, Pace, RINGS_MAX, Shared};
 use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;
 use crate::node::retirement::Retirement;
@@ -409,7 +409,7 @@ impl Server {
         let _stopping = self.node.stopping();
         let orderly = async {
             if let Some(groups) = groups {
-                groups.hand_over(|id| self.node.may_lead(id)).await;
+                self.node.transfer_before_stop(&groups).await;
                 groups.close().await;
             }
             self.stop.cancel();

@@ -24,7 +24,7 @@ use crate::process::disk::{Disk, DiskHealth};
 use crate::process::health::Check;
 
 /// Interval at which nodes exchange health reports.
-const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval of the loop while this node is starting, so that it notices soon when it is ready.
 const EXCHANGE_INTERVAL_STARTING: Duration = Duration::from_millis(20);
 

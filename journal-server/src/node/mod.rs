@@ -179,6 +179,29 @@ impl Node {
         check
     }
 
+    /// Transfers all leaderships, unless no other node can be elected. The peers are asked first,
+    /// because the report of one that has just stopped is still recent, and a transfer to it would
+    /// wait for seconds.
+    pub async fn transfer_before_stop(&self, groups: &Groups) {
+        let leads = groups
+            .all()
+            .iter()
+            .any(|it| it.transferable_term().is_some());
+        if !leads {
+            return;
+        }
+        let is_reachable = |id| self.reachable(NodeId(id));
+        let system = groups.system().replica();
+        let electable = system
+            .electable(is_reachable, maintenance::EXCHANGE_INTERVAL)
+            .await;
+        if !electable.is_empty() {
+            groups
+                .hand_over(|id| electable.contains(&id) && self.may_lead(id))
+                .await;
+        }
+    }
+
     /// The health report that this node sends to its peers.
     pub fn health_report(&self, groups: &Groups) -> NodeHealth {
         NodeHealth {

@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use journal_client::Backoff;
 use proto::peer::{self, control_reply, control_request};
@@ -124,6 +125,39 @@ impl LeaderClaim<'_> {
 }
 
 impl super::Replica {
+    /// The other nodes that could win an election now. They are those of `is_reachable`, except the
+    /// ones whose connection fails within `wait`, because they have just stopped. The result is
+    /// empty if no majority is left.
+    pub async fn electable(
+        &self,
+        is_reachable: impl Fn(u64) -> bool,
+        wait: Duration,
+    ) -> BTreeSet<u64> {
+        let status = self.status();
+        let mut questions = Vec::new();
+        for (&id, member) in &status.nodes {
+            if id == self.node || !is_reachable(id) {
+                continue;
+            }
+            let peer = self.peers.get(id, &member.address);
+            let request = control_request::Kind::Confirm(peer::ConfirmRequest {
+                group_id: self.group,
+            });
+            questions.push(async move {
+                let answer = peer.control(request, journal_client::LONG_DEADLINE);
+                let has_failed = matches!(tokio::time::timeout(wait, answer).await, Ok(Err(_)));
+                (!has_failed).then_some(id)
+            });
+        }
+        let others: BTreeSet<u64> = join_all(questions).await.into_iter().flatten().collect();
+        let running = others.iter().copied().chain([self.node]).collect();
+        if is_majority(&status.configs, &running) {
+            others
+        } else {
+            BTreeSet::new()
+        }
+    }
+
     /// This node's answer to a leadership confirmation. Reads the end of the log first and the vote
     /// second. In the opposite order, a later leader could truncate the log between the two reads.
     /// The answer would then show the shorter log with the old term, and the old leader would
