@@ -11,6 +11,7 @@ use proto::etcd::{
     PutRequest, RangeRequest,
 };
 
+use crate::leader::make_leader;
 use crate::operator::*;
 
 const REMOVED: &str = "this member was removed from the cluster";
@@ -153,16 +154,7 @@ async fn the_leader_that_clients_see_and_move_is_the_journals() {
         }
     };
     for member in &members[..2] {
-        let node = node_status(member).await.unwrap();
-        let admin = journal(member);
-        let leads_all = async || {
-            for group in &node.groups {
-                let to = Some(NodeId(node.node_id));
-                let _ = admin.transfer_leader(group.id(), to).await;
-            }
-            leads_everything(member).await
-        };
-        member.wait_until("leading", leads_all).await.unwrap();
+        make_leader(member).await;
         all_show(member).await;
     }
 
@@ -186,11 +178,6 @@ async fn the_leader_that_clients_see_and_move_is_the_journals() {
     let drained = node_status(&members[1]).await.unwrap();
     assert!(!drained.groups.iter().any(|it| it.leads()), "{drained:?}");
     all_show(&members[2]).await;
-}
-
-async fn leads_everything(member: &Member) -> bool {
-    let node = node_status(member).await;
-    node.is_some_and(|node| node.groups.iter().all(|group| group.leads()))
 }
 
 /// The steps of etcd's own tests of a reconfiguration. They wait for the line in the log, and then

@@ -14,6 +14,7 @@ mod forks;
 mod grow;
 mod health;
 mod installers;
+mod leader;
 mod merged;
 mod new;
 mod operator;

@@ -162,6 +162,7 @@ impl Replica {
             background
                 .tasks
                 .until_stop(nodes.clone().watch_vote(replica.clone()));
+            background.tasks.until_stop(nodes.clone().serve_refreshes());
         }
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);

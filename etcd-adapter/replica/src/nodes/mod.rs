@@ -37,6 +37,7 @@ use futures::stream::FuturesUnordered;
 use journal_client::{Cluster, Error, Journal, ReadJournal, RemoteJournal};
 use parking_lot::Mutex;
 use proto::{JournalId, NodeId, Position};
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Replica;
@@ -45,6 +46,7 @@ use crate::end::End;
 use crate::env::Env;
 use crate::view::View;
 use own::Seen;
+pub use own::ShownLeader;
 use roster::{Roster, Step};
 pub use vote::MissingVote;
 
@@ -76,7 +78,9 @@ pub struct Nodes {
     catalogue: OnceLock<RemoteJournal>,
     /// Why the own node did not vote when it was last asked.
     missing_vote: Mutex<Option<MissingVote>>,
-    seen: Mutex<Seen>,
+    seen: watch::Sender<Seen>,
+    /// Notified when a client's call waits for a newer `seen`.
+    refresh_wanted: Notify,
     /// The own node has left the journal to separate nodes, so the member needs no vote.
     has_grown: AtomicBool,
 }
@@ -112,7 +116,8 @@ impl Nodes {
             endpoints,
             catalogue: OnceLock::new(),
             missing_vote,
-            seen: Mutex::default(),
+            seen: watch::Sender::new(Seen::default()),
+            refresh_wanted: Notify::new(),
             has_grown: false.into(),
         }
     }

@@ -4,6 +4,7 @@
 //! because operators drain that machine before they stop it. And a member's metrics show the syncs
 //! of its own disk, because a majority hides one slow disk.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -18,30 +19,29 @@ use super::vote::ASK_EVERY;
 use super::{Nodes, RETRY};
 use crate::Replica;
 
-/// How long the leader that clients see counts as fresh. This is far below the duration of an
-/// election, and limits the questions that clients can cause to ten a second.
-const FRESH_FOR: Duration = Duration::from_millis(100);
+/// Pause after a question that clients have caused, so that a flood of calls asks the node at most a
+/// hundred times a second.
+const QUESTION_PAUSE: Duration = Duration::from_millis(10);
 
 /// What the own node said when it was last asked.
 #[derive(Default)]
 pub(super) struct Seen {
+    /// When that question was sent.
+    asked: Option<Instant>,
     /// The leader of the adapters' journal. `None` if the node knows none, or did not answer.
     leader: Option<NodeId>,
+    /// The term of that journal, from the last answer that had one.
+    term: Option<u64>,
     /// From the last answer that there was, because counters must not fall while the node hangs.
     disk: DiskStatus,
-    /// When a client's call last made the adapter ask.
-    asked_for_client: Option<Instant>,
 }
 
-impl Seen {
-    /// Whether a client's call should make the adapter ask now. If so, counts that question.
-    fn begin_question(&mut self, now: Instant) -> bool {
-        let is_due = self.asked_for_client.is_none_or(|at| now >= at + FRESH_FOR);
-        if is_due {
-            self.asked_for_client = Some(now);
-        }
-        is_due
-    }
+/// The leader that clients see.
+pub struct ShownLeader {
+    /// The member's id, or 0.
+    pub member: u64,
+    /// The journal's term. `None` if clients see the term of the adapters' leader.
+    pub term: Option<u64>,
 }
 
 impl Replica {
@@ -50,17 +50,24 @@ impl Replica {
         self.nodes.as_deref().filter(|_| self.has_node())
     }
 
-    /// The member that clients see as the leader, or 0. If the leading node belongs to no member,
-    /// this is the adapters' leader, because tools expect a member.
-    pub fn shown_leader(&self, state: &State) -> u64 {
+    /// If the leading node belongs to no member, clients see the adapters' leader, because tools
+    /// expect a member.
+    pub fn shown_leader(&self, state: &State) -> ShownLeader {
         let Some(nodes) = self.nodes_of_member() else {
-            return state.leader();
+            return ShownLeader {
+                member: state.leader(),
+                term: None,
+            };
         };
-        let Some(node) = nodes.seen.lock().leader else {
-            return 0;
+        let member_of = |node| {
+            let member = state.members().find(|member| member.node == Some(node));
+            member.map_or(state.leader(), |member| member.id)
         };
-        let member = state.members().find(|member| member.node == Some(node));
-        member.map_or(state.leader(), |member| member.id)
+        let seen = nodes.seen.borrow();
+        ShownLeader {
+            member: seen.leader.map_or(0, member_of),
+            term: seen.term,
+        }
     }
 }
 
@@ -71,12 +78,23 @@ impl Nodes {
 
     /// Asks the own node for its status, and records what it says.
     pub(super) async fn ask_own(&self) -> Result<NodeStatus, Error> {
+        let asked = Some(Instant::now());
         let answer = self.cluster.admin().status(self.own_address()).await;
         let status = answer.as_ref().ok();
-        self.seen.lock().leader = status.and_then(|status| self.leader_in(status));
-        if let Some(disk) = status.and_then(|status| status.disk.clone()) {
-            self.seen.lock().disk = disk;
-        }
+        self.seen.send_modify(|seen| {
+            // The answer to a later question may have come first.
+            if asked < seen.asked {
+                return;
+            }
+            seen.asked = asked;
+            seen.leader = status.and_then(|status| self.leader_in(status));
+            if let Some(group) = status.and_then(|status| status.group(self.journal_id)) {
+                seen.term = Some(group.term);
+            }
+            if let Some(disk) = status.and_then(|status| status.disk.clone()) {
+                seen.disk = disk;
+            }
+        });
         answer
     }
 
@@ -87,21 +105,26 @@ impl Nodes {
 
     /// The durations of the own node's syncs.
     pub fn own_syncs(&self) -> Histogram {
-        let seen = self.seen.lock();
+        let seen = self.seen.borrow();
         let sum = Duration::from_micros(seen.disk.sync_sum_us);
         Histogram::of_counts(SYNC_BOUNDS, &seen.disk.sync_counts, sum)
     }
 
     /// Brings [`Replica::shown_leader`] up to date, unless the own node is slow to answer.
     pub async fn refresh_leader(&self) {
-        let _ = timeout(ASK_EVERY, self.ask_own()).await;
+        let called = Some(Instant::now());
+        self.refresh_wanted.notify_one();
+        let mut seen = self.seen.subscribe();
+        let _ = timeout(ASK_EVERY, seen.wait_for(|seen| seen.asked >= called)).await;
     }
 
-    /// Like [`Nodes::refresh_leader`], unless another call has just done that.
-    pub async fn refresh_stale_leader(&self) {
-        let is_due = self.seen.lock().begin_question(Instant::now());
-        if is_due {
-            self.refresh_leader().await;
+    /// Runs for ever, and asks the own node once for all calls of [`Nodes::refresh_leader`] that
+    /// wait.
+    pub async fn serve_refreshes(self: Arc<Self>) {
+        loop {
+            self.refresh_wanted.notified().await;
+            let _ = self.ask_own().await;
+            sleep(QUESTION_PAUSE).await;
         }
     }
 
@@ -135,18 +158,5 @@ impl Nodes {
         let leader = self.leader_in(&status).context("no node leads")?;
         ensure!(leader == to, "another node leads");
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_flood_of_status_calls_asks_the_node_ten_times_a_second() {
-        let mut seen = Seen::default();
-        let began = Instant::now();
-        let calls = (0..1000).map(|millis| began + Duration::from_millis(millis));
-        assert_eq!(calls.filter(|now| seen.begin_question(*now)).count(), 10);
     }
 }

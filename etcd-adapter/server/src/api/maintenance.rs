@@ -75,7 +75,7 @@ impl MaintenanceService {
         let replica = &self.0.replica;
         nodes.refresh_leader().await;
         let leader = replica.view.with_state(|state| replica.shown_leader(state));
-        if replica.member_id.get() != Some(&leader) {
+        if replica.member_id.get() != Some(&leader.member) {
             return Err(status::NOT_LEADER.into());
         }
         let node = replica
@@ -84,13 +84,7 @@ impl MaintenanceService {
         let node = node.ok_or(status::BAD_LEADER_TRANSFEREE)?;
         let patience = self.0.config.limits.request_timeout();
         let moved = nodes.move_leader(node, patience).await;
-        moved.map_err(|why| status::transfer_timeout(&why))?;
-        // The adapters' leadership follows, because its term is the `raft_term` that clients see.
-        let term = replica.view.with_state(State::term);
-        replica
-            .proposer
-            .submit(Command::MoveLeader { target, term });
-        Ok(())
+        moved.map_err(|why| status::transfer_timeout(&why))
     }
 
     /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded
@@ -270,7 +264,7 @@ impl Maintenance for MaintenanceService {
             shared.check_known(&client).await?;
         }
         if let Some(nodes) = shared.replica.nodes_of_member() {
-            nodes.refresh_stale_leader().await;
+            nodes.refresh_leader().await;
         }
         let own_alarm = shared.replica.own_alarm();
         let read = shared.replica.view.published(|state| {
@@ -303,9 +297,9 @@ impl Maintenance for MaintenanceService {
             header: self.header(),
             version: VERSION.into(),
             db_size: size,
-            leader: if has_leader { leader } else { 0 },
+            leader: if has_leader { leader.member } else { 0 },
             raft_index: tail.0.saturating_sub(1),
-            raft_term: shared.raft_term(),
+            raft_term: leader.term.unwrap_or_else(|| shared.raft_term()),
             raft_applied_index: applied.0.saturating_sub(1),
             errors,
             db_size_in_use: size,

@@ -171,7 +171,7 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
     let (leader, alarms) = shared
         .replica
         .view
-        .with_state(|state| (shared.replica.shown_leader(state), alarms_of(state)));
+        .with_state(|state| (shared.replica.shown_leader(state).member, alarms_of(state)));
     let tail = tail_of(shared, apply_status);
     let (unresolved, _) = shared.replica.proposer.depth();
     page.one(
