@@ -9,6 +9,7 @@
 
 mod alerts;
 mod changes;
+mod clients;
 mod directory;
 mod forks;
 mod grow;

@@ -20,7 +20,7 @@ use super::wakes::Flag;
 use super::wire::PAYLOAD_MAX;
 use super::{Answer, Handler, is_untouched};
 use crate::memory::answers::PAYER;
-use crate::memory::{Charge, ResponseMemory};
+use crate::memory::{Account, Charge, ResponseMemory};
 
 /// Maximum number of pieces of a streamed response that are sent in a row before other streams have
 /// their turn.
@@ -130,6 +130,12 @@ enum Step {
     Broken,
 }
 
+/// Whether streamed responses may go on while a connection has this many unsent bytes. They get half
+/// of its share, so that one event for thousands of streams gets no new call refused.
+fn may_stream(memory: &Account, unsent: usize) -> bool {
+    memory.allows(2 * unsent)
+}
+
 fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
     let step = match work {
         Work::Gathering { .. } | Work::Sending => return Step::Waits,
@@ -170,7 +176,7 @@ impl<A: Handler> Session<A> {
             if !stream.pending.is_empty() || stream.last.is_some() {
                 return;
             }
-            if matches!(stream.work, Work::Streaming(_)) && !self.memory.allows(self.unsent) {
+            if matches!(stream.work, Work::Streaming(_)) && !may_stream(&self.memory, self.unsent) {
                 self.paused.insert(slot);
                 return;
             }
@@ -190,6 +196,11 @@ impl<A: Handler> Session<A> {
                 stream.charge = None;
             } else if matches!(stream.work, Work::Serving(_)) {
                 stream.count_body(&mut self.bodies);
+                // The headers of a trusted stream count where the stream does.
+                if let Some(trusted) = stream.charge.as_ref().and_then(Charge::trusted) {
+                    trusted.add(stream.request_bytes);
+                    self.request_bytes -= std::mem::take(&mut stream.request_bytes);
+                }
             }
             match step {
                 Step::Waits => return,
@@ -359,7 +370,7 @@ impl<A: Handler> Session<A> {
 
     /// Resumes a stream that was paused because the client did not read other responses.
     pub(super) fn resume_paused(&mut self) {
-        if self.paused.is_empty() || !self.memory.allows(self.unsent) {
+        if self.paused.is_empty() || !may_stream(&self.memory, self.unsent) {
             return;
         }
         let next = self

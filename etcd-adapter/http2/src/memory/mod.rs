@@ -19,6 +19,10 @@
 //!   may use only half of this part, so that they leave memory for events. The watchers of one
 //!   stream are limited to a fair share of that half.
 //!
+//! The open **streams** of trusted clients may take three quarters of the budget in addition,
+//! because some clients open a stream for each watch. A client is trusted if it has the role `root`,
+//! or if authentication is disabled.
+//!
 //! All connections and streams of a user without the role `root` also count together, see
 //! [`Tenant`].
 //!
@@ -49,6 +53,8 @@ pub use tenant::{Tenant, Tenants};
 pub struct Budget {
     pub connections: Arc<Pool>,
     requests: RequestMemory,
+    /// See [`Charge::keep_trusted`]. With the budget of a machine of 1 GiB, it holds 10,000 streams.
+    pub streams: Arc<Pool>,
     pub answers: AnswerMemory,
     pub watches: Arc<Pool>,
     /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted
@@ -75,6 +81,7 @@ impl Budget {
             tenants: Arc::new(Tenants::new(&connections, &watches)),
             requests: RequestMemory::new(connections.clone()),
             connections,
+            streams: Pool::new(3 * quarter),
             answers: AnswerMemory::new(bytes_max - 2 * quarter),
             watches,
             watchers: Pool::new(quarter / 2),
@@ -85,6 +92,6 @@ impl Budget {
 
     /// The account of a new connection from this address.
     pub fn account(&self, address: Address) -> Account {
-        Account::with(self.connections.clone(), self.requests.charges(address))
+        Account::with(self.requests.charges(address))
     }
 }

@@ -104,7 +104,6 @@ impl Drop for PoolShare {
 
 /// The memory that one connection holds.
 pub struct Account {
-    pool: Arc<Pool>,
     held: usize,
     /// The part of `held` that is already counted in the pool.
     counted: usize,
@@ -117,12 +116,11 @@ impl Account {
     /// An account whose large messages share their memory with no other connection. For tests; an
     /// adapter uses [`Budget::account`](super::Budget::account).
     pub fn new(pool: Arc<Pool>) -> Account {
-        Account::with(pool.clone(), RequestMemory::new(pool).charges(None))
+        Account::with(RequestMemory::new(pool).charges(None))
     }
 
-    pub(super) fn with(pool: Arc<Pool>, charges: Charges) -> Account {
+    pub(super) fn with(charges: Charges) -> Account {
         Account {
-            pool,
             held: 0,
             counted: 0,
             payer: Payer::default(),
@@ -150,7 +148,7 @@ impl Account {
     }
 
     pub fn count_refused(&self) {
-        self.pool.refused.add(1);
+        self.charges.count_refused();
     }
 }
 

@@ -9,7 +9,8 @@
 //!
 //! Small buffers need no reservation, and a call that may wait without a limit must not keep one.
 //! Both use a [`Hold`] instead, which counts against the connection's fair share, and is refused
-//! above it.
+//! above it. The open streams of trusted clients have a pool of their own, see
+//! [`Charge::keep_trusted`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::answers::CHECK_EVERY;
@@ -48,6 +50,8 @@ const EXECUTION_CHECKS: u32 = 40;
 /// pool is. Enough for the beginning of a large message together with one read from the socket, or
 /// for ten open streams.
 const HOLD_BYTES_MIN: usize = 160 << 10;
+/// Shortest time between two log lines about refusals, because clients repeat refused calls.
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The remote address of a connection. `None` for a unix socket.
 pub type Address = Option<Arc<str>>;
@@ -99,6 +103,7 @@ struct State {
     /// The address whose message was admitted last. The next address in the queue has the turn.
     last: Address,
     tickets: u64,
+    refusal_logged: Option<Instant>,
 }
 
 struct Holder {
@@ -163,6 +168,7 @@ impl RequestMemory {
             queue: BTreeMap::new(),
             last: None,
             tickets: 0,
+            refusal_logged: None,
         };
         let of_root = Pool::new(pool.bytes_max() / 2);
         RequestMemory {
@@ -186,6 +192,24 @@ impl RequestMemory {
             counted,
             rank,
         }))
+    }
+
+    /// Counts a request that is refused for lack of memory, and logs the remedy.
+    fn count_refused(&self, address: &Address) {
+        self.pool.refused.add(1);
+        let mut state = self.state.lock();
+        if state
+            .refusal_logged
+            .is_some_and(|at| at.elapsed() < LOG_EVERY)
+        {
+            return;
+        }
+        state.refusal_logged = Some(Instant::now());
+        drop(state);
+        tracing::warn!(
+            address = address.as_deref().unwrap_or("local"),
+            "a client is refused for lack of memory: raise ETCD_MAX_CLIENT_MEMORY_BYTES"
+        );
     }
 
     /// Checks a reservation until it ends, and evicts its call if the reservation is overdue while
@@ -235,6 +259,10 @@ struct Connection {
 }
 
 impl Connection {
+    fn count_refused(&self) {
+        self.memory.count_refused(&self.address);
+    }
+
     /// The connection's fair share.
     fn share(&self) -> usize {
         let of_rank = match self.rank.get() {
@@ -277,6 +305,11 @@ impl Charges {
         self.0.replace(before, bytes);
     }
 
+    /// Counts and logs a request of this connection that is refused for lack of memory.
+    pub fn count_refused(&self) {
+        self.0.count_refused();
+    }
+
     pub fn has_rank(&self) -> bool {
         self.0.rank.get().is_some()
     }
@@ -310,6 +343,7 @@ impl Charges {
             signal,
             place: Mutex::new(None),
             kept,
+            trusted: OnceLock::new(),
         }))
     }
 
@@ -331,6 +365,8 @@ struct Call {
     /// Set while the call has a reservation, or waits for one.
     place: Mutex<Option<Place>>,
     kept: Mutex<Hold>,
+    /// Set if the call counts in the pool for the streams of trusted clients.
+    trusted: OnceLock<PoolShare>,
 }
 
 impl Charge {
@@ -406,7 +442,8 @@ impl Charge {
             return Ok(());
         }
         if held.bytes() > holder.bytes.max(*bytes_max) {
-            memory.pool.refused.add(1);
+            drop(state);
+            self.0.connection.count_refused();
             return Err(Refused);
         }
         held.add(bytes - holder.bytes);
@@ -440,6 +477,22 @@ impl Charge {
     pub fn keep(&self, bytes: usize) -> Result<(), Refused> {
         self.release();
         self.0.kept.lock().set(bytes)
+    }
+
+    /// Like [`Charge::keep`], for a new stream of a trusted client. It counts in `streams`, where it
+    /// takes nothing from its connection's other calls. One client may fill that pool, because all
+    /// connections then still have their fair shares.
+    pub fn keep_trusted(&self, bytes: usize, streams: &Arc<Pool>) -> Result<(), Refused> {
+        if streams.is_full() {
+            return self.keep(bytes);
+        }
+        self.0.trusted.get_or_init(|| streams.count(bytes));
+        Ok(())
+    }
+
+    /// The memory that [`Charge::keep_trusted`] has counted apart from the connection.
+    pub(crate) fn trusted(&self) -> Option<&PoolShare> {
+        self.0.trusted.get()
     }
 
     /// An empty hold, for more memory that the call keeps while it waits.
@@ -512,7 +565,7 @@ impl Hold {
         };
         let allowed = HOLD_BYTES_MIN.max(connection.share());
         if bytes > self.bytes && all.load(Ordering::Relaxed) + (bytes - self.bytes) > allowed {
-            connection.memory.pool.refused.add(1);
+            connection.count_refused();
             return Err(Refused);
         }
         all.fetch_add(bytes, Ordering::Relaxed);

@@ -115,8 +115,8 @@ pub struct Session<A: Handler> {
     /// of its whole header block, which may be twice as large.
     continuation_bytes: usize,
     pub(super) memory: Account,
-    /// Slots whose streamed responses are paused, because `unsent` exceeds the connection's share
-    /// of the memory. They are polled again once the client has read enough of its other responses.
+    /// Slots whose streamed responses are paused, because `unsent` exceeds half of the connection's
+    /// share. They are polled again once the client has read enough of its other responses.
     pub(super) paused: BTreeSet<usize>,
     /// The slot after the one that was resumed last, so that paused slots take turns.
     pub(super) resume_at: usize,

@@ -708,6 +708,32 @@ fn streamed_responses_stay_within_the_memory_share() {
     assert_eq!((session.streams.len(), session.unsent), (0, 0));
 }
 
+/// One event for very many watch streams is more than the connection's share.
+#[test]
+fn unsent_streamed_responses_get_no_new_call_refused() {
+    let handler = Slow::default();
+    let mut session = begun_within(handler.clone(), &[(4, 0)], 1 << 30);
+    receive(&mut session, |out| {
+        for call in 0..20 {
+            let ends = flag::END_HEADERS | flag::END_STREAM;
+            fuzz::write(
+                kind::HEADERS,
+                ends,
+                2 * call + 1,
+                &fuzz::request("/Watch"),
+                out,
+            );
+        }
+    });
+    while run(&mut session) {}
+    assert!(!session.paused.is_empty());
+    receive(&mut session, |out| {
+        fuzz::write_call(41, "/Put", b"put", out)
+    });
+    while run(&mut session) {}
+    assert_eq!(handler.call_count(), 1);
+}
+
 /// Paused streams take turns. Otherwise a stream that always has more to send would be resumed
 /// again and again, and would starve the others.
 #[test]

@@ -168,7 +168,7 @@ pub const FLAGS: &[Flag] = &[
         CLIENTS,
         "max-concurrent-streams",
         "N",
-        "10000",
+        "0",
         "Maximum concurrent calls per connection; 0: no limit",
     ),
     flag(

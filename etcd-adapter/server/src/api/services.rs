@@ -162,7 +162,13 @@ impl Services {
                 .dispatch(Request::from_parts(head, Body::new(Full::new(message))))
                 .await);
         }
-        charge.keep(WAITING_CALL_BYTES)?;
+        let connection = head.extensions.get().cloned().unwrap_or_default();
+        let client = Credentials::new(&head.headers, connection);
+        if self.shared.is_trusted(&client) {
+            charge.keep_trusted(WAITING_CALL_BYTES, &self.shared.memory.streams)?;
+        } else {
+            charge.keep(WAITING_CALL_BYTES)?;
+        }
         let count = self.shared.calls.receiver(method.path);
         if method.path == watch::PATH {
             let requests = messages

@@ -408,6 +408,9 @@ impl Stream {
             return Ok(());
         };
         if !self.has_memory_for_watcher(bytes) {
+            if let Some(charges) = &self.client.charges {
+                charges.count_refused();
+            }
             self.session.refuse(status::TOO_MANY_REQUESTS.1);
             return Ok(());
         }

@@ -549,16 +549,22 @@ fn memory(page: &mut Page, memory: &Budget) {
         connections,
         answers,
         watches,
+        streams,
         ..
     } = memory;
-    let parts = |values: [usize; 3]| {
-        [["connections"], ["answers"], ["watches"]]
+    let parts = |values: [usize; 4]| {
+        [["connections"], ["answers"], ["watches"], ["streams"]]
             .into_iter()
             .zip(values)
     };
     page.each(
         adapter_memory_bytes,
-        parts([connections.held(), answers.held(), watches.held()]),
+        parts([
+            connections.held(),
+            answers.held(),
+            watches.held(),
+            streams.held(),
+        ]),
     );
     page.each(
         adapter_memory_bytes_max,
@@ -566,6 +572,7 @@ fn memory(page: &mut Page, memory: &Budget) {
             connections.bytes_max(),
             answers.bytes_max(),
             watches.bytes_max(),
+            streams.bytes_max(),
         ]),
     );
     page.one(adapter_requests_refused_total, connections.refused.get());

@@ -143,6 +143,23 @@ async fn the_streams_of_a_tenant_leave_memory_for_those_of_others() {
     }
 }
 
+/// All calls share root's connection, as they do behind a proxy.
+#[tokio::test]
+async fn only_the_streams_of_root_count_as_trusted() {
+    let (world, [root, alice, _]) = with_tenants(&[]).await;
+    assert_eq!(root.put("a/1").await, "");
+    for (token, is_trusted) in [
+        (None, false),
+        (Some("forged.1"), false),
+        (alice.token.as_deref(), false),
+        (root.token.as_deref(), true),
+    ] {
+        let _stream = Watching::with_token(&root.channel, token).await.unwrap();
+        let held = world.adapter.shared.memory.streams.held();
+        assert_eq!(held > 0, is_trusted, "{token:?}");
+    }
+}
+
 /// The events exceed the tenant's limit several times.
 #[tokio::test]
 async fn a_tenant_at_its_limit_for_events_misses_none() {

@@ -13,6 +13,7 @@ use etcd_http2::memory::Rank;
 use etcd_replica::auth::Credentials;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};
+use futures::FutureExt;
 use tonic::Status;
 
 use crate::api::{Shared, status, status_of_refusal};
@@ -59,6 +60,13 @@ impl Shared {
     pub(in crate::api) fn is_tenant(&self, caller: &Caller) -> bool {
         let view = &self.replica.view;
         view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err())
+    }
+
+    /// Whether authentication is disabled, or the client has the role `root`. This does not wait for
+    /// a login that is not applied yet, because the call has no memory to wait with.
+    pub(in crate::api) fn is_trusted(&self, client: &Credentials) -> bool {
+        let caller = self.caller(client).now_or_never();
+        matches!(caller, Some(Ok(caller)) if !self.is_tenant(&caller))
     }
 
     /// Identifies the client, and checks a permission against the replicated state. If the call
