@@ -103,6 +103,7 @@ test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go
 	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
 	@chaos/peers/storage-tests/run "$(TARGET)/optimised"
+	@chaos/peers/etcd-tests/run "$(TARGET)/optimised"
 	@$(MAKE) --no-print-directory test-machines
 
 test-storage: ### a part of it: Kubernetes' own storage tests on the program etcd (needs Go; PROGRAMS=stock is the control)

@@ -25,6 +25,8 @@ jobs:
       - run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: make dist
       - run: .ci/dist/check
+      # Each test gets namespaces of its own, which Ubuntu allows only to root.
+      - run: sudo env "PATH=$PATH" chaos/peers/etcd-tests/run target/dist/amd64
       # Only this step sees the secrets, because the build runs the scripts of other people's crates.
       - name: Sign and publish
         env:
