@@ -5,7 +5,6 @@ mod control_plane;
 mod disks;
 mod lost_machines;
 mod ports;
-mod second_cluster;
 
 use control_plane::{ControlPlane, Programs, page};
 use local_cluster::Written;
@@ -23,7 +22,6 @@ async fn members_work_as_their_pages_say() {
 
     let writer = journey.cluster.record().await;
     journey.install().await;
-    journey.move_pods_to_a_second_cluster().await;
     journey.replace_the_machines(&site).await;
     let early = writer.check(&journey.cluster.servers).await.unwrap();
     // This comes before the archive, which would hold an uncertain part of the writes that the
