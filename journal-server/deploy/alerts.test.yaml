@@ -314,25 +314,3 @@ tests:
           {exp_labels: {job: journal, cluster: bad, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/nodes.md#what-happens-by-itself"}}]}
-
-  - name: the main nodes hide no fault of the nodes for pods, whose journal has the same id, nor of those for leases
-    interval: 1m
-    input_series:
-      - {series: 'up{job="journal",instance="n1"}', values: 1x10}
-      - {series: 'journal_leads{job="journal",instance="n1",journal="3"}', values: 1x10}
-      - {series: 'journal_start_position{job="journal",instance="n1",journal="3"}', values: 1x10}
-      - {series: 'journal_info{job="journal",instance="n1",journal="3",name="kubernetes"}', values: 1x10}
-      - {series: 'up{job="journal-pods",instance="n1"}', values: 1x10}
-      - {series: 'journal_leads{job="journal-pods",instance="n1",journal="3"}', values: 0x10}
-      - {series: 'journal_start_position{job="journal-pods",instance="n1",journal="3"}', values: 1x10}
-      - {series: 'journal_info{job="journal-pods",instance="n1",journal="3",name="kubernetes-pods"}', values: 1x10}
-      - {series: 'up{job="journal-leases",instance="n1"}', values: 0x10}
-      - {series: 'up{job="journal-archive",instance="n1"}', values: 0x10}
-    alert_rule_test:
-      - {eval_time: 5m, alertname: JournalNoLeader, exp_alerts: [
-          {exp_labels: {job: journal-pods, journal: "3", name: kubernetes-pods, severity: warning},
-           exp_annotations: {summary: "journal kubernetes-pods has no leader: its writes wait",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}},
-          {exp_labels: {job: journal-leases, severity: warning},
-           exp_annotations: {summary: "the journal has no leader: its writes wait",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/lost-majority.md"}}]}

@@ -1,6 +1,5 @@
 # Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
-# They expect the scrape job `journal` (metrics-listen of journal-server), and `journal-KIND` for the nodes that serve
-# only a kind. Each aggregation keeps the label `job`, because the nodes of each job form a cluster of their own.
+# They expect the scrape job `journal` (metrics-listen of journal-server).
 #
 # Each aggregation keeps the label `cluster`, so that one Prometheus can watch several clusters.
 # docs/operations/alerts.md says how to set that label, and how to change the base of each `runbook_url`.
@@ -14,7 +13,7 @@ groups:
   - name: journal
     rules:
       - alert: JournalNodeDown
-        expr: up{job=~"journal(-events|-leases|-pods)?"} == 0
+        expr: up{job="journal"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -25,7 +24,7 @@ groups:
         expr: >-
           max by (cluster, job, journal, name) (journal_info == 1)
             and on (cluster, job, journal) sum by (cluster, job, journal) (journal_leads and journal_start_position > 0) == 0
-          or sum by (cluster, job) (up{job=~"journal(-events|-leases|-pods)?"}) == 0
+          or sum by (cluster, job) (up{job="journal"}) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -48,7 +47,7 @@ groups:
         # Fires when a node is short of space, and the nodes that are up and have space are no majority.
         expr: >-
           sum by (cluster, job) (journal_space_level > bool 0) > 0
-          and sum by (cluster, job) (journal_space_level == bool 0) * 2 <= count by (cluster, job) (up{job=~"journal(-events|-leases|-pods)?"})
+          and sum by (cluster, job) (journal_space_level == bool 0) * 2 <= count by (cluster, job) (up{job="journal"})
         labels: {severity: warning}
         annotations:
           summary: "too few nodes have free disk space: writes are refused"

@@ -1,6 +1,6 @@
 //! The mixed writes that three journals take, relative to one.
 //!
-//! Two cores cannot show what twelve processes would do on machines of their own. So each process
+//! Two cores cannot show what six processes would do on machines of their own. So each process
 //! gets the same small CPU quota, whatever it serves. A quota distorts latencies, and hurts etcd's
 //! many threads, so each engine is compared only with itself.
 
@@ -17,11 +17,10 @@ use super::{parts, spread_leaders, start_load, three_journals};
 use crate::figures::adapters::scene;
 use crate::figures::{Comparison, Figure, Plan, Table, median, print_step, range};
 
-const OWN: &str = "kinds_gain_own";
 const SHARED: &str = "kinds_gain_shared";
-pub const NAMES: [&str; 2] = [OWN, SHARED];
+pub const NAMES: [&str; 1] = [SHARED];
 
-/// Nine nodes and three adapters with this quota leave over half a core of two to the load.
+/// Nine members of etcd with this quota leave over half a core of two to the load.
 const MILLICORES: u32 = 120;
 /// The writes in flight for each store, so that every layout has batches of the same size.
 const CLIENTS: usize = 256;
@@ -32,7 +31,6 @@ const MIX: &str = "--mix=1:4:4 --pod-kb=10 --watch --compact-every=5s";
 enum Layout {
     OneJournal,
     SharedNodes,
-    OwnNodes,
 }
 
 /// What all runs need.
@@ -51,34 +49,28 @@ pub async fn measure(
     let cloud = Cloud::new(plan)?;
     let bench = Bench { plan, churn, cloud };
     let mut shared = Vec::new();
-    let mut own = Vec::new();
     for _ in 0..plan.pairs {
         let one = bench.ours(Layout::OneJournal).await?;
         shared.push(bench.ours(Layout::SharedNodes).await? / one);
-        own.push(bench.ours(Layout::OwnNodes).await? / one);
     }
     let etcd_gain = bench.etcd(etcd, 3).await? / bench.etcd(etcd, 1).await?;
 
-    let figure = |name: &'static str, layout: &str, target: f64, gains: Vec<f64>| {
-        Figure {
-        name: name.into(),
+    table.push(Figure {
+        name: SHARED.into(),
         what: format!(
             "{MILLICORES} millicores for each process, cloud disks, pods of 10 KB, leases and events as 1:4:4: \
-             writes a second of three journals on {layout}, relative to one journal"
+             writes a second of three journals on the same three nodes, relative to one journal"
         )
         .into(),
         unit: "x",
         comparison: Comparison::AtLeast,
-        target,
+        target: 2.5,
         note: format!(
             "{}; three etcd clusters take {etcd_gain:.2} times the writes of one",
-            range(&gains, 2)
+            range(&shared, 2)
         ),
-        value: Some(median(gains)),
-    }
-    };
-    table.push(figure(OWN, "nodes of their own", 2.5, own));
-    table.push(figure(SHARED, "the same three nodes", 1.5, shared));
+        value: Some(median(shared)),
+    });
     Ok(())
 }
 
@@ -89,12 +81,11 @@ impl Bench<'_> {
         let setup = match layout {
             Layout::OneJournal => scene::adapter_setup(self.plan, 1),
             Layout::SharedNodes => three_journals(self.plan),
-            Layout::OwnNodes => three_journals(self.plan).kinds_on_own_nodes(),
         };
         let deployment = setup.prepare().await?;
         let stores = match layout {
             Layout::OneJournal => vec![&deployment],
-            Layout::SharedNodes | Layout::OwnNodes => parts(&deployment),
+            Layout::SharedNodes => parts(&deployment),
         };
         self.cloud.attach(&stores)?;
         deployment.start().await?;
