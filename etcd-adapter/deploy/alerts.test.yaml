@@ -505,19 +505,6 @@ tests:
            exp_annotations: {summary: "archiver b1 does not answer: nothing is archived",
              runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-archive"}}]}
 
-  - name: a split is killed at once, and run again at 20m
-    interval: 1m
-    input_series:
-      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1",trouble="unfinished-split"}', values: 1x20 stale}
-      - {series: 'adapter_trouble{job="etcd-adapter",instance="a2",trouble="unfinished-split"}', values: 1x20 stale}
-    alert_rule_test:
-      - {eval_time: 14m, alertname: EtcdUnfinishedSplit, exp_alerts: []}
-      - {eval_time: 16m, alertname: EtcdUnfinishedSplit, exp_alerts: [
-          {exp_labels: {job: etcd-adapter, severity: critical},
-           exp_annotations: {summary: "a split is unfinished: requests for its kind may fail",
-             runbook_url: "file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster"}}]}
-      - {eval_time: 22m, alertname: EtcdUnfinishedSplit, exp_alerts: []}
-
   - name: in a split cluster, an API server uses the wrong port of a1, and a tool uses that of a2 once
     interval: 30s
     input_series:

@@ -74,14 +74,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the journal does not answer"
           runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-an-adapter
-      - alert: EtcdUnfinishedSplit
-        # A split that still runs has this trouble, too. It runs while the API servers are stopped.
-        expr: max by (cluster, job) (adapter_trouble{trouble="unfinished-split"}) > 0
-        for: 15m
-        labels: {severity: critical}
-        annotations:
-          summary: "a split is unfinished: requests for its kind may fail"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
       - alert: EtcdWrongPort
         # A store refuses the keys of another journal with this code, which does not count as a failed call. The last
         # line leaves out clusters without a split, where the code has other causes.

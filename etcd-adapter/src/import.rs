@@ -107,17 +107,6 @@ pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Warns if the content is only a part of its cluster.
-pub fn print_fences(content: &Content) -> anyhow::Result<()> {
-    for (kind, fence) in content.fences()? {
-        println!(
-            "This is not the whole cluster: {kind} have moved to the journal `{}`.",
-            fence.journal
-        );
-    }
-    Ok(())
-}
-
 pub fn print_log_end(content: &Content) {
     if let Some(LogEnd { term, index }) = content.log_end {
         println!(

@@ -16,8 +16,7 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recoverer, Site};
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
-use etcd_replica::config::{Journal, LoadError};
-use etcd_replica::fence::Fence;
+use etcd_replica::config::{Journal, LoadError, kind};
 use etcd_replica::summary::address_of;
 use etcd_state::kind::Kind;
 use futures::future::try_join_all;
@@ -29,6 +28,7 @@ use self::copies::Copies;
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
 use crate::rescue::{Access, endpoints_of_shell};
+use crate::split::journals;
 use crate::{Conclusion, kinds};
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
@@ -162,50 +162,54 @@ struct Recovery {
 type End = (Option<Kind>, anyhow::Result<Outcome>);
 
 impl Recovery {
-    /// The main journal comes first, because only its state says which kinds exist.
+    /// The main journal comes first, because only its state says which kinds it lacks.
     ///
-    /// On shared nodes, that first recovery retires the survivors with all their journals. This
+    /// That first recovery retires the survivors with all their journals. This
     /// loses nothing of a kind, because a retired directory keeps every log, and each recovery reads
     /// the retired directories.
     async fn all(&mut self, first: &Journal) -> anyhow::Result<Vec<End>> {
-        if let Some(kind) = first.kind {
-            let (dialer, adapters) = self.adapters_for(kind)?;
-            let summaries = kinds::summaries(&dialer, &adapters).await;
-            kinds::check_nodes(first.main_name.as_str(), kind, &first.endpoints, &summaries)?;
-        }
-        let (outcome, Kinds { fences, adapters }) = self.one(first).await?;
+        let (outcome, Kinds { moved, adapters }) = self.one(first).await?;
         self.hints.extend(adapters);
-        let is_recovered = matches!(outcome, Outcome::Recovered(_));
-        // Without an adapter, nothing tells the fences of a journal that works.
-        let are_fences_known = !matches!(outcome, Outcome::Unserved | Outcome::Members);
+        let works = matches!(outcome, Outcome::Recovered(_) | Outcome::Serving);
+        // Without an adapter, nothing tells the markers of a journal that works.
+        let are_markers_known = works || matches!(outcome, Outcome::Planned);
         let mut ends = vec![(None, Ok(outcome))];
-        let wait = self.flags.wait;
+        let journals = journals(first)?;
+        if let Some(kind) = first.kind {
+            if self.main_holds(first, kind).await? {
+                ends.push((Some(kind), Err(journals.unaccounted(kind))));
+            }
+            return Ok(ends);
+        }
         // Events come last, because a cluster works without them.
-        for (kind, fence) in fences.iter().rev() {
+        for &kind in moved.iter().rev() {
             println!("\nThe journal for {kind}:");
-            // The evidence against these nodes has held already, and their cluster is superseded.
-            let has_waited = is_recovered && fence.nodes.is_empty();
-            self.flags.wait = if has_waited { Duration::ZERO } else { wait };
             // A kind that fails does not keep the others down.
-            ends.push((Some(*kind), self.kind(first, *kind, fence).await));
+            let end = self.kind(first, kind).await;
+            let advise = |error| anyhow!("{error:#}. {}", journals.advise_empty(kind));
+            ends.push((Some(kind), end.map_err(advise)));
+        }
+        if works && let Err(error) = journals.check_accounted(&moved).await {
+            ends.push((None, Err(error)));
+            return Ok(ends);
         }
         for (kind, place) in self.copies.unused() {
-            if !fences.contains_key(&kind) {
+            if !moved.contains(&kind) {
                 let why = anyhow!(
-                    "{place} holds them, but the main journal has no fence for them: leave it out, or pass --kind {kind}"
+                    "{place} holds them, but the main journal holds them too: leave it out, or pass --kind {kind}"
                 );
                 ends.push((Some(kind), Err(why)));
             }
         }
-        if are_fences_known && first.kind.is_none() {
-            let unfenced = Kind::ALL.into_iter().filter(|it| !fences.contains_key(it));
-            let asking = unfenced.map(|kind| self.left_behind(first, kind));
+        if are_markers_known {
+            let in_main = Kind::ALL.into_iter().filter(|it| !moved.contains(it));
+            let asking = in_main.map(|kind| self.left_behind(first, kind));
             ends.extend(try_join_all(asking).await?.into_iter().flatten());
         }
         Ok(ends)
     }
 
-    /// The failure for a kind without a fence, if an adapter has a store of that kind. The main
+    /// The failure for a kind without a marker, if an adapter has a store of that kind. The main
     /// journal may then be from before the split, and serve old objects that no API server asks for.
     async fn left_behind(&self, main: &Journal, kind: Kind) -> anyhow::Result<Option<End>> {
         let (dialer, adapters) = self.adapters_for(kind)?;
@@ -215,7 +219,7 @@ impl Recovery {
             return Ok(None);
         };
         let why = anyhow!(
-            "their adapter {} holds them, but the main journal has no fence for them. If you have merged them back, \
+            "their adapter {} holds them, but the main journal holds them too. If you have merged them back, \
              stop their adapters. Otherwise the main journal is from before the split, and has only older {kind}: \
              see lost-majority.md",
             holder.name
@@ -223,15 +227,21 @@ impl Recovery {
         Ok(Some((Some(kind), Err(why))))
     }
 
-    async fn kind(&mut self, main: &Journal, kind: Kind, fence: &Fence) -> anyhow::Result<Outcome> {
-        ensure!(
-            fence.is_done,
-            "the split is unfinished: run `etcd-adapter split {kind}` again once the main journal works. If API \
-             servers have used the journal of {kind}, and it does not work, first run `etcd-adapter recover --kind \
-             {kind}`, which recovers it whatever the state of the split"
-        );
+    /// Whether an adapter of the main journal serves this kind.
+    async fn main_holds(&self, journal: &Journal, kind: Kind) -> anyhow::Result<bool> {
         let (dialer, adapters) = self.adapters_for(kind)?;
-        let journal = kinds::journal_of(main, (kind, fence), &dialer, &adapters).await?;
+        let summaries = kinds::summaries(&dialer, &adapters).await;
+        let mut serving = summaries.iter().filter(|it| it.has_leader);
+        let main = journal.main_name.as_str();
+        Ok(serving.any(|it| it.journal_name == main && !it.moved_kinds().contains(&kind)))
+    }
+
+    async fn kind(&mut self, main: &Journal, kind: Kind) -> anyhow::Result<Outcome> {
+        let journal = Journal {
+            name: kind::journal_of(&main.name, kind).map_err(anyhow::Error::msg)?,
+            kind: Some(kind),
+            ..main.clone()
+        };
         let (outcome, _) = self.one(&journal).await?;
         Ok(outcome)
     }

@@ -3,7 +3,7 @@
 //! Clients may remember revisions that this state does not have. A restore therefore raises the
 //! current revision above any that clients may remember. The source is not changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::BufWriter;
@@ -14,17 +14,16 @@ use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{
-    self, SUMMARY_MAX, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
+    self, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
 };
-use etcd_recovery::split::merge::{Beside, Merge, check_not_before_split};
+use etcd_recovery::split::merge::{Beside, Merge};
 use etcd_recovery::split::{Held, Journals, Kind};
-use etcd_recovery::transfer::{Content, Destination, Line, until_stopped};
+use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::{Directory, is_data_directory, read_stopped};
 use etcd_replica::config::{Journal, LoadError};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
-use etcd_replica::fence::Fence;
 use etcd_replica::summary::{Summary, reported_ms};
 use journal_client::{Description, FillingKind};
 use proto::JournalName;
@@ -75,6 +74,14 @@ pub struct Args {
     /// For --merge: the source of a kind, such as its snapshot, in any form that --from takes
     #[arg(long, value_name = "PLACE", requires = "merge")]
     merge_from: Vec<String>,
+    /// For --merge: give up a kind that has no copy. It begins empty, unless the main state holds it
+    #[arg(
+        long,
+        value_name = "KIND,..",
+        value_delimiter = ',',
+        requires = "merge"
+    )]
+    without: Vec<Kind>,
     /// Carry out the plan of --replace
     #[arg(long)]
     yes: bool,
@@ -93,8 +100,8 @@ pub struct Args {
     /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The client URL of one adapter or member. It is asked whether API servers run, which kinds
-    /// are split off, and for the ids that members keep
+    /// The client URL of one adapter or member. It is asked whether API servers run, and for
+    /// the ids that members keep
     #[arg(long, value_name = "URL", env = ENDPOINTS, default_value = "127.0.0.1:2379", value_parser = first_of_list)]
     endpoint: String,
     #[command(flatten)]
@@ -121,8 +128,6 @@ enum Form {
     EtcdFiles,
 }
 
-type Fences = BTreeMap<Kind, Fence>;
-
 pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
     if let Some(file) = &args.file {
         ensure!(!file.exists(), "{} exists already", file.display());
@@ -138,10 +143,12 @@ pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
         read.context(interrupted)?
     };
     if let Some(file) = &args.file {
-        let (mut held, _) = read.await?;
+        let mut held = read.await?;
         if args.merge {
             // A recovery must not take this file for a copy of the main journal.
             held.content.source = None;
+        } else if form == Form::Entries {
+            args.check_whole(&held.content).await?;
         }
         write_file(&held.content, file)
             .with_context(|| format!("cannot write {}", file.display()))?;
@@ -172,34 +179,30 @@ pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
     // A dry run reads the source first, so that an operator can compare sources before the new
     // nodes run.
     if args.is_dry_run() {
-        let (held, fences) = read.await?;
+        let held = read.await?;
         let replaced = destination.check().await?;
         destination.check_name(&held.content).await?;
-        let held = args
-            .settle_kinds(&journals, replaced.as_ref(), held, &fences)
-            .await?;
         let content = &held.content;
+        unless_stopped(args.settle_kinds(&journals, content)).await?;
         members(replaced.as_ref()).await?;
         destination
             .report_loss(content, replaced.as_ref(), &mut print)
             .await;
-        args.print_commands(&journal, form, content, &fences)?;
+        args.print_commands(&journal, form, content);
         args.check_api_servers(&journal, replaced.as_ref()).await?;
         return Ok(Conclusion::NEEDS_YES);
     }
-    let mut source_fences = Fences::new();
     let read = async {
         let replaced = destination.check().await?;
         args.check_api_servers(&journal, replaced.as_ref()).await?;
         let members = members(replaced.as_ref()).await?;
-        let (held, fences) = read.await?;
+        let held = read.await?;
         // This check comes before the next step closes any journal.
         destination.check_name(&held.content).await?;
-        let Held { mut content, guard } = args
-            .settle_kinds(&journals, replaced.as_ref(), held, &fences)
-            .await?;
+        let Held { mut content, guard } = held;
+        let settled = until_stopped(args.settle_kinds(&journals, &content)).await?;
+        settled.context("interrupted: run this command again")??;
         content.members = members;
-        source_fences = fences;
         Ok((guard, content))
     };
     let publish = async |destination: &Destination, content: &mut Content| {
@@ -212,7 +215,7 @@ pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
         published
     };
     let (content, published) = restore::run(&destination, read, publish, &print).await?;
-    args.print_commands(&journal, form, &content, &source_fences)?;
+    args.print_commands(&journal, form, &content);
     if args.merge {
         println!(
             "All kinds are in `{name}`. Remove --etcd-servers-overrides and the probes' exclusions from the API \
@@ -333,35 +336,31 @@ impl Args {
         Ok(form)
     }
 
-    /// Reads the state to restore. Also returns the fences of the state that `--from` names.
-    async fn read_all(&self, form: Form) -> anyhow::Result<(Held, Fences)> {
+    /// Reads the state to restore.
+    async fn read_all(&self, form: Form) -> anyhow::Result<Held> {
         let merge = Merge {
+            without: &self.without,
             work: &|| self.work.for_copy(),
             now_ms: now_ms(),
             print: &print,
         };
-        let (merged, fences) = if self.merges_in_place()? {
+        let merged = if self.merges_in_place()? {
             let journals = journals(&self.journal.journal()?)?;
-            (merge.close_and_read(&journals).await?, Fences::new())
+            merge.close_and_read(&journals).await?
         } else {
             let from = match form {
                 Form::Entries => source_of(&self.from, &self.journal)?,
                 _ => self.from.clone(),
             };
             let source = self.read(&from, form, &self.when).await?;
-            let fences = source.content.fences()?;
             if !self.merge {
                 self.check_label(&source.content)?;
-                import::print_fences(&source.content)?;
-                return Ok((source, fences));
+                return Ok(source);
             }
-            (
-                self.merge_kinds(merge, form, &source.content).await?,
-                fences,
-            )
+            self.merge_kinds(merge, form, &source.content).await?
         };
         println!("The merged state has {}.", merged.content.summary());
-        Ok((merged, fences))
+        Ok(merged)
     }
 
     /// Whether this is the way back from a split, which merges the running journals into one.
@@ -404,10 +403,7 @@ impl Args {
             let beside = Beside::Archive(&self.from, &main_name, moment);
             return merge.read(main, &given, beside).await;
         }
-        let journals = journals(&Journal {
-            main_name,
-            ..self.source_nodes()?
-        })?;
+        let journals = self.source_journals(main_name)?;
         merge
             .read(main, &given, Beside::Journals(&journals, moment))
             .await
@@ -422,7 +418,7 @@ impl Args {
         }
     }
 
-    /// Fails if `--kind` names another kind than the content holds.
+    /// Fails if `--kind` names another kind than the content holds. Warns of a part.
     fn check_label(&self, content: &Content) -> anyhow::Result<()> {
         let label = content.state().label();
         if let Some(kind) = self.journal.kind()? {
@@ -435,137 +431,53 @@ impl Args {
         if let Some(kind) = label {
             println!("This is not the whole cluster: it holds only {kind}.");
         }
+        for kind in content.state().moved() {
+            println!("This is not the whole cluster: it lacks the {kind}.");
+        }
         Ok(())
     }
 
-    /// Fits a main state to the kinds of the cluster that gets it. Only one store may accept each
-    /// kind, so a merge closes the kinds' journals, and a state from before a split is refused.
-    /// `fences` are those of the source.
-    async fn settle_kinds(
-        &self,
-        journals: &Journals,
-        replaced: Option<&Description>,
-        held: Held,
-        fences: &Fences,
-    ) -> anyhow::Result<Held> {
-        if let Some(kind) = held.content.state().label() {
-            if self.replace && self.seems_merged(journals, replaced, kind).await {
-                println!(
-                    "Check the main journal: it seems to hold the {kind} itself, as after a merge. This restore does \
-                     not change those, and an API server with the override would see other {kind} than one without. \
-                     To undo a merge, first restore the main journal to a moment before it."
-                );
-            }
-            return Ok(held);
-        }
-        if self.merges_in_place()? {
-            return Ok(held);
-        }
-        let merge = Merge {
-            work: &|| self.work.for_copy(),
-            now_ms: now_ms(),
-            print: &print,
-        };
-        if !self.replace {
-            return merge.place_kinds(held, &Fences::new()).await;
-        }
-        let present = match replaced {
-            Some(replaced) => {
-                self.present_fences(merge, journals, replaced, fences)
-                    .await?
-            }
-            // The main journal's nodes are new, but those of a kind may still run.
-            None => fences.clone(),
-        };
-        if !self.merge {
-            check_not_before_split(journals, &held.content, &present).await?;
-            return merge.place_kinds(held, &present).await;
-        }
-        for (kind, fence) in fences {
-            if !fence.nodes.is_empty() && !present.contains_key(kind) {
-                println!(
-                    "The journal of {kind} on {} is left alone, because the journal in use does not know it. If it \
-                     is this cluster's, stop its adapters.",
-                    fence.nodes.join(",")
-                );
-            }
-        }
-        if self.is_dry_run() {
-            for (kind, fence) in present {
-                let nodes = fence.nodes.join(",");
-                let place = if nodes.is_empty() { "" } else { ", on " };
-                println!("The journal of {kind} would be closed{place}{nodes}.");
-            }
-        } else {
-            merge.close_kinds(journals, &present).await?;
-        }
-        Ok(held)
-    }
-
-    /// Whether a main adapter has no fence for a kind. If none answers, the sign is that the kind's
-    /// journal is closed.
-    async fn seems_merged(
-        &self,
-        journals: &Journals,
-        replaced: Option<&Description>,
-        kind: Kind,
-    ) -> bool {
-        if let Ok((address, dialer)) = self.access.dialer(&self.endpoint)
-            && let Ok(summary) = dialer.summary(address, SUMMARY_MAX).await
-            && summary.journal_name == journals.main.as_str()
-        {
-            return !summary.fences.contains_key(kind.name());
-        }
-        replaced.is_some_and(|it| it.closed)
-    }
-
-    /// The fences of the journal in use. Only they show a kind that has nodes of its own. If they
-    /// cannot be read, those of the `source` take their place.
-    async fn present_fences(
-        &self,
-        merge: Merge<'_>,
-        journals: &Journals,
-        replaced: &Description,
-        source: &Fences,
-    ) -> anyhow::Result<Fences> {
-        let (address, dialer) = self.access.dialer(&self.endpoint)?;
-        let summary = dialer.summary(address, SUMMARY_MAX).await.ok();
-        if let Some(summary) = summary.filter(|it| it.journal() == replaced.identity()) {
-            return Ok(Fence::by_kind(&summary.fences));
-        }
-        // A replay takes as long as the restore itself, so it needs a sign that there are kinds.
-        if !self.merge && source.values().all(|it| it.nodes.is_empty()) {
-            println!(
-                "No adapter of this journal answers at --endpoint. If a kind was split off onto nodes of its own \
-                 after the source was saved, this restore needs --merge."
-            );
-            return Ok(source.clone());
-        }
-        println!(
-            "No adapter of this journal answers at --endpoint, so the journal is read to find its kinds."
+    /// Fails if a file of this main journal or archive would pass for a backup that it is not.
+    async fn check_whole(&self, content: &Content) -> anyhow::Result<()> {
+        let moved = content.state().moved();
+        ensure!(
+            moved.is_empty(),
+            "the file would lack some kinds: add --merge"
         );
-        let read = until_stopped(merge.present_fences(journals)).await?;
-        Ok(read.context("interrupted")?.unwrap_or_else(|error| {
-            println!("It cannot be read, so the source says where the kinds are ({error:#}).");
-            source.clone()
-        }))
+        if let Some(name) = self.from.strip_prefix(JOURNAL_PREFIX)
+            && content.state().label().is_none()
+        {
+            let journals = self.source_journals(name.parse()?)?;
+            journals.check_accounted(moved).await?;
+        }
+        Ok(())
+    }
+
+    fn source_journals(&self, main_name: JournalName) -> anyhow::Result<Journals> {
+        journals(&Journal {
+            main_name,
+            ..self.source_nodes()?
+        })
+    }
+
+    /// Fits a state to the other journals of the cluster that gets it.
+    async fn settle_kinds(&self, journals: &Journals, content: &Content) -> anyhow::Result<()> {
+        if !(self.merge && self.replace) {
+            journals
+                .check_fits(content, &|| self.work.for_copy())
+                .await?;
+        } else if self.yes {
+            journals.close_kinds(&print).await?;
+        }
+        if self.replace {
+            journals.report_loss(content, &print).await?;
+        }
+        Ok(())
     }
 
     /// Prints the commands that take the kinds of a main state to the same moment.
-    fn print_commands(
-        &self,
-        journal: &Journal,
-        form: Form,
-        content: &Content,
-        source_fences: &Fences,
-    ) -> anyhow::Result<()> {
-        for (kind, fence) in content.fences()? {
-            if !fence.is_done {
-                println!(
-                    "The split of {kind} is unfinished in this state: run `etcd-adapter split {kind}`."
-                );
-                continue;
-            }
+    fn print_commands(&self, journal: &Journal, form: Form, content: &Content) {
+        for kind in content.state().moved() {
             let mut command = format!(
                 "etcd-adapter restore --journal {} --kind {kind}",
                 journal.main_name
@@ -576,10 +488,7 @@ impl Args {
                 add("from", &format!("SOURCE_OF_{}", kind.name().to_uppercase()));
             } else if from.starts_with(JOURNAL_PREFIX) {
                 add("from", &format!("{from}-{kind}"));
-                let nodes = match source_fences.get(&kind) {
-                    Some(source) if !source.nodes.is_empty() => &source.nodes,
-                    _ => &self.from_journal_endpoints,
-                };
+                let nodes = &self.from_journal_endpoints;
                 if !nodes.is_empty() {
                     add("from-journal-endpoints", &nodes.join(","));
                 }
@@ -589,16 +498,10 @@ impl Args {
             if let Moment::Time(time_ms) = self.moment_of(content) {
                 add("at", &format!("'{}'", time(time_ms)));
             }
-            let nodes = if fence.nodes.is_empty() {
-                &journal.endpoints
-            } else {
-                &fence.nodes
-            };
-            add("journal-endpoints", &nodes.join(","));
+            add("journal-endpoints", &journal.endpoints.join(","));
             let replace = if self.replace { " --replace" } else { "" };
             println!("To restore the {kind} too, before the API servers start: {command}{replace}");
         }
-        Ok(())
     }
 
     /// Reads a source, and prints what it is and holds.
@@ -693,7 +596,7 @@ fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
     let _: File = file.persist_noclobber(path)?;
     File::open(directory)?.sync_all()?;
     println!("{} is written.", path.display());
-    let otherwise = if !content.fences()?.is_empty() {
+    let otherwise = if !content.state().moved().is_empty() {
         ". etcdutl refuses this file, because it lacks some kinds: add --merge to get one for etcd"
     } else if content.state().label().is_some() {
         ", with --kind"

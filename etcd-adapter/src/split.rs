@@ -5,15 +5,20 @@ use std::collections::BTreeSet;
 
 use anyhow::Context;
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::split::{Journals, Kind, MainStore, Next, Split};
+use etcd_recovery::restore::check_api_servers_stopped;
+use etcd_recovery::split::{Journals, Kind, Split};
+use etcd_recovery::transfer::remote::{call, request};
 use etcd_recovery::transfer::until_stopped;
 use etcd_replica::config::{self, Journal};
-use etcd_replica::summary::address_of;
+use etcd_replica::partitions::KUBERNETES_KEY;
+use etcd_replica::summary::{Summary, address_of};
+use proto::etcd::RangeRequest;
+use proto::etcd::kv_client::KvClient;
 
-use crate::Conclusion;
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
 use crate::rescue::{Access, ENDPOINTS};
+use crate::{Conclusion, kinds};
 
 #[derive(clap::Args)]
 #[command(
@@ -27,8 +32,7 @@ flags. The way back is `etcd-adapter restore --merge`.
 
 Examples:
   etcd-adapter split pods leases events --endpoints 10.0.0.11:2379 --journal-endpoints 10.0.0.1:7400
-  etcd-adapter split events --endpoints 10.0.0.11:2379 --journal-endpoints 10.0.0.1:7400 \\
-    --to-journal-endpoints 10.0.1.1:7400,10.0.1.2:7400,10.0.1.3:7400 --yes"
+  etcd-adapter split events --endpoints 10.0.0.11:2379 --journal-endpoints 10.0.0.1:7400 --yes"
 )]
 pub struct Args {
     /// events, leases or pods
@@ -37,10 +41,6 @@ pub struct Args {
     /// Carry out the plan
     #[arg(long)]
     yes: bool,
-    /// The nodes for the kinds' journals, which must accept the same certificate [default:
-    /// --journal-endpoints]
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
-    to_journal_endpoints: Vec<String>,
     /// For installers: begin no split once an API server has run, but say what to run, and succeed
     #[arg(long)]
     only_new: bool,
@@ -63,8 +63,13 @@ pub struct Args {
 
 /// The main journal of these flags, and the way to the journals of its kinds.
 pub fn journals(flags: &Journal) -> anyhow::Result<Journals> {
+    // The operator may have named the journal of a kind with --journal.
+    let main = match Kind::of_journal(flags.main_name.as_str()) {
+        Some((main, _)) => main.parse()?,
+        None => flags.main_name.clone(),
+    };
     Ok(Journals {
-        main: flags.main_name.clone(),
+        main,
         cluster: connect(flags)?,
     })
 }
@@ -88,45 +93,74 @@ impl Args {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let addresses = self.endpoints.iter().map(|url| address_of(url).to_owned());
         let addresses: Vec<String> = addresses.collect();
-        let main = MainStore::open(&addresses, dialer, &print).await?;
+        let print_flags = |when: &str, moved: &BTreeSet<Kind>| {
+            if !moved.is_empty() {
+                println!("{when}: {}", flags(moved, scheme, &addresses));
+            }
+        };
+        let name = &journals.main;
+        let main = journals.of_main().await?;
+        let main = main.with_context(|| format!("there is no journal `{name}`"))?;
+        let identity = main.identity();
+        let serves_main = |adapter: &Summary| adapter.journal().lineage == identity.lineage;
+        let wanted: BTreeSet<Kind> = self.kinds.iter().copied().collect();
+        // A closed journal serves no API server, and its split must end without the adapters.
+        if !main.closed {
+            let summaries = kinds::summaries(&dialer, &addresses).await;
+            let summary = summaries.into_iter().find(serves_main).with_context(|| {
+                format!(
+                    "no adapter of --endpoints serves the journal `{name}` of these nodes: see `etcd-adapter \
+                     status` with the same flags"
+                )
+            })?;
+            let moved = summary.moved_kinds();
+            // After a restore, an adapter shows the earlier journal for a moment.
+            let is_done = summary.journal() == identity && wanted.is_subset(&moved);
+            if is_done || self.only_new && self.holds_cluster(first).await? {
+                journals.check_split(&moved).await?;
+                for kind in wanted.difference(&moved) {
+                    println!(
+                        "{kind}: not split off, because the cluster is in use. Stop the API servers, and run \
+                         `etcd-adapter split {kind} --yes`."
+                    );
+                }
+                print_flags("Next", &moved);
+                return Ok(Conclusion::Done);
+            }
+        }
         let split = Split {
             journals: &journals,
-            main: &main,
-            nodes: &self.to_journal_endpoints,
-            work: &|| self.work.for_copy(),
-            now_ms: now_ms(),
+            main,
+            work: self.work.for_copy()?,
+            now_ms: &now_ms,
             print: &print,
         };
-        let kinds = self.choose(&main).await?;
-        let moves = split.plan(&kinds).await?;
-        if !self.yes && moves.iter().any(|it| it.next != Next::Nothing) {
-            let all = &main.fenced().await? | &kinds;
-            println!("After the split: {}", flags(&all, scheme, &addresses));
-            split.check(&moves).await?;
+        let plan = split.plan(&wanted).await?;
+        if !self.yes {
+            print_flags("After the split", &plan.moved);
+        }
+        if !split.main.closed {
+            let addresses = addresses.iter().cloned().collect();
+            check_api_servers_stopped(&addresses, &dialer, serves_main, &print).await?;
+        }
+        if !self.yes {
             return Ok(Conclusion::NEEDS_YES);
         }
-        split.carry_out(moves).await?;
-        let all = main.fenced().await?;
-        if !all.is_empty() {
-            println!("Next: {}", flags(&all, scheme, &addresses));
-        }
+        split.carry_out(&plan).await?;
+        print_flags("Next", &plan.moved);
         Ok(Conclusion::Done)
     }
 
-    /// The kinds to work on.
-    async fn choose(&self, main: &MainStore) -> anyhow::Result<BTreeSet<Kind>> {
-        let kinds: BTreeSet<Kind> = self.kinds.iter().copied().collect();
-        if !self.only_new || !main.holds_cluster().await? {
-            return Ok(kinds);
-        }
-        let begun = main.fenced().await?;
-        for kind in kinds.difference(&begun) {
-            println!(
-                "{kind}: not split off, because the cluster is in use. Stop the API servers, and run `etcd-adapter \
-                 split {kind} --yes`."
-            );
-        }
-        Ok(&kinds & &begun)
+    /// Whether an API server has ever run on the store of this adapter.
+    async fn holds_cluster(&self, url: &str) -> anyhow::Result<bool> {
+        let channel = self.access.channel(url)?;
+        let token = self.access.log_in(channel.clone()).await?;
+        let range = RangeRequest {
+            key: KUBERNETES_KEY.into(),
+            ..RangeRequest::default()
+        };
+        let found = call(KvClient::new(channel).range(request(range, &token))).await?;
+        Ok(found.count > 0)
     }
 }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use etcd_member::{ARCHIVER_PATH, place};
 use etcd_replica::config::{Journal, kind};
-use etcd_replica::fence::Fence;
 use etcd_replica::summary::address_of;
 use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::pages::PROCESS_SILENT;
@@ -94,21 +93,22 @@ pub async fn run(
     let name = journal.name.as_str();
     let admin = connect(&journal)?.admin();
     let main = ask_adapters(&access, &journal, None, endpoints, hints).await;
-    let (asked, kinds) = match journal.kind {
-        Some(kind) => {
-            let hints = main.hints_for(kind);
-            let asked = ask_adapters(&access, &journal, Some(kind), Vec::new(), hints).await;
-            (asked, Vec::new())
-        }
-        None => {
-            let fences = main.fences().into_iter();
-            let asking = fences.map(|it| ask_kind(&access, &journal, &main, it));
-            let kinds = join_all(asking).await;
-            (main, kinds)
-        }
+    let ask_kind = async |main: &Asked, kind| {
+        let hints = main.hints_for(kind);
+        ask_adapters(&access, &journal, Some(kind), Vec::new(), hints).await
+    };
+    let asked = match journal.kind {
+        Some(kind) => ask_kind(&main, kind).await,
+        None => main,
     };
     // Ask the nodes last, because a silent adapter takes long, and their answers must be fresh.
-    let mut system = asked.with_nodes(View::ask(&admin).await).with_kinds(kinds);
+    let system = asked.with_nodes(View::ask(&admin).await);
+    let of_kind = async |kind| {
+        let adapters = ask_kind(&asked, kind).await;
+        KindSystem::new(kind, adapters.with_nodes(View::ask(&admin).await))
+    };
+    let kinds = join_all(system.split_off.iter().map(|&kind| of_kind(kind))).await;
+    let mut system = system.with_kinds(kinds);
     let Asked {
         reports, silent, ..
     } = asked;
@@ -185,13 +185,6 @@ struct Asked {
 }
 
 impl Asked {
-    fn fences(&self) -> BTreeMap<Kind, Fence> {
-        let reports = self.reports.values();
-        let best = reports.max_by_key(|it| (it.is_current, it.fences.len()));
-        best.map(|it| Fence::by_kind(&it.fences))
-            .unwrap_or_default()
-    }
-
     /// Where the adapters of a kind may listen, if these are the main adapters.
     fn hints_for(&self, kind: Kind) -> Vec<String> {
         let name = name_of(&self.journal, Some(kind));
@@ -210,24 +203,6 @@ impl Asked {
 
 fn name_of(main: &str, kind: Option<Kind>) -> String {
     kind.map_or_else(|| main.to_owned(), |kind| format!("{main}-{kind}"))
-}
-
-async fn ask_kind(
-    access: &Access,
-    main: &Journal,
-    main_adapters: &Asked,
-    (kind, fence): (Kind, Fence),
-) -> KindSystem {
-    let hints = main_adapters.hints_for(kind);
-    let asked = ask_adapters(access, main, Some(kind), Vec::new(), hints).await;
-    let adapters: Vec<String> = asked.reports.keys().cloned().collect();
-    let ask_nodes = async {
-        let (_, dialer) = access.dialer("")?;
-        let journal = kinds::journal_of(main, (kind, &fence), &dialer, &adapters).await?;
-        View::ask(&connect(&journal)?.admin()).await
-    };
-    let system = asked.with_nodes(ask_nodes.await);
-    KindSystem::new(kind, fence, system)
 }
 
 /// Asks the given adapters of the main journal or of a kind, and then those that their answers
@@ -325,7 +300,7 @@ fn lines(system: &System) -> Vec<String> {
     lines.extend(details(system, true));
     for kind in &system.kinds {
         lines.extend([String::new(), format!("The journal for {}:", kind.name)]);
-        lines.extend(details(&kind.system, kind.has_own_nodes()));
+        lines.extend(details(&kind.system, false));
     }
     lines
 }

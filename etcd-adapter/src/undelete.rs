@@ -11,7 +11,6 @@ use etcd_recovery::transfer::until_stopped;
 use etcd_recovery::undelete::{
     Done, Mode, Plan, Selection, Source, Target, Undelete, history, is_same_cluster, printable,
 };
-use etcd_replica::fence::Fence;
 use journal_client::{JournalIdentity, ReadJournal};
 use journal_server::view::format::plural;
 use journal_service::values::duration;
@@ -295,7 +294,7 @@ impl Args {
     /// Leaves out the kinds that have journals of their own, and says so.
     async fn without_moved(&self, mut selection: Selection) -> anyhow::Result<Selection> {
         let summary = self.target().await?.summary().await?;
-        for kind in Fence::by_kind(&summary.fences).into_keys() {
+        for kind in summary.moved_kinds() {
             if selection.leave_out(kind)? {
                 ensure!(
                     !self.exact,

@@ -40,7 +40,6 @@ troubles! {
     REQUESTS_FAILING = "requests-failing",
     SEVERAL_CLUSTERS = "several-clusters",
     UNFINISHED_FILLING = "unfinished-filling",
-    UNFINISHED_SPLIT = "unfinished-split",
     WRONG_PORT = "wrong-port",
     // Troubles of a node.
     DISK_LOW = "disk-low",

@@ -113,7 +113,6 @@ pub struct Setup {
     timers: Timers,
     /// The kinds that get adapters of their own.
     kinds: Vec<String>,
-    kinds_have_nodes: bool,
 }
 
 impl Setup {
@@ -122,14 +121,6 @@ impl Setup {
     pub fn kinds(self, kinds: &[&str]) -> Setup {
         let kinds = kinds.iter().map(|kind| kind.to_string()).collect();
         Setup { kinds, ..self }
-    }
-
-    /// Gives each of the [`Setup::kinds`] journal nodes of its own. This does not work with TLS.
-    pub fn kinds_on_own_nodes(self) -> Setup {
-        Setup {
-            kinds_have_nodes: true,
-            ..self
-        }
     }
 
     /// Configures the journal nodes of the separate shape. Timers other than the default replace
@@ -288,7 +279,7 @@ impl Setup {
             member.set_flag("initial-cluster-state", "new");
         }
         for kind in deployment.setup.kinds.clone() {
-            let prepared = deployment.prepare_kind(&kind).await?;
+            let prepared = deployment.prepare_kind(&kind)?;
             deployment.kinds.insert(kind, prepared);
         }
         Ok(deployment)
@@ -310,7 +301,7 @@ impl Setup {
 pub struct Deployment {
     /// See [`Deployment::kind`].
     kinds: BTreeMap<String, Deployment>,
-    /// In a kind without nodes of its own, these are the addresses of the main journal's nodes.
+    /// In a kind, these are the addresses of the main journal's nodes.
     main_nodes: Vec<String>,
     servers: Vec<Server>,
     cluster: Option<Cluster>,
@@ -621,8 +612,7 @@ impl Deployment {
         self.cluster.is_some()
     }
 
-    /// The journal nodes that belong to this deployment. Members have none, and a kind has only
-    /// those of [`Setup::kinds_on_own_nodes`].
+    /// The journal nodes that belong to this deployment. Members and kinds have none.
     pub fn nodes(&self) -> &[Node] {
         self.cluster
             .as_ref()
@@ -640,18 +630,14 @@ impl Deployment {
 
 /// The calls for kinds with journals of their own.
 impl Deployment {
-    /// The adapters of one of the [`Setup::kinds`], and its nodes if it has its own.
+    /// The adapters of one of the [`Setup::kinds`].
     pub fn kind(&self, kind: &str) -> &Deployment {
         &self.kinds[kind]
     }
 
-    /// Starts the processes of a kind. Its adapters wait until the kind is split off.
-    pub async fn start_kind(&self, kind: &str) -> anyhow::Result<()> {
-        let kind = self.kind(kind);
-        if let Some(cluster) = &kind.cluster {
-            cluster.start_initial_members(|_| {}).await?;
-        }
-        kind.iter().try_for_each(Server::start)
+    /// Starts the adapters of a kind. They wait until the kind is split off.
+    pub fn start_kind(&self, kind: &str) -> anyhow::Result<()> {
+        self.kind(kind).iter().try_for_each(Server::start)
     }
 
     /// The command `etcd-adapter split KIND`, with more flags. Without `--yes` it is a dry run.
@@ -663,21 +649,30 @@ impl Deployment {
             command.arg("--cert").arg(cert);
             command.arg("--key").arg(key);
         }
-        if let Some(cluster) = &self.kind(kind).cluster {
-            let nodes = cluster.endpoints().join(",");
-            command.arg(format!("--to-journal-endpoints={nodes}"));
-        }
         command.args(flags);
         command
     }
 
-    /// Starts all [`Setup::kinds`], splits them off, and waits until their adapters are ready.
+    /// Starts all [`Setup::kinds`], splits them off, and waits until all adapters are ready.
     pub async fn split_all(&self) -> anyhow::Result<()> {
-        for kind in self.kinds.keys() {
-            self.start_kind(kind).await?;
-            let mut split = self.split(kind, &["--yes"]);
-            let split = tokio::task::spawn_blocking(move || run(&mut split)).await?;
-            split.map_err(anyhow::Error::msg)?;
+        let kinds: Vec<&str> = self.kinds.keys().map(String::as_str).collect();
+        let Some((first, others)) = kinds.split_first() else {
+            return Ok(());
+        };
+        kinds.iter().try_for_each(|kind| self.start_kind(kind))?;
+        let mut split = self.split(first, others);
+        let split = tokio::task::spawn_blocking(move || run(split.arg("--yes"))).await?;
+        split.map_err(anyhow::Error::msg)?;
+        let marker = format!("/etcd-adapter/moved/{first}");
+        for main in self.started() {
+            let follows = async || {
+                main.client()
+                    .get(&marker)
+                    .await
+                    .is_ok_and(|it| it.is_some())
+            };
+            main.wait_until("following the split", follows).await?;
+            main.wait_ready().await?;
         }
         for kind in self.kinds.values() {
             kind.wait_ready().await?;
@@ -685,32 +680,19 @@ impl Deployment {
         Ok(())
     }
 
-    async fn prepare_kind(&self, kind: &str) -> anyhow::Result<Deployment> {
+    fn prepare_kind(&self, kind: &str) -> anyhow::Result<Deployment> {
         let offset = KINDS.iter().find(|(name, _)| *name == kind);
         let (_, offset) = offset.with_context(|| format!("{kind} is no kind"))?;
-        let mut nodes = self
-            .setup
-            .nodes
-            .clone()
-            .context("only adapters of nodes have kinds")?;
         let dir = tempfile::Builder::new()
             .prefix(&format!("{kind}-"))
             .tempdir_in(self.dir())?;
-        let (cluster, main_nodes) = if self.setup.kinds_have_nodes {
-            ensure!(self.tls.is_none(), "a kind's own nodes have no TLS here");
-            nodes.dir = Some(dir.path().to_owned());
-            nodes.timers = self.setup.timers;
-            (Some(Cluster::prepare(nodes).await?), Vec::new())
-        } else {
-            (None, self.journal_endpoints())
-        };
         let memory = self.memory.as_ref();
         let memory = memory.map(|main| tempfile::tempdir_in(main.path()));
         let mut prepared = Deployment {
             kinds: BTreeMap::new(),
-            main_nodes,
+            main_nodes: self.journal_endpoints(),
             servers: Vec::new(),
-            cluster,
+            cluster: None,
             disks: Vec::new(),
             borders: Vec::new(),
             setup: self.setup.clone(),

@@ -121,7 +121,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 78] = [
+    pub const ALL: [(&'static str, Scenario); 77] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -212,7 +212,6 @@ impl Scenario {
             "full-partition",
             Scenario::Adapters(etcd::Scenario::FullPartition),
         ),
-        ("fence", Scenario::Adapters(etcd::Scenario::Fence)),
         ("overload", Scenario::Adapters(etcd::Scenario::Overload)),
         (
             "cold-starts",

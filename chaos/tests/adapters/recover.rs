@@ -169,6 +169,8 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
         printed.contains("events do not work: the journal works, but no adapter runs on it"),
         "{printed}"
     );
+    let (_, of_kinds) = printed.split_once("The journal for pods").unwrap();
+    assert!(!of_kinds.contains("a majority to come back"), "{printed}");
     events.start().unwrap();
     serves(main, &[SECRET], &[]).await;
     serves(pods, &[POD], &[]).await;
@@ -194,51 +196,6 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
     .await
     .unwrap();
     assert!(!list(&[]).contains("kubernetes-pods"));
-}
-
-/// The pods lose two disks of their own. Then the main journal loses all that it has got since
-/// before the split.
-#[tokio::test]
-async fn a_recovery_finds_a_kinds_own_nodes_and_a_lost_split() {
-    const OLD: &str = "/registry/pods/shop/old";
-    const NEW: &str = "/registry/pods/shop/new";
-
-    let setup = Deployment::separate(1).nodes(small()).kinds(&["pods"]);
-    let deployment = setup.kinds_on_own_nodes().start().await.unwrap();
-    let main = &deployment[0];
-    let nodes = deployment.cluster().nodes();
-    let pods = deployment.kind("pods");
-    put(main, OLD).await;
-    wait_current(deployment.cluster(), 2).await;
-    nodes[2].kill9();
-    put(main, "the other nodes have a leader").await;
-    deployment.split_all().await.unwrap();
-    put(&pods[0], NEW).await;
-
-    lose_disks(&pods.nodes()[..2]);
-    let endpoints = format!("--endpoints={}", main.endpoint());
-    let check = || run(&mut deployment.tool("etcd-adapter", &["status", "--check", &endpoints]));
-    eventually("the check names the pods", async || {
-        check().is_err_and(|it| it.contains("Writes have stopped: for pods"))
-    })
-    .await
-    .unwrap();
-    let misdirected = recover(&deployment, &["--kind=pods"]);
-    let printed = misdirected.finish().await.unwrap_err();
-    assert!(printed.contains("nodes of their own"), "{printed}");
-    recover(&deployment, &[]).finish().await.unwrap();
-    serves(&pods[0], &[OLD, NEW], &[]).await;
-
-    main.wipe().unwrap();
-    lose_disks(&nodes[..2]);
-    nodes[2].start().unwrap();
-    let unserved = recover(&deployment, &["--gone=a1"]);
-    let printed = unserved.finish().await.unwrap_err();
-    assert!(printed.contains("no adapter runs on it"), "{printed}");
-    main.start().unwrap();
-    serves(main, &[OLD], &[NEW]).await;
-    let printed = recover(&deployment, &[]).finish().await.unwrap_err();
-    assert!(printed.contains("has no fence for them"), "{printed}");
 }
 
 /// The new nodes have other addresses. The old majority returns during the last call of the fence,

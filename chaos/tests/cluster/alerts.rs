@@ -422,7 +422,6 @@ fn only_outages_and_data_at_risk_page() {
         "EtcdRequestsFailing",
         "EtcdNoAdapter",
         "EtcdAllAdaptersStale",
-        "EtcdUnfinishedSplit",
     ];
     let data_at_risk = [
         "EtcdAdapterCannotContinue",
@@ -678,7 +677,6 @@ fn with_variables(query: &str, cluster: &str) -> String {
     query
         .replace("$cluster", cluster)
         .replace("$job", "etcd-adapter")
-        .replace("$nodes", "journal")
 }
 
 /// Collects the queries of all panels, however deep they are nested.

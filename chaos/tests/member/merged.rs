@@ -11,12 +11,12 @@ const KEYS: [&str; 3] = [
     "/registry/pods/default/new",
 ];
 
-/// The pods have nodes of their own, and the snapshot is merged from the two archives.
+/// The snapshot is merged from the two archives.
 #[tokio::test]
 async fn etcd_takes_a_merged_snapshot_and_refuses_a_part() {
     let Some(stock) = stock("3.6") else { return };
     let setup = Deployment::separate(1).kinds(&["pods"]);
-    let deployment = setup.kinds_on_own_nodes().start().await.unwrap();
+    let deployment = setup.start().await.unwrap();
     let pods = deployment.kind("pods");
     for key in &KEYS[..2] {
         deployment.client(0).put(key, "x").await.unwrap();
@@ -24,9 +24,8 @@ async fn etcd_takes_a_merged_snapshot_and_refuses_a_part() {
     deployment.split_all().await.unwrap();
     let last = pods.client(0).put(KEYS[2], "x").await.unwrap();
 
-    let nodes = format!("--journal-endpoints={}", pods.journal_endpoints().join(","));
     let _main_archiver = deployment.archiver(&[]).unwrap();
-    let _pods_archiver = deployment.archiver(&["--kind=pods", &nodes]).unwrap();
+    let _pods_archiver = deployment.archiver(&["--kind=pods"]).unwrap();
     let whole = deployment.path("whole.db");
     let merges = |from: &str| {
         drop(std::fs::remove_file(&whole));
@@ -51,7 +50,10 @@ async fn etcd_takes_a_merged_snapshot_and_refuses_a_part() {
     };
     let mut save = Command::new(etcdctl);
     save.args(["--endpoints", &endpoint, "--dial-timeout=60s"]);
-    run(save.args(["snapshot", "save", &part])).unwrap();
+    let refused = run(save.args(["snapshot", "save", &part])).unwrap_err();
+    assert!(refused.contains("--merge --file"), "{refused}");
+    let save = ["restore", "--from", &endpoint, "--file", &part];
+    run(&mut deployment.tool("etcd-adapter", &save)).unwrap();
 
     let members = Deployment::members(1).stock(stock.clone());
     let members = members.prepare().await.unwrap();

@@ -1,11 +1,17 @@
 //! `etcd-adapter split`, and what `restore` does for kinds.
 
-use local_cluster::{Adapter, Deployment, run};
+use local_cluster::{Adapter, Deployment, eventually, run};
+use proto::etcd::auth_client::AuthClient;
+use proto::etcd::{
+    AuthDisableRequest, AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    AuthenticateRequest,
+};
 
 use crate::support::{put, serves};
 
 const OLD: &str = "/registry/pods/default/old";
 const NEW: &str = "/registry/pods/default/new";
+const MARKER: &str = "/etcd-adapter/moved/pods";
 const NAMESPACE: &str = "/registry/namespaces/kube-system";
 
 /// Runs `etcd-adapter restore` with these words. Files are in the deployment's directory.
@@ -40,7 +46,7 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     let save = |adapter: &Adapter, file: &str| {
         restore(&format!("--from {} --file {file}", adapter.client_url())).unwrap()
     };
-    deployment.start_kind("pods").await.unwrap();
+    deployment.start_kind("pods").unwrap();
     put(main, NAMESPACE).await;
     let created = put(main, OLD).await;
     save(main, "before.db");
@@ -60,11 +66,17 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     assert_has(&split(&["--yes"]).unwrap(), &flag);
     continues(pods, &mut last).await;
     assert_eq!(pods.client().get(OLD).await.unwrap().unwrap().1, created);
+    serves(main, &[MARKER], &[]).await;
     assert_has(&split(&[]).unwrap(), &flag);
 
     assert_has(&save(main, "main.db"), "not the whole cluster");
     assert_has(&save(pods, "pods.db"), "not the whole cluster");
     for (words, why) in [
+        ("--from journal:kubernetes --file x.db", "add --merge"),
+        (
+            "--from before.db --journal kubernetes-events",
+            "is reserved",
+        ),
         (
             "--from before.db --replace --yes",
             "this state still holds pods",
@@ -99,84 +111,180 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
     serves(main, &[NAMESPACE], &[]).await;
 
     // The closed journal still has the name, and the adapter of the pods has a record of it.
+    let restore_pods = "--from pods.db --kind pods --replace --yes";
+    assert_has(&restore(restore_pods).unwrap_err(), "holds them itself");
     split(&["--yes"]).unwrap();
     continues(pods, &mut last).await;
+    assert_has(&restore(restore_pods).unwrap_err(), "an earlier split");
 
     let printed = restore("--from before.db --merge --replace --yes").unwrap();
-    assert_has(
-        &printed,
-        "`kubernetes-pods` on the nodes of the main journal is closed",
-    );
+    assert_has(&printed, "`kubernetes-pods` is closed");
     serves(main, &[OLD], &[NEW]).await;
     continues(main, &mut last).await;
 }
 
-/// A restore of the pods after a merge leaves what a main journal from before the split leaves: an
-/// open journal of the pods, and no fence.
-#[tokio::test]
-async fn a_journal_without_a_fence_is_named_and_merged_back() {
-    const WARNING: &str = "seems to hold the pods itself";
+/// Starts a cluster with the pod `OLD`, splits it, and saves `main.db`.
+async fn split_cluster() -> Deployment {
     let setup = Deployment::separate(1).kinds(&["pods"]);
     let deployment = setup.start().await.unwrap();
-    let main = &deployment[0];
-    let pods = &deployment.kind("pods")[0];
-    let restore = |words: &str| restore(&deployment, words).unwrap();
-    let restore_pods = format!(
-        "--from pods.db --kind pods --replace --endpoint {}",
-        main.client_url()
-    );
-    let mut last = put(main, OLD).await;
-    restore("--from journal:kubernetes --file before.db");
+    put(&deployment[0], NAMESPACE).await;
+    put(&deployment[0], OLD).await;
     deployment.split_all().await.unwrap();
-    continues(pods, &mut last).await;
-    restore(&format!("--from {} --file pods.db", pods.client_url()));
-    let printed = self::restore(&deployment, &restore_pods).unwrap_err();
-    assert_has(&printed, "with --yes");
-    assert!(!printed.contains(WARNING), "{printed}");
+    let save = format!("--from {} --file main.db", deployment[0].client_url());
+    restore(&deployment, &save).unwrap();
+    deployment
+}
 
-    restore("--from before.db --merge --replace --yes");
-    serves(main, &[OLD], &[NEW]).await;
-    assert_has(&restore(&format!("{restore_pods} --yes")), WARNING);
+/// Runs a subcommand that asks the main adapter.
+fn ask(deployment: &Deployment, words: &str) -> Result<String, String> {
+    let words: Vec<&str> = words.split(' ').collect();
+    let mut command = deployment.tool("etcd-adapter", &words);
+    command.arg(format!("--endpoints={}", deployment[0].endpoint()));
+    run(command.current_dir(deployment.dir()))
+}
 
-    let refused = run(&mut deployment.split("pods", &["--yes"])).unwrap_err();
-    assert!(!refused.contains("delete"), "{refused}");
-    let advice = "--from journal:kubernetes --merge --merge-from journal:kubernetes-pods --replace";
-    assert_has(&refused, advice);
-    let printed = restore(&format!("{advice} --yes"));
+/// A recovery of the pods after a merge leaves what a main journal from before the split leaves: an
+/// open journal of the pods, and no marker.
+#[tokio::test]
+async fn no_command_passes_over_an_open_journal_of_a_kind() {
+    const ADVICE: &str =
+        "--from journal:kubernetes --merge --merge-from journal:kubernetes-pods --replace";
+    let deployment = split_cluster().await;
+    let main = &deployment[0];
+    let restore = |words: &str| restore(&deployment, words);
+    let ask = |words: &str| ask(&deployment, words);
+    restore("--from journal:kubernetes --merge --replace --yes").unwrap();
+    serves(main, &[OLD], &[]).await;
+    assert_has(&ask("recover").unwrap_err(), "stop their adapters");
+    let recovered = ask("recover --kind pods --yes");
+    put(&deployment.kind("pods")[0], NEW).await;
+
+    for words in [
+        "--merge --file x.db",
+        "--file x.db",
+        "--merge --replace --yes",
+    ] {
+        let refused = restore(&format!("--from journal:kubernetes {words}"));
+        assert_has(&refused.unwrap_err(), ADVICE);
+    }
+    for refused in [recovered, ask("recover"), ask("split pods --yes")] {
+        assert_has(&refused.unwrap_err(), ADVICE);
+    }
+    let fails = async || ask("status --check").is_err_and(|it| it.contains("holds pods too"));
+    eventually("the check fails", fails).await.unwrap();
+    let archiver = deployment.archiver(&["--wait=1s", "--every=1s"]).unwrap();
+    let alerts = async || archiver.printed().contains(ADVICE);
+    eventually("the archiver alerts", alerts).await.unwrap();
+    let _of_pods = deployment.archiver(&["--kind=pods", "--every=1s"]).unwrap();
+    let plan = format!("--from {} --merge --replace", deployment.archive());
+    let fails = async || restore(&plan).is_err_and(|it| it.contains("archive may have newer"));
+    eventually("the archive is refused", fails).await.unwrap();
+
+    let printed = restore(&format!("{ADVICE} --yes")).unwrap();
     assert_has(&printed, "Not restored: the 1 keys of pods");
-    assert_has(&printed, "Check the source of pods");
     serves(main, &[OLD, NEW], &[]).await;
 }
 
 #[tokio::test]
-async fn only_the_original_closes_the_journal_on_a_kinds_nodes() {
-    let setup = Deployment::separate(1).kinds(&["pods"]);
-    let deployment = setup.kinds_on_own_nodes().start().await.unwrap();
-    let main = &deployment[0];
+async fn a_kind_without_a_copy_can_begin_empty() {
+    let deployment = split_cluster().await;
+    deployment.kind("pods")[0].wipe().unwrap();
+    let admin = deployment.cluster().client().unwrap().admin();
+    admin
+        .delete(&"kubernetes-pods".parse().unwrap())
+        .await
+        .unwrap();
+    let merge = "--from journal:kubernetes --merge --replace --yes";
+    for refused in [
+        restore(&deployment, merge),
+        restore(&deployment, "--from main.db --merge --file x.db"),
+        ask(&deployment, "split pods --yes"),
+    ] {
+        assert_has(&refused.unwrap_err(), "--without pods");
+    }
+    let printed = restore(&deployment, &format!("{merge} --without pods")).unwrap();
+    assert_has(&printed, "Not restored: all pods");
+    put(&deployment[0], NEW).await;
+    serves(&deployment[0], &[NAMESPACE], &[OLD]).await;
+}
+
+#[tokio::test]
+async fn an_exact_undelete_after_a_merge_keeps_the_pods() {
+    let deployment = split_cluster().await;
+    restore(
+        &deployment,
+        "--from journal:kubernetes --merge --replace --yes",
+    )
+    .unwrap();
+    serves(&deployment[0], &[OLD], &[]).await;
+    let undelete = "undelete --exact /registry/ --from main.db --yes --check-after 1s";
+    assert_has(&ask(&deployment, undelete).unwrap_err(), "delete all pods");
+    serves(&deployment[0], &[OLD], &[]).await;
+}
+
+#[tokio::test]
+async fn a_merge_counts_lost_pods_and_explains_the_closed_port() {
+    let deployment = split_cluster().await;
     let pods = &deployment.kind("pods")[0];
-    let restore = |words: &str| restore(&deployment, words).unwrap();
-    let mut last = put(main, OLD).await;
-    restore("--from journal:kubernetes --file before.db");
-    deployment.split_all().await.unwrap();
-    restore(&format!("--from {} --file pods.db", pods.client_url()));
-
-    // The merge reads `copy-pods`, which only the main journal's nodes have.
-    let printed = restore("--from journal:kubernetes --journal copy");
-    assert_has(&printed, "look for them on the nodes of the main journal");
-    restore("--from pods.db --journal copy --kind pods");
-    let printed = restore("--from journal:copy --journal copy --merge --replace --yes");
+    restore(
+        &deployment,
+        &format!("--from {} --file pods.db", pods.client_url()),
+    )
+    .unwrap();
+    put(pods, NEW).await;
+    let merge = "--from journal:kubernetes --merge --merge-from pods.db --replace";
     assert_has(
-        &printed,
-        "`copy-pods` on the nodes of the main journal is closed",
+        &restore(&deployment, merge).unwrap_err(),
+        "writes beyond the source",
     );
-    continues(pods, &mut last).await;
+    restore(&deployment, &format!("{merge} --yes")).unwrap();
 
-    // The source has no fence, and this adapter knows none.
-    let printed = restore(&format!(
-        "--from before.db --merge --replace --yes --endpoint {}",
-        pods.client_url()
-    ));
-    assert_has(&printed, "`kubernetes-pods` on the nodes 127.");
-    assert_has(&printed, "Not restored: all writes of pods");
-    serves(main, &[OLD], &[NEW]).await;
+    let explains = async || {
+        let answer = pods.client().get(OLD).await;
+        answer.is_err_and(|it| it.message().contains("merged back"))
+    };
+    eventually("the port names the merge", explains)
+        .await
+        .unwrap();
+    let passes = async || ask(&deployment, "status --check");
+    eventually("the check passes", passes).await.unwrap();
+}
+
+#[tokio::test]
+async fn authentication_and_kinds_refuse_each_other() {
+    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let deployment = setup.start().await.unwrap();
+    let mut auth = AuthClient::new(deployment[0].channel());
+    let root = || "root".to_owned();
+    let user = AuthUserAddRequest {
+        name: root(),
+        password: root(),
+        ..Default::default()
+    };
+    auth.user_add(user).await.unwrap();
+    let grant = AuthUserGrantRoleRequest {
+        user: root(),
+        role: root(),
+    };
+    auth.user_grant_role(grant).await.unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    let refused = ask(&deployment, "split pods --yes --user root:root");
+    assert_has(&refused.unwrap_err(), "authentication");
+
+    let login = AuthenticateRequest {
+        name: root(),
+        password: root(),
+    };
+    let token = auth.authenticate(login).await.unwrap().into_inner().token;
+    let mut disable = tonic::Request::new(AuthDisableRequest {});
+    disable
+        .metadata_mut()
+        .insert("token", token.parse().unwrap());
+    auth.auth_disable(disable).await.unwrap();
+    deployment.split_all().await.unwrap();
+    for adapter in [&deployment[0], &deployment.kind("pods")[0]] {
+        let mut auth = AuthClient::new(adapter.channel());
+        let refused = auth.auth_enable(AuthEnableRequest {}).await.unwrap_err();
+        assert_has(refused.message(), "restore --merge");
+    }
 }

@@ -115,11 +115,6 @@ fn a_flooded_partition_fills_alone_and_reopens() {
 }
 
 #[test]
-fn no_put_or_list_succeeds_behind_a_fence() {
-    run_scenario("fence", 2);
-}
-
-#[test]
 fn overload_refuses_late_puts_and_no_renewal() {
     run_scenario("overload", 1);
 }

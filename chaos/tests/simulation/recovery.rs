@@ -88,13 +88,19 @@ fn two_journals_continue_from_copies_of_running_directories() {
 }
 
 #[test]
-fn a_killed_split_or_merge_loses_no_write() {
+fn a_split_cluster_loses_no_write_unnamed() {
     let count = number("SIM_SPLIT_SEEDS", share_of(12));
     let output_text = run("split", count);
     if count >= 12 {
         assert_happened(
             &output_text,
-            &["killed-command", "rival-split", "lost-before-done"],
+            &[
+                "killed-command",
+                "rival-split",
+                "lost-before-done",
+                "named-loss",
+                "unaccounted-journal",
+            ],
         );
     }
 }

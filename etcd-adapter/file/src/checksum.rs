@@ -1,6 +1,5 @@
 //! The checksum at the end of a snapshot file.
 
-use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
@@ -30,13 +29,11 @@ impl Checksum {
         Checksum(Sum::Crc32c(0))
     }
 
-    /// Makes `etcdutl snapshot restore` refuse the file if a kind has left this state. etcd knows no
-    /// fence, and would answer with an empty list of pods, on which kubelets stop every pod.
-    /// `etcdctl snapshot save` checks only the checksum's length, so it still saves the file.
+    /// Makes `etcdutl snapshot restore` refuse the file if this state is a part of a split cluster.
+    /// etcd would answer with empty lists for the other parts, on which kubelets stop every pod.
     pub fn for_state(self, state: &State) -> Checksum {
-        let is_part = Kind::ALL.into_iter().any(|kind| state.is_fenced(kind));
         match self.0 {
-            Sum::Sha256(context) if is_part => Checksum(Sum::Inverted(context)),
+            Sum::Sha256(context) if state.is_split() => Checksum(Sum::Inverted(context)),
             sum => Checksum(sum),
         }
     }

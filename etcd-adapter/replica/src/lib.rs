@@ -31,7 +31,6 @@ pub mod divergence;
 pub mod end;
 pub mod env;
 pub mod failover;
-pub mod fence;
 pub mod lease_clock;
 pub mod linearizable;
 pub mod metrics;
@@ -196,13 +195,12 @@ impl Replica {
             config::Source::Cluster(journal) => journal.endpoints.clone(),
             config::Source::Ephemeral => Vec::new(),
         };
-        let fences = fence::Fence::published(&self.view)?.into_iter();
         Ok(Summary {
             name: self.config.name.clone(),
             journal_name,
             cluster_id,
             nodes,
-            fences: fences.map(|(kind, it)| (kind.to_string(), it)).collect(),
+            moved: self.view.with_state(summary::moved_names),
             key: identity.key,
             lineage: identity.lineage.0,
             generation: identity.generation,

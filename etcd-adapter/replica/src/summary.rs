@@ -1,13 +1,12 @@
 //! The summary of an adapter's state, by which a recovery chooses among copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use journal_client::JournalIdentity;
 use proto::{Lineage, Mark, Position};
 use serde::{Deserialize, Serialize};
-
-use crate::fence::Fence;
 
 /// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead
 /// of the snapshot. So both need the role `root`, and both work without a journal.
@@ -24,7 +23,7 @@ pub struct Summary {
     /// The addresses of the nodes in a running adapter's settings.
     pub nodes: Vec<String>,
     /// The kinds that have left a running adapter's store, by name.
-    pub fences: BTreeMap<String, Fence>,
+    pub moved: Vec<String>,
     pub key: u64,
     pub lineage: u64,
     pub generation: u64,
@@ -77,6 +76,10 @@ impl From<SummaryMark> for Mark {
 }
 
 impl Summary {
+    pub fn moved_kinds(&self) -> BTreeSet<Kind> {
+        self.moved.iter().filter_map(|it| it.parse().ok()).collect()
+    }
+
     pub fn journal(&self) -> JournalIdentity {
         JournalIdentity {
             key: self.key,
@@ -101,6 +104,11 @@ pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
             )
         })
         .collect()
+}
+
+/// The names of the kinds that a state lacks.
+pub fn moved_names(state: &State) -> Vec<String> {
+    state.moved().iter().map(Kind::to_string).collect()
 }
 
 /// The names of the members of the program `etcd`, by the addresses of their nodes.

@@ -158,7 +158,7 @@ struct Inner {
     written_bytes: AtomicU64,
     learners: AtomicBool,
     auth: AtomicBool,
-    is_split: AtomicBool,
+    is_split: bool,
     term: AtomicU64,
     /// Reads below this revision are unsafe, because versions that are visible only below it may be
     /// deleted already.
@@ -202,7 +202,7 @@ impl View {
             written_bytes: AtomicU64::new(published.written_bytes),
             learners: AtomicBool::new(published.learners),
             auth: AtomicBool::new(published.auth),
-            is_split: AtomicBool::new(published.is_split),
+            is_split: published.is_split,
             term: AtomicU64::new(published.term),
             forgotten: AtomicI64::new(0),
             pages: Mutex::new(Pages::default()),
@@ -244,8 +244,6 @@ impl View {
         // Store this before the revision, so that a reader that sees protected data also sees that
         // it must check permissions.
         self.0.auth.store(published.auth, Ordering::Release);
-        // Likewise, a reader that sees the deletions of a split must see the fence.
-        self.0.is_split.store(published.is_split, Ordering::Release);
         self.0.term.store(published.term, Ordering::Release);
         // The revision is stored before the compact revision, because a reader that saw the new
         // compact revision with the old current revision could conclude that the current revision
@@ -330,9 +328,9 @@ impl View {
         self.0.auth.load(Ordering::Acquire)
     }
 
-    /// Whether the store has a fence or a label. Takes no lock.
+    /// Whether the store has a marker or a label, which never changes. Takes no lock.
     pub fn is_split(&self) -> bool {
-        self.0.is_split.load(Ordering::Acquire)
+        self.0.is_split
     }
 
     pub fn has_alarm(&self, kind: AlarmKind) -> bool {

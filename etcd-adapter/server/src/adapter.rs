@@ -22,6 +22,7 @@ use etcd_replica::{Background, Process, Replica, boot};
 use futures::future::BoxFuture;
 use journal_client::{Description, Journal};
 use journal_view::hosts::PageHosts;
+use journal_view::live::LiveView;
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::Instant;
@@ -31,7 +32,6 @@ use crate::api::{Services, Shared};
 use crate::front::capacity;
 use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
-use crate::front::kinds::PageNodes;
 use crate::front::listen::OpenListeners;
 use crate::front::listen::{ClientListener, Role, Threads};
 use crate::front::offline::Offline;
@@ -539,7 +539,9 @@ async fn begin(
     if let Finder::Cluster(nodes) = &finder {
         // The status page has connections of its own, so that it cannot disturb those of the
         // writes.
-        health.nodes.get_or_init(|| PageNodes::new(nodes.0.fresh()));
+        health
+            .nodes
+            .get_or_init(|| LiveView::new(nodes.0.fresh().admin()));
     }
     let process = Process {
         config,
@@ -611,6 +613,7 @@ async fn begin(
         env,
         memory.clone(),
         health.metrics.clone(),
+        health.progress.clone(),
     ));
     background.tasks.until_stop(capacity::watch(shared.clone()));
     replica.report_ready().await;

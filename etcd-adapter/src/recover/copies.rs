@@ -8,7 +8,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::recover::{Given, Place, Recoverer};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::is_data_directory;
-use etcd_replica::config::{Journal, kind};
+use etcd_replica::config::Journal;
 use etcd_state::kind::Kind;
 use journal_client::RetiredJournal;
 use journal_log::disk::real::RealFs;
@@ -51,7 +51,7 @@ impl Copies {
         }
         if path.join("node").is_file() {
             let advice = "it must be writable, and its node stopped; the data of a retired node is in a directory below `retired`";
-            let log = lock_node(path, first).context(advice)?;
+            let log = open_log(path, &first.name, true).context(advice)?;
             self.nodes.push((place.to_owned(), log));
             return Ok(());
         }
@@ -111,16 +111,6 @@ impl Copies {
         let states = self.states.iter();
         states.filter_map(|it| Some((it.kind()?, it.place())))
     }
-}
-
-/// Opens the journal `first`, or else that of a kind, because a kind may have nodes of its own.
-fn lock_node(dir: &Path, first: &Journal) -> anyhow::Result<RetiredJournal> {
-    open_log(dir, &first.name, true).or_else(|error| {
-        let kinds = Kind::ALL.into_iter().filter(|_| first.kind.is_none());
-        let mut names = kinds.filter_map(|it| kind::journal_of(&first.name, it).ok());
-        let of_kind = names.find_map(|name| open_log(dir, &name, true).ok());
-        of_kind.ok_or(error)
-    })
 }
 
 fn open_log(dir: &Path, name: &JournalName, locks: bool) -> anyhow::Result<RetiredJournal> {

@@ -1,8 +1,8 @@
 //! The kinds of Kubernetes objects that can have a journal of their own.
 //!
-//! Two ordinary keys say where a kind lives, so checkpoints, snapshots and archives carry them. The
-//! *fence* is in the main store, and says that the kind has left it. The *label* is in the kind's
-//! own store, and says that this store holds nothing else.
+//! Two keys say what a store lacks, so checkpoints, snapshots and archives carry them. The *marker*
+//! says that the main store lacks a kind. The *label* says that the kind's own store holds nothing
+//! else. Both are true in every copy. Only the nodes' catalogue says where a kind is.
 
 use std::fmt;
 use std::str::FromStr;
@@ -44,7 +44,7 @@ impl Kind {
     }
 
     /// The key in the main store that says that this kind has left it.
-    pub fn fence_key(self) -> &'static str {
+    pub fn marker_key(self) -> &'static str {
         match self {
             Kind::Events => "/etcd-adapter/moved/events",
             Kind::Leases => "/etcd-adapter/moved/leases",
@@ -84,6 +84,12 @@ impl Kind {
     pub fn overlaps(self, key: &[u8], range_end: &[u8]) -> bool {
         let prefix = self.prefix().as_bytes();
         key.starts_with(prefix) || range_contains(key, range_end, prefix)
+    }
+
+    /// The name of the main journal and the kind, if this is the name of a kind's journal.
+    pub fn of_journal(name: &str) -> Option<(&str, Kind)> {
+        let (main, kind) = name.rsplit_once('-')?;
+        Some((main, kind.parse().ok()?))
     }
 
     /// The kind of the object with this key.

@@ -120,14 +120,6 @@ impl Cluster {
         }
     }
 
-    /// A client of other nodes, with the same certificate and settings.
-    pub fn with_endpoints(&self, endpoints: Vec<String>) -> Result<Cluster, InvalidAddress> {
-        Ok(Cluster {
-            nodes: Arc::new(self.nodes.with_endpoints(endpoints)?),
-            settings: self.settings.clone(),
-        })
-    }
-
     /// A new client that stays with the cluster of this id, and also knows these addresses of its
     /// nodes.
     pub fn within(

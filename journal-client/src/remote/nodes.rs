@@ -106,11 +106,6 @@ impl Nodes {
         }
     }
 
-    /// Like [`Nodes::fresh`], for other addresses.
-    pub fn with_endpoints(&self, configured: Vec<String>) -> Result<Nodes, InvalidAddress> {
-        Nodes::new(configured, self.connector.clone(), self.options.clone())
-    }
-
     pub fn configured(&self) -> &[String] {
         &self.configured
     }

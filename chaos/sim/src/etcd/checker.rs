@@ -276,7 +276,6 @@ impl Checker<'_> {
                 let correct = match text {
                     text if text.contains("compacted") => *revision > 0 && is_compacted,
                     text if text.contains("future") => *revision > floor,
-                    text if text.contains("have moved") => self.reference.state.is_split(),
                     _ => false,
                 };
                 if !correct {

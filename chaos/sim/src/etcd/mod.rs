@@ -12,7 +12,6 @@ mod checker;
 mod checkpoints;
 mod client;
 mod faults;
-mod fence;
 mod flood;
 mod history;
 mod keeper;

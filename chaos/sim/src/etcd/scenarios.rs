@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::adapters::Adapters;
 use super::checkpoints;
 use super::client::{all, key};
-use super::fence;
 use super::history::Outcome;
 use super::keeper;
 use super::liveness;
@@ -53,8 +52,6 @@ pub enum Scenario {
     History,
     /// A partition is flooded, and an adapter loses its store meanwhile.
     FullPartition,
-    /// A fence arrives while clients use its kind, and an adapter then loses its store.
-    Fence,
     /// An adapter with a slow link gets more writes than it can send within their request timeout.
     Overload,
     /// After the random faults of the seed, only a majority of the nodes is healed, and stays slow.
@@ -94,7 +91,6 @@ impl Scenario {
             Scenario::ColdStarts => checkpoints::cold_starts(cluster, adapters, rng).await,
             Scenario::History => trimmed::read_again(cluster, adapters, rng).await,
             Scenario::FullPartition => full_partition(adapters, rng).await,
-            Scenario::Fence => fence::under_load(adapters, rng).await,
             Scenario::Overload => overload(cluster, adapters, rng).await,
             Scenario::Liveness => liveness::slow_majority(cluster, adapters, rng).await,
             Scenario::StalledDisks => liveness::stalled_disks(cluster, adapters, rng).await,

@@ -33,8 +33,10 @@ impl Journey {
         self.on_all(&kinds.block("Split a kind off", "readyz"))
             .await;
         self.all_have_pods(2679, "old").await;
-        let refused = operator.run(&put(2379, "wrong")).await.unwrap_err();
-        assert_has(&refused.to_string(), "pods have moved to port 2679");
+        let wrong = put(2379, "wrong");
+        let refused = format!("({wrong} || true) 2>&1 | grep 'pods have moved to port 2679'");
+        operator.until(&refused).await.unwrap();
+        self.wait_ready(2381).await;
         self.on_all(
             "mountpoint /run/etcd-adapter-pods; test -s /var/lib/etcd-adapter-pods/record.json",
         )

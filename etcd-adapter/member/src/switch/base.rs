@@ -73,9 +73,9 @@ pub async fn import(
     Ok((content, rows.sum))
 }
 
-/// Fails if etcd's data has the fence or the label of a kind. A member's adapter refuses such a
+/// Fails if etcd's data has the marker or the label of a kind. A member's adapter refuses such a
 /// state, but only after the commit, when etcd cannot serve any more. No round can add one, because
-/// apply refuses a plain put of these keys.
+/// apply refuses a put of these keys.
 pub fn check_whole(state: &State) -> anyhow::Result<()> {
     ensure!(
         !state.is_split(),

@@ -448,7 +448,7 @@ async fn a_copy_with_other_versions_than_etcd_does_not_join() {
 
 #[tokio::test]
 async fn a_part_of_a_split_cluster_ends_the_attempt_before_the_stop() {
-    for key in [Kind::Pods.fence_key(), Kind::Pods.label_key()] {
+    for key in [Kind::Pods.marker_key(), Kind::Pods.label_key()] {
         let mut etcd = Etcd::new();
         let mut attempt = Attempt::begin(&etcd).await;
         etcd.put("renamed", 0);

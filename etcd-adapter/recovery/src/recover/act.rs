@@ -55,7 +55,7 @@ impl Recoverer {
         // `waits_for` has recorded this evidence, and the clock never goes back, whatever the
         // survey says.
         let has_held = |(journal, since): (_, Instant)| {
-            journal == plan.old.identity && since.elapsed() >= self.wait
+            journal == plan.old.identity && since.elapsed() >= self.wait_for_evidence(survey, plan)
         };
         assert!(
             !plan.is_lost || outage.waits.evidence.is_some_and(has_held),

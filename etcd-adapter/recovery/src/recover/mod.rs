@@ -40,14 +40,13 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etcd_replica::fence::Fence;
 use etcd_state::kind::Kind;
 use journal_client::{Cluster, JournalIdentity};
 use proto::{JournalName, Position};
@@ -64,6 +63,7 @@ pub use self::survey::{Archived, Known, Log, Place, Survey};
 use crate::archive::store::{Archive, ReportRecord};
 use crate::blocked::{Blocked, Cause};
 use crate::metrics::Metrics;
+use crate::split::Journals;
 use crate::transfer::remote::Dialer;
 
 /// Limit on waits for slow things, in units of [`Recoverer::timeout`]: a minute by default.
@@ -126,8 +126,8 @@ pub enum Outcome {
 /// What the recovery of a main journal has learned of the kinds that have journals of their own.
 #[derive(Debug)]
 pub struct Kinds {
-    /// From the source, or else from the adapters of the working journal.
-    pub fences: BTreeMap<Kind, Fence>,
+    /// The markers, from the source, or else from the adapters of the working journal.
+    pub moved: BTreeSet<Kind>,
     /// The addresses of the main adapters, beside which the adapters of the kinds may run.
     pub adapters: Vec<String>,
 }
@@ -249,7 +249,7 @@ impl Recoverer {
             self.site.on_event(Event::Copies(&outage.shown.listing));
         }
         let kinds = Kinds {
-            fences: outage.fences,
+            moved: outage.moved,
             adapters: outage.seen.expected.into_values().collect(),
         };
         Ok((ended?, kinds))
@@ -259,6 +259,8 @@ impl Recoverer {
     pub async fn watch(&self, metrics: &Metrics) -> Infallible {
         let mut outage = Outage::new(Mode::Watch);
         let mut reported = None;
+        let mut markers = None;
+        let mut unaccounted = None;
         let mut surveyed = Instant::now();
         let note_report = |journal: JournalIdentity, is_lossy: bool| {
             if is_lossy {
@@ -274,6 +276,7 @@ impl Recoverer {
                 .map(|(_, description)| description);
             if let Some(serving) = serving.as_ref().filter(|_| surveyed.elapsed() >= self.wait) {
                 self.retire_strays(&Known::of(serving)).await;
+                unaccounted = self.check_kinds(serving.identity(), &mut markers).await;
                 surveyed = Instant::now();
             }
             let serving = serving.map(|it| it.identity());
@@ -291,8 +294,8 @@ impl Recoverer {
                 self.round(&mut outage).await
             };
             if !matches!(round, Ok(Round::Again | Round::Acted)) {
-                *metrics.recovery_blocked.lock() =
-                    round.as_ref().err().map(|blocked| blocked.cause);
+                let cause = round.as_ref().err().map(|blocked| blocked.cause);
+                *metrics.recovery_blocked.lock() = cause.or(unaccounted);
             }
             let pause = match round {
                 Ok(Round::Done(outcome)) => {
@@ -319,6 +322,52 @@ impl Recoverer {
             };
             sleep(pause).await;
         }
+    }
+
+    /// Reports a kind that has an open journal, although the `serving` main journal holds it. The
+    /// archivers recover their journals apart, so the main one may go back to before a split.
+    ///
+    /// A journal's `markers` never change, so they are read once.
+    async fn check_kinds(
+        &self,
+        serving: JournalIdentity,
+        markers: &mut Option<(JournalIdentity, BTreeSet<Kind>)>,
+    ) -> Option<Cause> {
+        let journals = Journals {
+            main: self.name.clone(),
+            cluster: self.cluster.fresh(),
+        };
+        let check = async {
+            // Other alerts cover a catalogue or a journal that does not answer.
+            let open = journals.open_kinds().await.unwrap_or_default();
+            if !open.is_empty() && markers.as_ref().is_none_or(|(of, _)| *of != serving) {
+                let work = self.site.work()?;
+                let main = journals.replay_main(&work).await?;
+                *markers = Some((serving, main.state().moved().clone()));
+            }
+            match markers
+                .as_ref()
+                .and_then(|(_, moved)| open.difference(moved).next())
+            {
+                Some(&kind) => Err(journals.unaccounted(kind)),
+                None => Ok(()),
+            }
+        };
+        // A replay would wait for ever for lost nodes, which this instance must recover.
+        let outage = async {
+            sleep(self.timeout).await;
+            while self.serving(|_| true).await.is_some() {
+                sleep(self.timeout).await;
+            }
+        };
+        let error = tokio::select! {
+            biased;
+            checked = check => checked.err()?,
+            () = outage => return None,
+        };
+        let blocked = Cause::OtherJournal.because(format!("{error:#}"));
+        self.site.on_event(Event::Blocked(&blocked));
+        Some(blocked.cause)
     }
 
     /// Retires the nodes that are left in a cluster whose majority is gone, while another cluster

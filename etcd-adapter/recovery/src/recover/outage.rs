@@ -2,9 +2,8 @@
 //! and read again.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_replica::fence::Fence;
 use etcd_state::kind::Kind;
 use journal_client::JournalIdentity;
 use proto::Position;
@@ -28,8 +27,8 @@ pub(super) struct Outage {
     pub has_acted: bool,
     /// The report, once this instance has published the new journal.
     pub published: Option<Box<Report>>,
-    /// See [`Kinds::fences`](super::Kinds::fences).
-    pub fences: BTreeMap<Kind, Fence>,
+    /// See [`Kinds::moved`](super::Kinds::moved).
+    pub moved: BTreeSet<Kind>,
 }
 
 /// The times that decide how long a recovery waits.

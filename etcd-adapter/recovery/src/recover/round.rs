@@ -1,6 +1,7 @@
 //! One round of a recovery: a survey, a plan, and the [`Phase`] that is due.
 
-use etcd_replica::fence::Fence;
+use std::time::Duration;
+
 use humantime::format_duration;
 use journal_client::NamedNode;
 use tokio::time::{Instant, timeout};
@@ -8,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use super::outage::Outage;
 use super::plan::{self, Mode, Orders, Plan, Source, Step};
 use super::report::listing;
-use super::survey::{Known, Survey};
+use super::survey::{Known, Survey, main_of};
 use super::{Event, Fenced, LONG, Outcome, Recoverer, members};
 use crate::blocked::{Blocked, Cause};
 use crate::foreign;
@@ -235,7 +236,7 @@ impl Recoverer {
             };
             // A source that was read, but not published, may be older than the working journal.
             if outage.published.is_none() {
-                outage.fences = Fence::by_kind(&furthest.fences);
+                outage.moved = furthest.moved_kinds();
             }
         }
         Ok(Round::Done(
@@ -322,6 +323,25 @@ impl Recoverer {
         Ok((!outage.mode.may_change()).then_some(Outcome::Planned))
     }
 
+    /// How long the evidence must hold. A kind does not wait again once its main journal has moved
+    /// to the new cluster, because all journals share their nodes.
+    pub(super) fn wait_for_evidence(&self, survey: &Survey, plan: &Plan) -> Duration {
+        let Step::Fill { cluster_id, .. } = &plan.step else {
+            return self.wait;
+        };
+        let main = main_of(self.name.as_str());
+        let mut journals = survey
+            .answers()
+            .filter_map(|(_, node)| Known::on(node, main));
+        let is_new = |it: Known| {
+            it.cluster_id == *cluster_id && it.identity.generation > plan.old.identity.generation
+        };
+        if main != self.name.as_str() && journals.any(is_new) {
+            return Duration::ZERO;
+        }
+        self.wait
+    }
+
     /// What the recovery still waits for, although it has a plan.
     fn waits_for(&self, outage: &mut Outage, survey: &Survey, plan: &Plan) -> Option<String> {
         let since = match outage.waits.evidence {
@@ -332,7 +352,7 @@ impl Recoverer {
             }
         };
         outage.waits.evidence = plan.is_lost.then_some((plan.old.identity, since));
-        if plan.is_lost && since.elapsed() < self.wait {
+        if plan.is_lost && since.elapsed() < self.wait_for_evidence(survey, plan) {
             return Some(format!(
                 "{} for the data of a majority to come back",
                 format_duration(self.wait)

@@ -210,8 +210,7 @@ impl Known {
 
 /// The name of the main journal, given that name or the name of a kind's journal.
 pub fn main_of(name: &str) -> &str {
-    let without = |kind: Kind| name.strip_suffix(kind.name())?.strip_suffix('-');
-    Kind::ALL.into_iter().find_map(without).unwrap_or(name)
+    Kind::of_journal(name).map_or(name, |(main, _)| main)
 }
 
 /// Whether a node holds a later main journal than the `working` nodes, or a later journal of one of

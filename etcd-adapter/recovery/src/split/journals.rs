@@ -1,161 +1,231 @@
-//! Finds the journal of a kind.
+//! Asks the nodes' catalogue where the kinds are, and compares that with the markers of a state.
 //!
-//! Its name always comes from the name of the main journal, and never from the fence. A copy of a
-//! cluster has the fences of the original, and must not close the original's journals.
+//! | The main state | The kind's journal is open | It is closed | There is none |
+//! |---|---|---|---|
+//! | has the marker | split off | a restore or a merge must follow | [`Journals::lost`] |
+//! | has none | [`Journals::unaccounted`] | merged back | never split off |
 
-use anyhow::Context;
-use etcd_replica::config::kind::journal_of;
-use etcd_replica::fence::Fence;
+use std::collections::BTreeSet;
+
+use anyhow::{Context, anyhow, bail, ensure};
 use etcd_state::kind::Kind;
 use journal_client::{
     Cluster, Description, Error, JournalIdentity, JournalInfo, ReadJournal, Reason, Stage,
+    TrimPolicy,
 };
-use proto::{JournalName, Lineage};
+use proto::JournalName;
 
-/// A main journal, and the way to the journals of its kinds.
+use super::NewWork;
+use crate::archive::journal::bounds;
+use crate::archive::moment::Moment;
+use crate::recover::Work;
+use crate::restore::{Past, Print};
+use crate::transfer::{Content, loss};
+
+/// A main journal, and the nodes that it shares with the journals of its kinds.
 pub struct Journals {
     pub main: JournalName,
-    /// The nodes of the main journal.
     pub cluster: Cluster,
-}
-
-/// The name of a kind's journal, on the nodes where the journal is or will be.
-pub(super) struct KindJournal {
-    pub cluster: Cluster,
-    pub name: JournalName,
-}
-
-/// What the nodes hold under a [`KindJournal`]'s name, at one moment.
-pub(super) struct Listing {
-    /// The journal that has the name. It is closed, or a majority of its nodes has confirmed its tail.
-    pub holder: Option<Description>,
-    /// The unfinished filling of a split.
-    pub filling: Option<JournalName>,
 }
 
 impl Journals {
-    /// Whether this journal has the name of the main journal now.
-    pub(super) async fn is_main(&self, journal: JournalIdentity) -> anyhow::Result<bool> {
+    pub(super) fn name_of(&self, kind: Kind) -> String {
+        format!("{}-{kind}", self.main)
+    }
+
+    pub(super) async fn list(&self) -> anyhow::Result<Vec<JournalInfo>> {
         let journals = self.cluster.admin().list().await;
-        let journals = journals.context("cannot list the journals as an administrator")?;
-        Ok(journals.iter().any(|it| {
-            it.stage == Stage::Published
-                && it.name == self.main.as_str()
-                && it.lineage == journal.lineage
-                && it.generation == journal.generation
+        journals.context("cannot list the journals")
+    }
+
+    /// The main journal, open or closed.
+    pub async fn of_main(&self) -> anyhow::Result<Option<Description>> {
+        self.find(|it| it.name == self.main.as_str()).await
+    }
+
+    /// The journal of a kind, open or closed. One that was merely created has the generation 0, and
+    /// does not count.
+    pub async fn of_kind(&self, kind: Kind) -> anyhow::Result<Option<Description>> {
+        let name = self.name_of(kind);
+        self.find(|it| {
+            it.name == name && it.generation > 0 && it.policy == TrimPolicy::Checkpointed
+        })
+        .await
+    }
+
+    async fn find(
+        &self,
+        matches: impl Fn(&JournalInfo) -> bool,
+    ) -> anyhow::Result<Option<Description>> {
+        let Some(listed) = self.list().await?.into_iter().find(matches) else {
+            return Ok(None);
+        };
+        let journal = self.cluster.journal_with_id(listed.id);
+        // Any node describes a journal, but only its leader knows that it is open.
+        let closed = match journal.check_tail().await {
+            Ok(_) => false,
+            Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => true,
+            Err(error) => return Err(error).context(format!("cannot reach `{}`", listed.name)),
+        };
+        Ok(Some(Description {
+            closed,
+            tail: bounds(&journal).await?.tail,
+            ..journal.describe().await?
         }))
     }
 
-    /// `nodes` is empty for the nodes of the main journal.
-    pub(super) fn of(&self, kind: Kind, nodes: &[String]) -> anyhow::Result<KindJournal> {
-        let cluster = if nodes.is_empty() {
-            self.cluster.clone()
-        } else {
-            self.cluster.with_endpoints(nodes.to_vec())?
-        };
-        let name = journal_of(&self.main, kind).map_err(anyhow::Error::msg)?;
-        Ok(KindJournal { cluster, name })
-    }
-}
-
-impl KindJournal {
-    pub async fn list(&self) -> anyhow::Result<Listing> {
-        let name = &self.name;
-        let listing = async {
-            let journals = self.cluster.admin().list().await?;
-            let prefix = format!("{name}.filling-");
-            // The fillings of restores and recoveries name their source.
-            let is_of_split = |it: &&JournalInfo| {
-                it.stage == Stage::Filling
-                    && it.name.starts_with(&prefix)
-                    && it.filled_from.is_none()
-            };
-            let filling = journals.iter().find(is_of_split);
-            let filling = filling
-                .map(|it| it.name.parse::<JournalName>())
-                .transpose()?;
-            let has_name =
-                |it: &&JournalInfo| it.stage == Stage::Published && it.name == name.as_str();
-            let holder = match journals.iter().find(has_name) {
-                Some(holder) => {
-                    let journal = self.cluster.journal_with_id(holder.id);
-                    // Any node describes a journal, but only its leader knows that it is open.
-                    let closed = match journal.check_tail().await {
-                        Ok(_) => false,
-                        Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => true,
-                        Err(error) => return Err(error.into()),
-                    };
-                    Some(Description {
-                        closed,
-                        ..journal.describe().await?
-                    })
-                }
-                None => None,
-            };
-            anyhow::Ok(Listing { holder, filling })
-        };
-        listing
-            .await
-            .with_context(|| format!("cannot look for the journal `{name}`"))
-    }
-}
-
-impl Listing {
-    /// The journal that the fence names, or a replacement of it.
-    pub fn behind(&self, fence: &Fence) -> Option<&Description> {
-        let lineage = Lineage(fence.lineage);
-        let holder = self.holder.as_ref();
-        holder.filter(|it| it.lineage == lineage || it.replaces.contains(&lineage))
+    /// The newest state of the main journal. If `work` holds an earlier one, only the rest is read.
+    pub async fn replay_main(&self, work: &Work) -> anyhow::Result<Content> {
+        let past = Past::of_journal(&self.cluster, &self.main, Moment::Newest).await?;
+        past.replay(&work.env).await
     }
 
-    /// The journal that has the name, if it takes writes and a split may have made it. A journal
-    /// that was created or imported has the generation 0.
-    pub fn open(&self) -> Option<&Description> {
-        let holder = self.holder.as_ref();
-        holder.filter(|it| !it.closed && it.generation > 0)
+    /// The unfinished filling for the journal of a kind.
+    pub(super) async fn filling_of(&self, kind: Kind) -> anyhow::Result<Option<JournalInfo>> {
+        let prefix = format!("{}.filling-", self.name_of(kind));
+        let mut journals = self.list().await?.into_iter();
+        Ok(journals.find(|it| it.stage == Stage::Filling && it.name.starts_with(&prefix)))
     }
-}
 
-/// The error for a fence that is done, and whose journal is missing.
-pub(super) fn lost(kind: Kind, name: &JournalName, nodes: &[String]) -> anyhow::Error {
-    anyhow::anyhow!(
-        "{kind} were moved and their journal is lost: run `etcd-adapter recover`. `{name}` is not on {}. If it has \
-         moved to other nodes, run `etcd-adapter split {kind} --to-journal-endpoints NODES --yes`",
-        nodes_text(nodes)
-    )
-}
+    /// The kinds whose journals take writes.
+    pub async fn open_kinds(&self) -> anyhow::Result<BTreeSet<Kind>> {
+        let mut open = BTreeSet::new();
+        for kind in Kind::ALL {
+            if self.of_kind(kind).await?.is_some_and(|it| !it.closed) {
+                open.insert(kind);
+            }
+        }
+        Ok(open)
+    }
 
-/// The error for an open journal of a kind that no fence names. A main journal that has gone back to
-/// before the split leaves such a journal, with the only copy of all later writes of the kind.
-pub(super) fn unfenced(
-    kind: Kind,
-    main: &JournalName,
-    name: &JournalName,
-    nodes: &[String],
-) -> anyhow::Error {
-    // `--merge-from journal:NAME` looks only on the nodes of the main journal.
-    let (save, source) = if nodes.is_empty() {
-        (String::new(), format!("journal:{name}"))
-    } else {
-        let nodes = nodes.join(",");
-        let save = format!(
-            "`etcd-adapter restore --from journal:{name} --journal-endpoints {nodes} --file {kind}.db`, and then "
+    /// Fails unless this journal still has the name of the main journal.
+    pub(super) async fn check_is_main(&self, journal: JournalIdentity) -> anyhow::Result<()> {
+        ensure!(
+            self.of_main()
+                .await?
+                .is_some_and(|it| it.identity() == journal),
+            "another command has replaced the main journal meanwhile"
         );
-        (save, format!("{kind}.db"))
-    };
-    anyhow::anyhow!(
-        "the main store has no fence for the journal `{name}`, which may hold the only copy of the newest {kind}: \
-         keep it. If the API servers have last used that journal, stop them, and take its {kind} into the main store \
-         with {save}`etcd-adapter restore --from journal:{main} --merge --merge-from {source} --replace`. See \
-         lost-majority.md"
-    )
-}
+        Ok(())
+    }
 
-/// For messages.
-pub(super) fn nodes_text(nodes: &[String]) -> String {
-    if nodes.is_empty() {
-        "the nodes of the main journal".to_owned()
-    } else {
-        format!("the nodes {}", nodes.join(","))
+    /// Fails if a kind has an open journal, although it is not among those that have `moved`.
+    pub async fn check_accounted(&self, moved: &BTreeSet<Kind>) -> anyhow::Result<()> {
+        match self.open_kinds().await?.difference(moved).next() {
+            Some(&kind) => Err(self.unaccounted(kind)),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless exactly the kinds that have `moved` have open journals.
+    pub async fn check_split(&self, moved: &BTreeSet<Kind>) -> anyhow::Result<()> {
+        for &kind in moved {
+            let journal = self.of_kind(kind).await?.ok_or_else(|| self.lost(kind))?;
+            ensure!(
+                !journal.closed,
+                "the journal `{}` is closed: run the interrupted `etcd-adapter restore` again, or restore the {kind}",
+                journal.name
+            );
+        }
+        self.check_accounted(moved).await
+    }
+
+    /// Fails unless a restore of this main state, or of this kind, fits the other journals. Only one
+    /// store may take each kind.
+    pub async fn check_fits(&self, content: &Content, work: NewWork<'_>) -> anyhow::Result<()> {
+        let Some(kind) = content.state().label() else {
+            let open = self.open_kinds().await?;
+            if let Some(kind) = open.difference(content.state().moved()).next() {
+                bail!(
+                    "this state still holds {kind}: add --merge, and remove the override. Nothing was changed"
+                );
+            }
+            return Ok(());
+        };
+        // The restore of the main journal will find this kind's journal.
+        if self.of_main().await?.is_none() {
+            return Ok(());
+        }
+        let work = work()?;
+        let main = self.replay_main(&work).await;
+        let main = main.context("cannot read the main journal: restore it first")?;
+        let why = match main.split_at(kind) {
+            None => "the main journal holds them itself",
+            latest if content.split_at(kind) < latest => "they are from an earlier split",
+            Some(_) => return Ok(()),
+        };
+        bail!(
+            "these {kind} do not fit, because {why}: first restore the main journal to the same moment, or name them \
+             with --merge-from in a merge. Nothing was changed"
+        )
+    }
+
+    /// Closes the journals of all kinds, before a merged state replaces the main journal.
+    pub async fn close_kinds(&self, print: Print<'_>) -> anyhow::Result<()> {
+        for kind in Kind::ALL {
+            // A split that still runs must not publish its filling later. If it has just done so,
+            // the deletion fails, and the next run finds the journal.
+            if let Some(filling) = self.filling_of(kind).await? {
+                self.cluster.admin().delete(&filling.name.parse()?).await?;
+            }
+            if let Some(open) = self.of_kind(kind).await?.filter(|it| !it.closed) {
+                self.cluster.journal_with_id(open.id).close().await?;
+                let name = open.name;
+                print(format!(
+                    "The journal `{name}` is closed, and kept until you delete it."
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports which writes to the kinds' journals a new main state lacks, although it takes these
+    /// kinds itself.
+    pub async fn report_loss(&self, main: &Content, mut print: Print<'_>) -> anyhow::Result<()> {
+        for kind in Kind::ALL {
+            if main.state().label().is_some() || main.state().moved().contains(&kind) {
+                continue;
+            }
+            let name = self.name_of(kind);
+            let journal = self.of_kind(kind).await?;
+            let source = main.merged.get(&kind).copied();
+            if source.is_some() {
+                let name = name.parse()?;
+                loss::report(&self.cluster, &name, source, journal.as_ref(), &mut print).await;
+            } else if journal.is_some() {
+                print(format!(
+                    "Not restored: all writes to `{name}`, unless an earlier merge has put them into this state."
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The error for a kind that the main state lacks, and that has no journal.
+    pub fn lost(&self, kind: Kind) -> anyhow::Error {
+        anyhow!(
+            "{kind} were moved and their journal is lost: run `etcd-adapter recover`, or restore them. {}",
+            self.advise_empty(kind)
+        )
+    }
+
+    pub fn advise_empty(&self, kind: Kind) -> String {
+        format!(
+            "If no copy of them exists, `etcd-adapter restore --from journal:{} --merge --without {kind} --replace` \
+             begins them empty",
+            self.main
+        )
+    }
+
+    /// The error for an open journal of a kind that the main state holds itself. A main journal
+    /// that has gone back to before the split leaves such a journal.
+    pub fn unaccounted(&self, kind: Kind) -> anyhow::Error {
+        let main = &self.main;
+        let name = self.name_of(kind);
+        anyhow!(
+            "the main store holds {kind}, but the open journal `{name}` may have newer ones. If the API servers have \
+             last used that journal, stop them, and run `etcd-adapter restore --from journal:{main} --merge \
+             --merge-from journal:{name} --replace`. Otherwise merge with `--without {kind}`. See lost-majority.md"
+        )
     }
 }

@@ -5,6 +5,7 @@
 //! threads or stdout, because the simulation runs it too.
 
 use anyhow::{Context, bail, ensure};
+use etcd_state::kind::Kind;
 use journal_client::{
     Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage,
     TrimPolicy,
@@ -111,13 +112,17 @@ impl Destination {
     /// A snapshot names no journal, but the store of a kind has its label in every copy.
     fn check_kind(&self, content: &Content) -> anyhow::Result<()> {
         let name = &self.name;
-        if let Some(kind) = content.state().label() {
-            ensure!(
-                name.as_str().ends_with(&format!("-{kind}")),
+        let label = content.state().label();
+        match (label, Kind::of_journal(name.as_str())) {
+            (None, None) => Ok(()),
+            (Some(held), Some((_, kind))) if held == kind => Ok(()),
+            (Some(kind), _) => bail!(
                 "the source holds only {kind}, so it cannot become `{name}`: pass --kind {kind}. Nothing was changed"
-            );
+            ),
+            (None, Some((main, kind))) => bail!(
+                "the name `{name}` is reserved for the {kind} of `{main}`: choose another with --journal"
+            ),
         }
-        Ok(())
     }
 
     /// Warns of the loss in general. Call this before [`Destination::publish`], because a command

@@ -1,31 +1,27 @@
-//! Takes one kind out of a state, and puts kinds back into one (ADR 48).
+//! Takes kinds out of a state, and puts them back into one (ADR 48).
 //!
-//! Both build a new state in a new store, and leave their sources unchanged. The new state has no
-//! history, because its journal begins with a compaction anyway.
+//! The new states have no history, because their journals begin with a compaction anyway.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use bytes::Bytes;
 use etcd_replica::boot::generation;
-use etcd_replica::fence::Fence;
 use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::Store;
 use etcd_state::kind::Kind;
-use etcd_state::mvcc::{At, Auth, Imported, KeyRange, Restore, Revision, Row};
+use etcd_state::mvcc::{At, Auth, Imported, KeyRange, Restore, Revision, Row, Version};
 use tokio::task::yield_now;
 
 use super::{Content, PART_BYTES, bytes_of};
 
 impl Content {
-    /// Whether this is the store of `kind` that the split with this fence has made. The label's
-    /// value shows that even in a snapshot, and in a copy of the cluster with other lineages.
-    pub fn is_behind(&self, kind: Kind, fence: &Fence) -> anyhow::Result<bool> {
-        let Some((_, label)) = self.state.index().live_version(kind.label_key().as_bytes()) else {
-            return Ok(false);
-        };
-        let rows = self.store.rows(&[label.at])?;
-        Ok(rows.iter().any(|row| row.value == label_value(fence)))
+    /// The revision of the split that has made this state's marker or label of a kind. Both sides
+    /// of one split have the same, and a later split has a higher one.
+    pub fn split_at(&self, kind: Kind) -> Option<Revision> {
+        let live = |key: &str| self.state.index().live_version(key.as_bytes());
+        let (_, version) = live(kind.marker_key()).or(live(kind.label_key()))?;
+        Some(version.at.main)
     }
 
     /// The number of live keys of a kind.
@@ -34,37 +30,87 @@ impl Content {
         self.state.index().live_in(&range).keys
     }
 
-    /// The first state of a kind's own journal: the kind's keys with their revisions and leases,
-    /// the operator's partition table, and the label. `store` must be empty.
-    pub async fn take(&self, kind: Kind, fence: &Fence, store: Store) -> anyhow::Result<Content> {
-        let wants = |key: &[u8]| Kind::of_key(key) == Some(kind) || key == TABLE_KEY.as_bytes();
+    /// Returns this state with markers in the place of the `kinds`, and the first state of each
+    /// kind: its keys with their revisions and leases, the partition table, and the label.
+    ///
+    /// All parts read their values from this state's store, so they need no further space.
+    pub fn split(
+        self,
+        kinds: &BTreeSet<Kind>,
+    ) -> anyhow::Result<(Content, BTreeMap<Kind, Content>)> {
         let revision = self.state.revision() + 1;
-        let imported = Imported {
-            revision,
-            compact_revision: revision,
-            leases: self.leases_of(wants),
-            alarms: Vec::new(),
-            auth: Auth::default(),
-        };
-        let mut assembly = Assembly::new(imported, store);
-        assembly.add_live(self, wants, |row| row).await?;
-        assembly.add(Row {
-            at: At::start_of(revision),
-            key: kind.label_key().as_bytes().into(),
-            value: label_value(fence),
+        let markers = kinds.iter().map(|kind| kind.marker_key());
+        let labels = kinds.iter().map(|kind| kind.label_key());
+        let row = |(key, sub): (&str, _)| Row {
+            at: At {
+                main: revision,
+                sub,
+            },
+            key: key.as_bytes().into(),
+            value: Bytes::new(),
             create: revision,
             version: 1,
             lease: 0,
-        })?;
-        let taken = assembly.finish()?;
-        ensure!(
-            taken.keys_of(kind) == self.keys_of(kind),
-            "the copy lacks some {kind}"
-        );
-        Ok(taken)
+        };
+        let rows: Vec<Row> = markers.chain(labels).zip(0..).map(row).collect();
+        self.store.append(rows.clone())?;
+        let (markers, labels) = rows.split_at(kinds.len());
+
+        let mut parts = BTreeMap::new();
+        for (&kind, label) in kinds.iter().zip(labels.chunks(1)) {
+            let wants = |key: &[u8]| Kind::of_key(key) == Some(kind) || key == TABLE_KEY.as_bytes();
+            let imported = Imported {
+                revision,
+                compact_revision: revision,
+                leases: self.leases_of(wants),
+                alarms: Vec::new(),
+                auth: Auth::default(),
+            };
+            parts.insert(kind, self.part(imported, wants, label)?);
+        }
+        let stays = |key: &[u8]| Kind::of_key(key).is_none_or(|it| !kinds.contains(&it));
+        Ok((self.part(self.records(revision), stays, markers)?, parts))
     }
 
-    /// This state without its fences, and with the keys of each of the `kinds` in the place of its
+    /// The live keys that `wants` accepts, and then the `new` rows, which must be in the store.
+    fn part(
+        &self,
+        imported: Imported,
+        wants: impl Fn(&[u8]) -> bool,
+        new: &[Row],
+    ) -> anyhow::Result<Content> {
+        let all = KeyRange::new(Bytes::new(), Bytes::from_static(b"\0"));
+        let now = At::end_of(self.state.revision());
+        let index = self.state.index();
+        let mut live: Vec<(_, Version)> = Vec::new();
+        index.walk(&all, now, None, usize::MAX, &mut |key, version| {
+            live.extend(wants(key).then(|| (key.clone(), *version)));
+            true
+        });
+        live.sort_unstable_by_key(|(_, version)| version.at);
+        let mut restore = Restore::import(imported);
+        for (key, version) in live {
+            restore.version(&key, version)?;
+        }
+        for row in new {
+            restore.row(row)?;
+        }
+        Ok(self.with_state_of(Content::new(self.store.clone(), restore.finish()?)))
+    }
+
+    /// This state's leases, alarms and users, for a state that begins at `revision`.
+    fn records(&self, revision: Revision) -> Imported {
+        let leases = self.state.leases().iter();
+        Imported {
+            revision,
+            compact_revision: revision,
+            leases: leases.map(|(id, it)| (*id, it.ttl)).collect(),
+            alarms: self.state.alarms().collect(),
+            auth: self.state.auth().clone(),
+        }
+    }
+
+    /// This state without its markers, and with the keys of each of the `kinds` in the place of its
     /// own keys of that kind. `store` must be empty.
     ///
     /// Each journal has counted its own revisions, so the keys of the kinds get new ones. These end
@@ -82,8 +128,8 @@ impl Content {
         let highest = revisions.fold(self.state.revision(), Revision::max);
         let revision = generation::by_clock(now_ms).max(highest + count);
 
-        let own_leases = self.state.leases().iter();
-        let mut leases: BTreeMap<i64, i64> = own_leases.map(|(id, it)| (*id, it.ttl)).collect();
+        let mut imported = self.records(revision);
+        let mut leases: BTreeMap<i64, i64> = imported.leases.into_iter().collect();
         let mut new_ids = BTreeMap::new();
         for (&kind, content) in kinds {
             for (id, ttl) in content.leases_of(|key| Kind::of_key(key) == Some(kind)) {
@@ -97,17 +143,11 @@ impl Content {
             }
         }
 
-        let imported = Imported {
-            revision,
-            compact_revision: revision,
-            leases: leases.into_iter().collect(),
-            alarms: self.state.alarms().collect(),
-            auth: self.state.auth().clone(),
-        };
+        imported.leases = leases.into_iter().collect();
         let mut assembly = Assembly::new(imported, store);
         let stays = |key: &[u8]| match Kind::of_key(key) {
             Some(kind) => !kinds.contains_key(&kind),
-            None => Kind::ALL.iter().all(|it| key != it.fence_key().as_bytes()),
+            None => Kind::ALL.iter().all(|it| key != it.marker_key().as_bytes()),
         };
         assembly.add_live(self, stays, |row| row).await?;
         let mut last = revision - count;
@@ -124,34 +164,13 @@ impl Content {
             assembly.add_live(content, wants, renumber).await?;
         }
         ensure!(last == revision, "the merged state lacks some keys");
-        Ok(self.with_state_of(assembly.finish()?))
-    }
-
-    /// This state with other values in these `fences`. `store` must be empty.
-    pub async fn with_fences(
-        &self,
-        fences: &BTreeMap<Kind, Fence>,
-        store: Store,
-    ) -> anyhow::Result<Content> {
-        let leases = self.state.leases().iter();
-        let imported = Imported {
-            revision: self.state.revision(),
-            compact_revision: self.state.revision(),
-            leases: leases.map(|(id, it)| (*id, it.ttl)).collect(),
-            alarms: self.state.alarms().collect(),
-            auth: self.state.auth().clone(),
-        };
-        let replace = |mut row: Row| {
-            for (kind, fence) in fences {
-                if &row.key[..] == kind.fence_key().as_bytes() {
-                    row.value = fence.to_value().into();
-                }
-            }
-            row
-        };
-        let mut assembly = Assembly::new(imported, store);
-        assembly.add_live(self, |_| true, replace).await?;
-        Ok(self.with_state_of(assembly.finish()?))
+        let sources = kinds
+            .iter()
+            .filter_map(|(kind, it)| Some((*kind, it.source?)));
+        Ok(Content {
+            merged: sources.collect(),
+            ..self.with_state_of(assembly.finish()?)
+        })
     }
 
     /// A state that was built from this one comes from the same source.
@@ -173,10 +192,6 @@ impl Content {
             .map(|(id, lease)| (*id, lease.ttl))
             .collect()
     }
-}
-
-fn label_value(fence: &Fence) -> Bytes {
-    fence.lineage.to_string().into()
 }
 
 /// A state that is being built from rows, which must come in the order of their places.
@@ -279,15 +294,8 @@ mod tests {
         rows.iter().map(text).collect()
     }
 
-    fn fence(lineage: u64) -> Fence {
-        Fence {
-            lineage,
-            ..Fence::default()
-        }
-    }
-
-    #[tokio::test]
-    async fn a_kind_leaves_with_its_revisions_leases_and_quotas() {
+    #[test]
+    fn a_kind_leaves_with_its_revisions_leases_and_quotas() {
         let keys = [
             ("/registry/events/a", 0),
             ("/registry/events/a", 7),
@@ -295,28 +303,31 @@ mod tests {
             (TABLE_KEY, 0),
         ];
         let main = written(2, &keys);
-        let events = main.take(Kind::Events, &fence(1), store()).await.unwrap();
+        let (main, parts) = main.split(&BTreeSet::from([Kind::Events])).unwrap();
+        let events = &parts[&Kind::Events];
         let expected = [
             "/registry/events/a 3 7",
             "/etcd-adapter/partitions 5 0",
             "/etcd-adapter/kind/events 7 0",
         ];
-        assert_eq!(live(&events), expected);
+        assert_eq!(live(events), expected);
         assert_eq!(events.leases_of(|_| true), [(7, 60)]);
         assert_eq!(events.state().leases().len(), 1);
-        assert!(events.is_behind(Kind::Events, &fence(1)).unwrap());
-        assert!(!events.is_behind(Kind::Events, &fence(2)).unwrap());
+        let expected = [
+            "/registry/masterleases/a 4 9",
+            "/etcd-adapter/partitions 5 0",
+            "/etcd-adapter/moved/events 7 0",
+        ];
+        assert_eq!(live(&main), expected);
     }
 
-    /// The split of the pods never got to its copy, so the main state keeps them.
     #[tokio::test]
-    async fn a_merge_drops_fences_and_old_keys_and_keeps_leases_apart() {
+    async fn a_merge_drops_markers_and_old_keys_and_keeps_leases_apart() {
         let main = [
             ("/registry/masterleases/a", 7),
             ("/registry/events/old", 0),
             ("/registry/pods/kept", 0),
-            (Kind::Events.fence_key(), 0),
-            (Kind::Pods.fence_key(), 0),
+            (Kind::Leases.marker_key(), 0),
         ];
         let main = written(2, &main);
         let events = [(Kind::Events.label_key(), 0), ("/registry/events/new", 7)];

@@ -16,7 +16,7 @@
 mod destination;
 mod kinds;
 mod line;
-mod loss;
+pub(crate) mod loss;
 pub mod remote;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,6 @@ use etcd_replica::boot::{cluster_id, generation};
 use etcd_replica::checkpoint::write::bytes_max;
 use etcd_replica::config::Config;
 use etcd_replica::env::Env;
-use etcd_replica::fence::Fence;
 use etcd_replica::partitions::{self, Defaults, InForce};
 use etcd_replica::store::{Batch, Origin, Staged, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
@@ -92,6 +91,8 @@ pub struct Content {
     pub members: Vec<Member>,
     /// Other lineages whose adapters are to follow the new journal.
     pub replaces: Vec<Lineage>,
+    /// The sources of the kinds that a merge has put into this state.
+    pub merged: BTreeMap<Kind, Source>,
 }
 
 impl Content {
@@ -132,6 +133,7 @@ impl Content {
             generation_above: 0,
             members,
             replaces,
+            merged: BTreeMap::new(),
         }
     }
 
@@ -238,7 +240,7 @@ impl Content {
                 ..Put::default()
             })
         };
-        // No client keeps a copy of a fence, or of a key behind it, and apply would refuse the put.
+        // No client keeps a copy of a marker or a label, and apply would refuse the put.
         let puts: Vec<Command> = keys
             .into_iter()
             .map(put)
@@ -327,7 +329,7 @@ impl Content {
                     Refusal::Panicked(_)
                         | Refusal::TooManyKeys
                         | Refusal::Moved(_)
-                        | Refusal::Moving(_)
+                        | Refusal::AuthOfPart
                         | Refusal::OtherKind(_)
                         | Refusal::KindKey(_)
                 )
@@ -401,11 +403,6 @@ impl Content {
             Defaults::default(),
             None,
         ))
-    }
-
-    /// The kinds that have left this state.
-    pub fn fences(&self) -> anyhow::Result<BTreeMap<Kind, Fence>> {
-        Ok(Fence::all(&self.state, &self.store)?)
     }
 
     /// The present versions of the keys that `wants` accepts.

@@ -112,8 +112,8 @@ impl Selection {
     }
 
     /// Leaves out a kind that has a journal of its own, because the main store refuses its keys.
-    /// Otherwise the split itself would count as their deletion. Returns whether the selection
-    /// could have had such keys, and fails if the operator has named them.
+    /// Returns whether the selection could have had such keys, and fails if the operator has named
+    /// them.
     pub fn leave_out(&mut self, kind: Kind) -> anyhow::Result<bool> {
         let mut names = self.keys.iter().chain(&self.prefixes);
         ensure!(

@@ -106,9 +106,17 @@ impl Undelete {
     pub fn before(
         content: &Content,
         deletions: Option<Deletions>,
-        selection: Selection,
+        mut selection: Selection,
         mode: Mode,
     ) -> anyhow::Result<Undelete> {
+        for &kind in content.state().moved() {
+            if selection.leave_out(kind)? && matches!(mode, Mode::Exact) {
+                bail!(
+                    "--exact would delete all {kind}, because they had a journal of their own at that moment: name a \
+                     longer prefix, or use `etcd-adapter restore --merge`"
+                );
+            }
+        }
         let rows = content.live_rows(|key| selection.contains(key))?;
         let mut old: Items = rows
             .into_iter()

@@ -11,8 +11,6 @@ use http::HeaderMap;
 use journal_client::tls::common_name;
 use rustls::pki_types::CertificateDer;
 
-use crate::fence::PAST_FENCE_METADATA;
-
 /// The headers that may contain a token, in order of precedence.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 /// A header that etcd's JSON gateway adds to the calls that it forwards. The connection's
@@ -45,8 +43,6 @@ pub struct Credentials {
     /// Set if the client has connected to another adapter's address, and this adapter serves it as
     /// a standby adapter.
     pub forwarded: Option<crate::failover::tunnel::Seen>,
-    /// Whether the call has [`PAST_FENCE_METADATA`].
-    pub passes_fence: bool,
 }
 
 impl Credentials {
@@ -75,7 +71,6 @@ impl Credentials {
             address,
             charges,
             forwarded,
-            passes_fence: headers.contains_key(PAST_FENCE_METADATA),
         }
     }
 

@@ -228,7 +228,7 @@ impl Finder {
         let name = self.name();
         if matches!(error, Error::Refused(refusal) if refusal.reason == Reason::NoSuchJournal) {
             let missing = format!("there is no journal `{name}`");
-            // Only the fence in the main store shows whether the journal has existed. The split
+            // Only the marker in the main store shows whether the journal has existed. The split
             // reads it, and never replaces a lost journal by an empty one.
             if let (Past::Nothing, Some(kind)) = (past, self.kind()) {
                 return Step::Waiting(format!(
@@ -401,8 +401,8 @@ impl Past {
         }
         if description.closed {
             return Err(CannotContinue(format!(
-                "the journal `{}` is closed, and its replacement is not published yet: if a restore was interrupted, \
-                 run it again; otherwise run `etcd-adapter recover`",
+                "the journal `{}` is closed, and its replacement is not published yet: if a restore or a split was \
+                 interrupted, run it again; otherwise run `etcd-adapter recover`",
                 description.name
             )));
         }

@@ -82,15 +82,21 @@ pub fn check_kind(config: &Config, state: &State) -> Result<(), CannotContinue> 
         return Ok(());
     };
     let name = &journal.name;
-    let fenced = Kind::ALL.into_iter().find(|kind| state.is_fenced(*kind));
-    // The other journals are unknown to members, and stock etcd would ignore a fence.
-    let of_member = state.label().or(fenced).filter(|_| config.node.is_some());
+    let moved = state.moved().first().copied();
+    // The other journals are unknown to members, and stock etcd would ignore a marker.
+    let of_member = state.label().or(moved).filter(|_| config.node.is_some());
     let why = match (of_member, journal.kind, state.label()) {
         (Some(kind), ..) => format!(
             "this state is only a part of a cluster whose {kind} were split off, and a member needs \
              all of it: import a snapshot that `etcd-adapter restore --merge --file` has made"
         ),
-        (None, None, None) => return Ok(()),
+        // The commands for that main journal would take this one for their kind's, and close it.
+        (None, None, None) => match Kind::of_journal(name.as_str()) {
+            Some((main, kind)) => format!(
+                "the name `{name}` is reserved for the {kind} of `{main}`: choose another with --journal"
+            ),
+            None => return Ok(()),
+        },
         (None, Some(kind), Some(label)) if kind == label => return Ok(()),
         (None, Some(kind), None) => format!(
             "the journal `{name}` was not made by a split: if nothing uses it, delete it with \

@@ -568,7 +568,7 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
 }
 
 #[test]
-fn a_member_refuses_a_state_with_a_fence_or_a_label() {
+fn a_member_refuses_a_state_with_a_marker_or_a_label() {
     use etcd_state::mvcc::{At, Imported, Restore};
 
     let flags = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1"];
@@ -601,8 +601,11 @@ fn a_member_refuses_a_state_with_a_fence_or_a_label() {
         restore.finish().unwrap()
     };
     assert!(check_kind(&member, &with_key("/registry/pods/p")).is_ok());
-    assert!(check_kind(&adapter, &with_key(Kind::Pods.fence_key())).is_ok());
-    for key in [Kind::Pods.fence_key(), Kind::Pods.label_key()] {
+    let flags = flags.into_iter().chain(["--journal=kubernetes-events"]);
+    let namesake = Config::load(flags, Default::default()).unwrap();
+    assert!(check_kind(&namesake, &with_key("/registry/pods/p")).is_err());
+    assert!(check_kind(&adapter, &with_key(Kind::Pods.marker_key())).is_ok());
+    for key in [Kind::Pods.marker_key(), Kind::Pods.label_key()] {
         let CannotContinue(why) = check_kind(&member, &with_key(key)).unwrap_err();
         assert!(why.contains("restore --merge"), "{why}");
     }

@@ -41,15 +41,6 @@ impl Keys {
         Some(Keys { start, end })
     }
 
-    /// The end of the range, as a request gives it.
-    pub fn range_end(&self) -> &[u8] {
-        match &self.end {
-            End::Single => &[],
-            End::Before(end) => end,
-            End::Never => &[0],
-        }
-    }
-
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end {
             End::Single => key == &self.start[..],

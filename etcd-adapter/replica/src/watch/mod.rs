@@ -128,7 +128,7 @@ enum SyncState {
     Synced,
     /// The watcher has all events before this place, and gets the rest from the catch-up reader.
     Behind(At),
-    /// A compaction or a fence ended the watcher. Its ID stays taken until the client cancels the
+    /// A compaction ended the watcher. Its ID stays taken until the client cancels the
     /// watcher.
     Ended,
 }
@@ -244,12 +244,8 @@ impl Hub {
     /// function looks that version up at once, because a compaction may remove it before the event
     /// is sent.
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
-        let fences = kinds::fences_among(&rows);
         let parts = self.parts(rows);
         let mut state = self.state.lock();
-        for (kind, fenced_at) in fences {
-            state.end_fenced(kind, fenced_at);
-        }
         let mut staging = Staging::new(&state.memory);
         for part in parts {
             let rows = match part {

@@ -97,7 +97,6 @@ impl Session {
         if options.from == 0 {
             (options.from, progress_from) = (revision + 1, revision);
         }
-        let fenced_below = self.hub.fenced_below(&options);
         let from = At::start_of(options.from);
         let sync_state = if from.main > state.revision {
             SyncState::Synced
@@ -120,9 +119,6 @@ impl Session {
                 progress_from,
             },
         );
-        if let Some(compacted) = fenced_below {
-            state.end_compacted(self.key(id), compacted);
-        }
         CreateResult::Watcher(id)
     }
 

@@ -11,7 +11,6 @@ mod engines;
 mod generate;
 mod golden;
 mod held;
-mod kinds;
 mod model;
 mod nodes;
 mod producers;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use etcd_state::command::*;
-use etcd_state::kind::Kind;
 use etcd_state::mvcc::{KeyRange, Refusal};
 use proto::Position;
 
@@ -75,7 +74,6 @@ impl Model {
             now: self.now().clone(),
             events: Vec::new(),
         };
-        self.check_place(command)?;
         let seen = self.run(position, command, &mut work)?;
         if !work.events.is_empty() {
             self.revision += 1;
@@ -151,77 +149,6 @@ impl Model {
             }
             other => panic!("the model does not know {other:?}"),
         }
-    }
-
-    /// The rules for the fence and the label of pods. The generators make no others.
-    fn check_place(&self, command: &Command) -> Result<(), Refusal> {
-        let kind = Kind::Pods;
-        let plain = |op: Op| Txn {
-            success: vec![op],
-            ..Txn::default()
-        };
-        let txn = match command {
-            Command::Put(put) => plain(Op::Put(put.clone())),
-            Command::DeleteRange(delete) => plain(Op::DeleteRange(delete.clone())),
-            Command::Txn(txn) => txn.clone(),
-            _ => return Ok(()),
-        };
-        let is_live = |key: &str| self.now().contains_key(key.as_bytes());
-        let is_compared = |key: &str| {
-            let mut all = txn.compare.iter();
-            all.any(|it| it.key == key && it.range_end.is_empty())
-        };
-        let puts_fence = |op: &Op| matches!(op, Op::Put(put) if put.key == kind.fence_key());
-        let is_fenced = is_live(kind.fence_key()) && !txn.success.iter().any(puts_fence);
-        let has_pods = self.now().keys().any(|key| Kind::of_key(key).is_some());
-        for (range, op) in Model::ranges(&txn) {
-            for own in [kind.fence_key(), kind.label_key()] {
-                let is_accident = match op {
-                    Some(Op::Put(put)) => put.lease != 0 || !is_compared(own),
-                    Some(Op::DeleteRange(_)) => {
-                        is_live(own) && !(range.is_single() && is_compared(own))
-                    }
-                    _ => false,
-                };
-                if is_accident && range.contains(own.as_bytes()) {
-                    return Err(Refusal::KindKey(own));
-                }
-            }
-            // Of the generated keys, only these two belong to other resources.
-            let is_foreign = ["/registry/pods0", "/registry/secrets/s"]
-                .iter()
-                .any(|other| range.from().starts_with(other.as_bytes()));
-            let is_endless = range.contains(b"\xff\xff\xff");
-            if is_live(kind.label_key()) && is_foreign && !is_endless {
-                return Err(Refusal::OtherKind(kind));
-            }
-            if is_fenced && Kind::of_key(range.from()).is_some() {
-                return Err(Refusal::Moved(kind));
-            }
-            if is_fenced && has_pods && range.contains(kind.prefix().as_bytes()) {
-                return Err(Refusal::Moving(kind));
-            }
-        }
-        Ok(())
-    }
-
-    /// The keys of all comparisons and operations of a Txn, in order, each with its operation.
-    fn ranges(txn: &Txn) -> Vec<(KeyRange, Option<&Op>)> {
-        let keys = |key: &Bytes, end: &Bytes| KeyRange::new(key.clone(), end.clone());
-        let mut all = Vec::new();
-        for compare in &txn.compare {
-            all.push((keys(&compare.key, &compare.range_end), None));
-        }
-        for op in txn.success.iter().chain(&txn.failure) {
-            match op {
-                Op::Range(it) => all.push((keys(&it.key, &it.range_end), Some(op))),
-                Op::Put(it) => all.push((keys(&it.key, &Bytes::new()), Some(op))),
-                Op::DeleteRange(it) => all.push((keys(&it.key, &it.range_end), Some(op))),
-                Op::Txn(nested) => all.extend(Model::ranges(nested)),
-                Op::Empty => {}
-            }
-        }
-        all
     }
 
     fn end_lease(&self, id: i64, work: &mut Work) {

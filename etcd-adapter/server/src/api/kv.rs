@@ -102,7 +102,6 @@ impl Shared {
             }
         };
         self.check_unchanged(&caller)?;
-        self.check_range_place(client, &range)?;
         let page = &response.message;
         if !serializable
             && self.config.prompt_progress
@@ -139,18 +138,8 @@ impl Shared {
                     .check_read(caller, &range.key, &range.range_end)
             })
             .await?;
-        self.check_range_place(client, range)?;
+        self.check_place(|state| state.check_place(&range.key, &range.range_end))?;
         Ok(caller)
-    }
-
-    fn check_range_place(
-        &self,
-        client: &Credentials,
-        range: &command::Range,
-    ) -> Result<(), Status> {
-        self.check_place(client, |state| {
-            state.check_place(&range.key, &range.range_end)
-        })
     }
 
     fn range_response(&self, page: Page) -> RangeResponse {
@@ -273,7 +262,7 @@ impl Shared {
         let caller = self
             .permitted(client, |state, caller| state.check_txn(caller, txn))
             .await?;
-        self.check_place(client, |state| state.check_txn_place(txn))?;
+        self.check_place(|state| state.check_txn_place(txn))?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
             let read = self
@@ -287,7 +276,6 @@ impl Shared {
             }
         };
         self.check_unchanged(&caller)?;
-        self.check_place(client, |state| state.check_txn_place(txn))?;
         Ok(response.map(
             |TxnRead {
                  revision,
@@ -516,7 +504,7 @@ impl Kv for KvService {
                 biased;
                 // The client has disconnected, perhaps during the wait for memory.
                 () = sender.closed() => Ok(()),
-                served = stream_range(&shared, &client, &caller, range, &sending, &sender) => served,
+                served = stream_range(&shared, &caller, range, &sending, &sender) => served,
             };
             if let Err(status) = served {
                 let _ = sender.send(Err(status)).await;
@@ -589,7 +577,6 @@ impl Stream for Pieces {
 /// Streams a range piece by piece. All pieces are read at the same revision.
 async fn stream_range(
     shared: &Shared,
-    client: &Credentials,
     caller: &Caller,
     mut range: command::Range,
     sending: &Arc<Sending>,
@@ -605,7 +592,6 @@ async fn stream_range(
                 .map_err(status_of_read)?,
         );
         shared.check_unchanged(caller)?;
-        shared.check_range_place(client, &range)?;
         let _ = pieces
             .send(Ok((
                 RangeStreamResponse {
@@ -659,10 +645,6 @@ async fn stream_range(
             response => response?,
         };
         shared.check_unchanged(caller)?;
-        // Later pieces are read at the revision of the first, so one check is enough.
-        if total.is_none() {
-            shared.check_range_place(client, &range)?;
-        }
         let page = response.message;
         let memory = response.claim.finish(usize::MAX);
         if range.revision <= 0 {

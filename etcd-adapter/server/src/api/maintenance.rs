@@ -387,6 +387,10 @@ impl Maintenance for MaintenanceService {
             return snapshot::summary(&self.0);
         }
         let wants_crc = request.metadata().contains_key(CRC_METADATA);
+        // Only our own commands ask for a CRC, and they know what a part lacks.
+        if self.0.replica.view.is_split() && !wants_crc {
+            return Err(status::snapshot_of_part());
+        }
         Ok(snapshot::stream(
             self.0.clone(),
             if wants_crc {

@@ -38,6 +38,7 @@ use tonic::Status;
 use etcd_http2::memory::{Budget, Claim, NoMemory};
 use etcd_replica::Replica;
 use etcd_replica::auth::Credentials;
+use etcd_replica::boot::progress::Progress;
 use etcd_replica::config::Config;
 use etcd_replica::env::{Drive, Env, Random};
 use etcd_replica::linearizable::Unconfirmed;
@@ -78,6 +79,9 @@ pub struct Shared {
     overloads: Mutex<LogLimit>,
     random: Random,
     refusals: Refusals,
+    progress: Arc<Progress>,
+    /// The times of the first and the last request in the latest series for moved kinds.
+    misdirected: Mutex<Option<(Instant, Instant)>>,
 }
 
 impl Shared {
@@ -87,6 +91,7 @@ impl Shared {
         env: &Env,
         memory: Budget,
         metrics: Arc<Metrics>,
+        progress: Arc<Progress>,
     ) -> Shared {
         Shared {
             replica,
@@ -105,6 +110,8 @@ impl Shared {
             drive: env.drive,
             failed_logins: Mutex::default(),
             overloads: Mutex::default(),
+            progress,
+            misdirected: Mutex::default(),
             random: env.random.clone(),
         }
     }
@@ -262,7 +269,7 @@ impl Shared {
         outcome.map_err(|failed| match failed {
             // As in etcd, where a renewal waits for a leader instead of being proposed.
             ProposeError::Timeout if is_renewal && !self.replica.has_leader() => self.no_leader(),
-            ProposeError::Timeout => status::TIMEOUT.into(),
+            ProposeError::Timeout => self.timed_out(),
             ProposeError::OutOfSpace => status::NO_SPACE.into(),
             ProposeError::TooLarge => status::REQUEST_TOO_LARGE.into(),
             ProposeError::TooMany if is_renewal => status::too_many_renewals(),
@@ -280,7 +287,7 @@ impl Shared {
             .confirm()
             .await
             .map_err(|unconfirmed| match unconfirmed {
-                Unconfirmed::Timeout => status::TIMEOUT.into(),
+                Unconfirmed::Timeout => self.timed_out(),
                 Unconfirmed::TooMany => status::TOO_MANY_REQUESTS.into(),
                 Unconfirmed::Stopped => status::STOPPED.into(),
                 Unconfirmed::FailedOver => status::elsewhere(),

@@ -94,9 +94,6 @@ async fn send(
         .open()
         .await
         .map_err(|closed| status_of(shared, closed))?;
-    // Only a new journal ends a fence, so the state has every fence that the snapshot has.
-    let view = &shared.replica.view;
-    let checksum = view.with_state(|state| checksum.for_state(state));
     let mut file = {
         let term = shared.raft_term();
         run_blocking(shared, move || File::begin(snapshot, term, checksum))

@@ -111,11 +111,19 @@ pub fn invalid_table(why: &str) -> Status {
     Status::invalid_argument(format!("etcdserver: {why}"))
 }
 
-/// The error for a request behind a fence, if the port of the kind's adapter is known.
+/// The error for a request for a moved kind, if the port of the kind's adapter is known.
 pub fn moved_to(kind: Kind, port: u16) -> Status {
     Status::failed_precondition(format!(
         "etcdserver: {kind} have moved to port {port}: set --etcd-servers-overrides"
     ))
+}
+
+/// The error for a snapshot that a job would take for the backup of a whole cluster.
+pub fn snapshot_of_part() -> Status {
+    Status::failed_precondition(
+        "etcdserver: this store is only a part of a split cluster: save all of it with `etcd-adapter restore \
+         --from journal:NAME --merge --file FILE`",
+    )
 }
 
 /// The error for a `MoveLeader` that the journal's nodes have not carried out. It begins with
@@ -223,7 +231,7 @@ pub(super) fn status_of_refusal(refusal: Refusal) -> Status {
         }
         // etcd's client does not repeat a call that fails with this code, and an API server fails
         // its own request with the text.
-        Refusal::Moved(_) | Refusal::Moving(_) | Refusal::OtherKind(_) | Refusal::KindKey(_) => {
+        Refusal::Moved(_) | Refusal::AuthOfPart | Refusal::OtherKind(_) | Refusal::KindKey(_) => {
             return Status::failed_precondition(format!("etcdserver: {refusal}"));
         }
         Refusal::Panicked(what) => return internal(&what),

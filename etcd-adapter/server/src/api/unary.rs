@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use etcd_replica::auth::{Credentials, token_of};
-use etcd_replica::fence::PAST_FENCE_METADATA;
 use futures::future::BoxFuture;
 use prost::Message;
 use proto::codec::{self, ELEMENT_BYTES, TXN_OPERATIONS_MAX};
@@ -118,7 +117,6 @@ impl Services {
                 b"token" if value.len() > TOKEN_BYTES_MAX => return None,
                 b"token" if token.is_none() => token = Some(token_of(value)),
                 b"authorization" | b"grpcgateway-accept" => return None,
-                name if name == PAST_FENCE_METADATA.as_bytes() => return None,
                 _ => {}
             }
         }

@@ -489,7 +489,7 @@ impl Stream {
         };
         let caller = self.shared.permitted(&self.client, check).await?;
         let place = |state: &State| state.check_place(key, &request.range_end);
-        self.shared.check_place(&self.client, place)?;
+        self.shared.check_place(place)?;
         Ok(caller)
     }
 

@@ -10,18 +10,17 @@ use etcd_replica::auth::Credentials;
 use etcd_replica::boot::progress::{Progress, Step};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::fence::Fence;
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::partitions::{InForce, Origin, Partition};
 use journal_service::metrics::Page;
-use journal_view::live::page_data;
+use journal_view::live::{LiveView, page_data};
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::{Instant, timeout};
 
 use super::capacity::{self, Capacity};
-use super::kinds::PageNodes;
+use super::kinds::KindSystem;
 use super::metrics;
 use super::pages::{Check, HealthSource};
 use super::status::{Report, System};
@@ -40,7 +39,7 @@ pub struct Health {
     pub name: String,
     pub journal: String,
     /// Asks the nodes for the status page. Unset if the journal is not on nodes.
-    pub nodes: OnceLock<PageNodes>,
+    pub nodes: OnceLock<LiveView>,
     pub metrics: Arc<Metrics>,
     pub progress: Arc<Progress>,
     pub data_directory: Option<Arc<dyn DataDirectory>>,
@@ -132,17 +131,9 @@ impl Health {
                 // `NO_STANDBY` is reported only while the journal answers. Without the journal no
                 // standby adapter can be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
-                let fences = Fence::published(&shared.replica.view).unwrap_or_default();
-                // A range of all keys is refused while a fenced kind still has keys here.
-                let view = &shared.replica.view;
-                let has_old_keys =
-                    view.with_state(|state| state.check_place(b"\0", b"\0").is_err());
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
-                    (
-                        Trouble::UNFINISHED_SPLIT,
-                        has_old_keys || fences.values().any(|fence| !fence.is_done),
-                    ),
+                    (Trouble::WRONG_PORT, shared.has_misdirected_clients()),
                     (Trouble::CANNOT_CONTINUE, self.refusal(shared).is_some()),
                     (Trouble::STALE, shared.replica.is_behind()),
                     (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
@@ -397,12 +388,15 @@ impl HealthSource for Health {
             .nodes
             .get()
             .ok_or("this adapter has no journal nodes")?;
-        let fences = self.store().map(|it| Fence::published(&it.replica.view));
-        let fences = fences.and_then(Result::ok).unwrap_or_default();
-        let (answers, kinds) = tokio::join!(nodes.answers(), nodes.kinds(&self.journal, fences));
-        page_data(answers, |answers| {
+        page_data(nodes.answers().await, |answers| {
             let reports = [Report::of(self)];
-            System::of(&self.journal, answers, &reports, &BTreeMap::new()).with_kinds(kinds)
+            let main = System::of(&self.journal, answers.clone(), &reports, &BTreeMap::new());
+            let of_kind = |&kind| {
+                let name = format!("{}-{kind}", self.journal);
+                KindSystem::new(kind, System::of_nodes(&name, answers.clone()))
+            };
+            let kinds = main.split_off.iter().map(of_kind).collect();
+            main.with_kinds(kinds)
         })
     }
 

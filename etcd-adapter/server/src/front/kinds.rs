@@ -3,50 +3,31 @@
 //! Each journal is judged by itself, and the worst verdict counts. So the healthy adapters of one
 //! journal cannot hide an outage of another.
 
-use std::collections::BTreeMap;
-
-use etcd_replica::fence::Fence;
 use etcd_state::kind::Kind;
-use futures::future::join_all;
-use journal_client::Cluster;
-use journal_view::live::{Answer, LiveView};
-use journal_view::{Verdict, Writes};
-use parking_lot::Mutex;
+use journal_view::{JournalState, Verdict, View, Writes};
+use proto::Trouble;
 use serde::{Deserialize, Serialize};
 
-use super::status::System;
-
-/// Limit on the nodes that the page takes from one fence, because a client can write that key.
-const NODES_MAX: usize = 16;
+use super::status::{Report, System};
 
 #[derive(Serialize, Deserialize)]
 pub struct KindSystem {
     pub name: String,
-    pub fence: Fence,
     pub system: System,
 }
 
 impl KindSystem {
-    pub fn new(kind: Kind, fence: Fence, system: System) -> KindSystem {
+    pub fn new(kind: Kind, system: System) -> KindSystem {
         KindSystem {
             name: kind.to_string(),
-            fence,
             system,
         }
-    }
-
-    pub fn has_own_nodes(&self) -> bool {
-        !self.fence.nodes.is_empty()
     }
 
     /// The kind's verdict, with its name. `None` if its writes work and survive a failure.
     fn finding(&self) -> Option<Verdict> {
         let name = &self.name;
         let which = format!("Writes of {name}");
-        if !self.fence.is_done {
-            let advice = format!("Unless it still runs, run `etcd-adapter split {name}` again.");
-            return Some(Verdict::stopped(&which, "the split is unfinished", &advice));
-        }
         let view = &self.system.view;
         let lost = format!("{name} were moved and their journal is lost: run recover");
         let is_missing = !view.nodes.is_empty() && self.system.own_journal().is_none();
@@ -69,13 +50,9 @@ impl KindSystem {
         Some(verdict)
     }
 
-    /// The kind's problems, with its name. The main journal lists those of shared nodes.
+    /// The kind's problems, with its name. The main journal lists those of the nodes.
     fn problems(&self) -> impl Iterator<Item = String> {
-        let listed = if self.has_own_nodes() {
-            0
-        } else {
-            self.system.node_problems
-        };
+        let listed = self.system.node_problems;
         let problems = self.system.view.problems.iter().skip(listed);
         problems.map(|it| it.replacen(": ", &format!(": for {}, ", self.name), 1))
     }
@@ -113,65 +90,44 @@ impl System {
     }
 }
 
-/// The nodes that the status page asks: those of the adapter's journal, and those of its kinds.
-pub struct PageNodes {
-    cluster: Cluster,
-    own: LiveView,
-    /// Each view has the addresses for which it was made.
-    of_kinds: Mutex<BTreeMap<Kind, (Vec<String>, LiveView)>>,
-}
-
-impl PageNodes {
-    pub fn new(cluster: Cluster) -> PageNodes {
-        PageNodes {
-            own: LiveView::new(cluster.admin()),
-            cluster,
-            of_kinds: Mutex::default(),
+/// Compares the nodes' journals with the markers in the `report` of an adapter of `main`. Returns
+/// the kinds that are split off, and a finding if two stores take one kind.
+pub(super) fn account_for_kinds(
+    view: &mut View,
+    main: &str,
+    report: Option<&Report>,
+) -> (Vec<Kind>, Option<Verdict>) {
+    let mut split_off = Vec::new();
+    let mut finding = None;
+    for kind in Kind::ALL {
+        let name = format!("{main}-{kind}");
+        let is_open = view.journals.iter().any(|it| {
+            let is_of_split = it.generation > 0 && it.policy == "checkpointed";
+            it.name == name && is_of_split && it.state == JournalState::Open
+        });
+        let is_moved = report.is_some_and(|it| it.moved.contains(&kind.to_string()));
+        if is_open || is_moved {
+            split_off.push(kind);
+        }
+        let is_in_main = !is_moved && report.is_some_and(|it| it.is_current);
+        if is_in_main && is_open {
+            let why = format!("`{name}` is open, but the main store holds {kind} too");
+            finding = Some(Verdict::unknown(&why, "Merge them (lost-majority.md)."));
+        } else if is_in_main {
+            // A merge has closed this journal, so it awaits no replacement.
+            let closed = format!("{}: {name} ", Trouble::UNFINISHED_FILLING);
+            view.problems.retain(|it| !it.starts_with(&closed));
         }
     }
-
-    pub(super) async fn answers(&self) -> Answer {
-        self.own.answers().await
-    }
-
-    /// The kinds of the journal `main`, as their nodes show them.
-    pub(super) async fn kinds(&self, main: &str, fences: BTreeMap<Kind, Fence>) -> Vec<KindSystem> {
-        let systems = fences
-            .into_iter()
-            .map(|(kind, fence)| self.kind(main, kind, fence));
-        join_all(systems).await
-    }
-
-    async fn kind(&self, main: &str, kind: Kind, fence: Fence) -> KindSystem {
-        let answers = match self.view_of(kind, &fence.nodes) {
-            Ok(view) => view.answers().await,
-            Err(why) => Err(why),
-        };
-        // The fence has another name if the main journal was restored under a new one.
-        let system = System::of_nodes(&format!("{main}-{kind}"), answers);
-        KindSystem::new(kind, fence, system)
-    }
-
-    /// Keeps each view, because a view limits the rate at which pages cause requests to the nodes.
-    fn view_of(&self, kind: Kind, nodes: &[String]) -> Result<LiveView, String> {
-        if nodes.is_empty() {
-            return Ok(self.own.clone());
-        }
-        let nodes: Vec<String> = nodes.iter().take(NODES_MAX).cloned().collect();
-        let mut views = self.of_kinds.lock();
-        if let Some((_, view)) = views.get(&kind).filter(|(known, _)| *known == nodes) {
-            return Ok(view.clone());
-        }
-        let cluster = self.cluster.with_endpoints(nodes.clone());
-        let view = LiveView::new(cluster.map_err(|error| error.to_string())?.admin());
-        views.insert(kind, (nodes, view.clone()));
-        Ok(view)
-    }
+    (split_off, finding)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::time::UNIX_EPOCH;
+
+    use journal_view::live::Answer;
 
     use super::*;
     use crate::front::status::AdapterState::{self, Down, Ready, Unknown, Unready};
@@ -186,12 +142,8 @@ mod tests {
         asked("k", nodes(archived_ms), Ready, Ready)
     }
 
-    fn pods(is_done: bool, system: System) -> Vec<KindSystem> {
-        let fence = Fence {
-            is_done,
-            ..Fence::default()
-        };
-        vec![KindSystem::new(Kind::Pods, fence, system)]
+    fn pods(system: System) -> Vec<KindSystem> {
+        vec![KindSystem::new(Kind::Pods, system)]
     }
 
     #[test]
@@ -201,29 +153,22 @@ mod tests {
             node.readers.clear();
         }
         let table = [
-            (pods(true, well(None)), "All is well."),
+            (pods(well(None)), "All is well."),
+            (pods(System::of_nodes("k", nodes(None))), "All is well."),
             (
-                pods(true, System::of_nodes("k", nodes(None))),
-                "All is well.",
-            ),
-            (
-                pods(false, well(None)),
-                "Writes of pods have stopped: the split is unfinished.",
-            ),
-            (
-                pods(true, asked("k", nodes(None), Unready, Down)),
+                pods(asked("k", nodes(None), Unready, Down)),
                 "Writes have stopped: for pods, no adapter is ready.",
             ),
             (
-                pods(true, System::of_nodes("k", unread)),
+                pods(System::of_nodes("k", unread)),
                 "Writes have stopped: for pods, no adapter is ready.",
             ),
             (
-                pods(true, asked("k-pods", nodes(None), Unready, Unknown)),
+                pods(asked("k-pods", nodes(None), Unready, Unknown)),
                 "Writes of pods have stopped: pods were moved and their journal is lost: run recover.",
             ),
             (
-                pods(true, System::of_nodes("k-pods", nodes(None))),
+                pods(System::of_nodes("k-pods", nodes(None))),
                 "It is unknown whether writes work: for pods, the nodes show no journal `k-pods`.",
             ),
         ];
@@ -238,16 +183,16 @@ mod tests {
     fn a_check_fails_if_only_some_journals_are_archived() {
         let now = Some(UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
         for (main, kind) in [(None, None), (now, None), (None, now), (now, now)] {
-            let view = well(main).with_kinds(pods(true, well(kind))).view;
+            let view = well(main).with_kinds(pods(well(kind))).view;
             assert_eq!(view.is_sound(), main == kind, "{:?}", view.problems);
         }
     }
 
     #[test]
-    fn a_problem_of_shared_nodes_is_listed_once() {
+    fn a_problem_of_the_nodes_is_listed_once() {
         let system = || asked("k", Err("refused".into()), Ready, Down);
         assert_eq!(
-            system().with_kinds(pods(true, system())).view.problems,
+            system().with_kinds(pods(system())).view.problems,
             [
                 "node-down: no node answers: refused",
                 "adapter-down: b writes nothing to the journal",

@@ -60,6 +60,7 @@ impl Offline {
             env,
             memory.clone(),
             metrics.clone(),
+            health.progress.clone(),
         ));
         let services = Services::new(shared.clone());
         // The connections get a thread of their own, because ending it ends them all. Otherwise a

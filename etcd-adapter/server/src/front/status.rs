@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use etcd_replica::Replica;
-use etcd_replica::fence::Fence;
-use etcd_replica::summary::address_of;
+use etcd_replica::summary::{address_of, moved_names};
 use etcd_state::command::AlarmKind;
+use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Member, State};
 use journal_view::format::age;
 use journal_view::live::Answer;
@@ -21,7 +21,7 @@ use proto::Trouble;
 use serde::{Deserialize, Serialize};
 
 use super::health::Health;
-use super::kinds::KindSystem;
+use super::kinds::{KindSystem, account_for_kinds};
 
 /// Time without an entry after which an adapter counts as down. A running adapter writes one at
 /// least once a second.
@@ -51,7 +51,7 @@ pub struct Report {
     /// Empty unless the adapter has begun to serve.
     partitions: Vec<Partition>,
     /// The kinds that have left this store, by name.
-    pub fences: BTreeMap<String, Fence>,
+    pub(super) moved: Vec<String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -102,6 +102,9 @@ pub struct System {
     pub archive: String,
     /// The kinds that have journals of their own. The verdict and the problems above cover them.
     pub kinds: Vec<KindSystem>,
+    /// The kinds that have an open journal, or that the store lacks.
+    #[serde(skip)]
+    pub split_off: Vec<Kind>,
     /// How many of the first problems are those of the nodes.
     #[serde(skip)]
     pub(super) node_problems: usize,
@@ -127,7 +130,7 @@ impl Report {
         let replica = &shared.replica;
         let summary = replica.summary().unwrap_or_default();
         report.cluster_id = summary.cluster_id;
-        report.fences = summary.fences;
+        report.moved = replica.view.with_state(moved_names);
         report.own.id = replica.member_id.get().copied().unwrap_or_default();
         report.is_current = replica
             .proposer
@@ -242,10 +245,11 @@ impl System {
                 ..View::default()
             },
         };
-        view.journals.retain(|it| it.name == journal);
         let best = reports
             .iter()
             .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
+        let (split_off, unaccounted) = account_for_kinds(&mut view, journal, best);
+        view.journals.retain(|it| it.name == journal);
         let (partitions, partitions_note) = match best.filter(|it| !it.partitions.is_empty()) {
             None => (
                 Vec::new(),
@@ -269,6 +273,7 @@ impl System {
             partitions_note,
             archive: String::new(),
             kinds: Vec::new(),
+            split_off,
         };
         system.add_problems_of_adapters(silent);
         system.add_archive(reports);
@@ -279,6 +284,7 @@ impl System {
             system.judge_nodes(reports),
             system.judge_adapters(reports),
             system.judge_space(reports),
+            unaccounted,
         ];
         system.view.verdict =
             Verdict::worst(findings.into_iter().flatten(), system.view.problems.len());

@@ -24,7 +24,7 @@ fn recorded(file: &[u8]) -> Vec<u8> {
 }
 
 /// A journal that was created for an import.
-async fn empty_journal() -> MemoryJournal {
+pub async fn empty_journal() -> MemoryJournal {
     let journal = MemoryJournal::new("imported");
     // A journal for an import begins at position `FIRST`. Each change of leader uses up one
     // position, so these changes move the tail just past `FIRST`. As in a real journal, a leader's

@@ -1,23 +1,27 @@
-//! Fences and labels: an API server with a missing or swapped override gets errors, and never an
+//! Markers and labels: an API server with a missing or swapped override gets errors, and never an
 //! empty list.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::fence::PAST_FENCE_METADATA;
+use etcd_recovery::transfer::Content;
+use etcd_replica::env::Env;
 use etcd_replica::partitions::{COMPACTOR_KEY, TABLE_KEY};
+use etcd_replica::store::Store;
+use etcd_server::adapter::Adapter;
 use etcd_state::kind::Kind;
+use etcd_state::mvcc::{Auth, Imported};
 use journal_client::MemoryJournal;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
-use tokio::time::timeout;
-use tonic::transport::Channel;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
+use crate::import::empty_journal;
 use crate::simulated::Simulated;
 use crate::users::connect;
-use crate::world::{World, bytes, from};
+use crate::world::{World, bytes, config, from};
 
 const PODS: &str = "/registry/pods/";
 const POD: &str = "/registry/pods/default/p";
@@ -72,21 +76,31 @@ fn txn(compared: &str, success: Vec<Request>) -> TxnRequest {
     }
 }
 
-/// Puts a fence or a label together with these operations, and returns the revision.
-async fn set(channel: &Channel, key: &str, mut ops: Vec<Request>) -> i64 {
-    ops.push(Request::RequestPut(put(key)));
-    let mut kv = KvClient::new(channel.clone());
-    let response = kv.txn(txn(key, ops)).await.unwrap().into_inner();
-    response.header.unwrap().revision
+/// The main journal and that of the pods, after the split of an empty store.
+async fn split() -> [MemoryJournal; 2] {
+    let imported = Imported {
+        revision: 1,
+        compact_revision: 1,
+        leases: Vec::new(),
+        alarms: Vec::new(),
+        auth: Auth::default(),
+    };
+    let store = Store::memory(Arc::default());
+    let empty = Content::of_rows(imported, || Ok(Vec::new()), store, &mut |_, _| ()).await;
+    let (main, mut kinds) = empty.unwrap().split(&[Kind::Pods].into()).unwrap();
+    let pods = kinds.remove(&Kind::Pods).unwrap();
+    let journals = [empty_journal().await, empty_journal().await];
+    for (mut content, journal) in [main, pods].into_iter().zip(&journals) {
+        content.write(journal, &mut |_, _| ()).await.unwrap();
+    }
+    journals
 }
 
-async fn fence(world: &World) -> i64 {
-    set(&world.channel, Kind::Pods.fence_key(), Vec::new()).await
-}
-
-async fn delete_old_pods(world: &World) -> i64 {
-    let delete = Request::RequestDeleteRange(delete(list(PODS)));
-    set(&world.channel, Kind::Pods.fence_key(), vec![delete]).await
+async fn serve(journal: MemoryJournal) -> World {
+    let flags = ["--advertise-client-urls=http://127.0.0.1:2379"];
+    let config = config(&flags, "http://127.0.0.1:0");
+    let started = Adapter::start_in(config, Env::default(), Some(Arc::new(journal)), None);
+    World::connect(started.await.unwrap()).await
 }
 
 /// The text of an error that etcd's client does not retry.
@@ -98,11 +112,10 @@ fn refusal<T>(answer: Result<T, Status>) -> String {
 }
 
 #[tokio::test]
-async fn a_fence_refuses_every_way_to_read_or_write_its_kind() {
-    let mut world = World::with(&["--advertise-client-urls=http://127.0.0.1:2379"]).await;
-    let revision = world.put(POD, "").await;
-    fence(&world).await;
-    delete_old_pods(&world).await;
+async fn a_marker_refuses_every_way_to_read_or_write_its_kind() {
+    let [main, _] = split().await;
+    let mut world = serve(main).await;
+    let revision = world.put(SECRET, "").await;
     let serializable = RangeRequest {
         serializable: true,
         ..list(PODS)
@@ -134,77 +147,46 @@ async fn a_fence_refuses_every_way_to_read_or_write_its_kind() {
 }
 
 #[tokio::test]
-async fn wider_ranges_fail_until_the_old_keys_are_deleted() {
-    let mut world = World::new().await;
-    world.put(POD, "").await;
-    world.put(SECRET, "").await;
-    fence(&world).await;
-    let all = list("/registry/");
-    assert!(refusal(world.range(all.clone()).await).contains("unfinished"));
-    assert!(refusal(world.kv.delete_range(delete(all.clone())).await).contains("unfinished"));
-
-    let mut past = tonic::Request::new(list(PODS));
-    past.metadata_mut()
-        .insert(PAST_FENCE_METADATA, "true".parse().unwrap());
-    assert_eq!(world.kv.range(past).await.unwrap().into_inner().count, 1);
-
-    delete_old_pods(&world).await;
-    assert_eq!(world.range(all).await.unwrap().count, 1);
-}
-
-#[tokio::test]
-async fn no_watcher_sees_the_deletions_of_a_split() {
-    let mut world = World::new().await;
-    let before = world.put(POD, "").await;
-    let mut watching = world.watch().await;
-    let pods = watching.create(from(PODS, 0)).await.watch_id;
-    let wide = watching.create(from("/registry/", 0)).await.watch_id;
-    watching.create(from("/registry/secrets/", 0)).await;
-    let fenced = fence(&world).await;
-    let deleted = delete_old_pods(&world).await;
-    for id in [pods, wide] {
-        let ended = watching.next().await;
-        assert!(ended.canceled && ended.compact_revision > fenced);
-        assert_eq!(ended.watch_id, id);
-    }
-    world.put(SECRET, "").await;
-    assert_eq!(watching.events(1).await[0].0, SECRET);
-
-    let mut resumed = world.watch().await;
-    resumed.create(from("/registry/", before)).await;
-    let ended = resumed.next().await;
-    assert!(ended.canceled && ended.events.is_empty());
-    assert_eq!(ended.compact_revision, deleted + 1);
-    resumed.create(from("/registry/", deleted + 1)).await;
-    assert_eq!(resumed.events(1).await[0].0, SECRET);
-}
-
-#[tokio::test]
-async fn a_fence_or_label_cannot_be_changed_by_accident() {
-    for key in [Kind::Pods.fence_key(), Kind::Pods.label_key()] {
-        let mut world = World::new().await;
-        assert!(refusal(world.kv.put(put(key)).await).contains(key));
-        set(&world.channel, key, Vec::new()).await;
-        assert!(refusal(world.kv.put(put(key)).await).contains(key));
+async fn no_client_can_change_a_marker_or_label() {
+    let keys = [Kind::Pods.marker_key(), Kind::Pods.label_key()];
+    for (key, journal) in keys.into_iter().zip(split().await) {
+        let mut world = serve(journal).await;
+        let other = Kind::Leases.marker_key();
+        assert!(refusal(world.kv.put(put(other)).await).contains(other));
         for range in [get(key), list("/etcd-adapter/"), list("/")] {
             assert!(refusal(world.kv.delete_range(delete(range)).await).contains(key));
         }
-        let grant = LeaseGrantRequest { id: 7, ttl: 600 };
-        world.lease.lease_grant(grant).await.unwrap();
-        let leased = PutRequest {
-            lease: 7,
-            ..put(key)
-        };
-        let leased = txn(key, vec![Request::RequestPut(leased)]);
-        assert!(refusal(world.kv.txn(leased).await).contains(key));
+        for op in [
+            Request::RequestPut(put(key)),
+            Request::RequestDeleteRange(delete(get(key))),
+        ] {
+            let nested = Request::RequestTxn(txn(key, vec![op]));
+            assert!(refusal(world.kv.txn(txn(key, vec![nested])).await).contains(key));
+        }
         assert_eq!(world.range(get(key)).await.unwrap().count, 1);
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_lasting_requests_for_a_moved_kind_are_a_trouble() {
+    let [main, _] = split().await;
+    let main = Simulated::start(&main, "main", Arc::default(), &[]).await;
+    let mut kv = KvClient::new(main.channel.clone());
+    let has_trouble = || main.adapter.shared.has_misdirected_clients();
+    for _ in 0..3 {
+        refusal(kv.range(get(POD)).await);
+        assert!(!has_trouble());
+        sleep(Duration::from_secs(11)).await;
+    }
+    assert!(has_trouble());
+    sleep(Duration::from_secs(20)).await;
+    assert!(!has_trouble());
+}
+
 #[tokio::test]
 async fn a_kinds_store_serves_only_what_its_override_sends() {
-    let mut world = World::new().await;
-    set(&world.channel, Kind::Pods.label_key(), Vec::new()).await;
+    let [_, pods] = split().await;
+    let mut world = serve(pods).await;
     for key in [POD, COMPACTOR_KEY] {
         let write = txn(key, vec![Request::RequestPut(put(key))]);
         world.kv.txn(write).await.unwrap();
@@ -253,21 +235,17 @@ async fn the_summary_names_the_clients_that_watch_a_kind() {
         ["namespaces", "pods"]
     );
     assert_eq!(watchers()["pods"], ["127.0.0.1"]);
-    fence(&world).await;
-    assert_eq!(Vec::from_iter(watchers().into_keys()), ["namespaces"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_adapter_serves_only_the_store_of_its_kind() {
-    let journal = MemoryJournal::new("kinds");
+    let [main, journal] = split().await;
     let start = async |name: &str, flags: &[&str]| {
         let started = Simulated::start(&journal, name, Arc::default(), flags);
         timeout(Duration::from_secs(60), started).await.ok()
     };
-    assert!(start("early", &["--kind=pods"]).await.is_none());
-    let plain = start("plain", &[]).await.unwrap();
-    set(&plain.channel, Kind::Pods.label_key(), Vec::new()).await;
-    plain.adapter.shutdown().await;
+    let unlabelled = Simulated::start(&main, "early", Arc::default(), &["--kind=pods"]);
+    assert!(timeout(Duration::from_secs(60), unlabelled).await.is_err());
     assert!(start("main", &[]).await.is_none());
     assert!(start("swapped", &["--kind=leases"]).await.is_none());
     let pods = start("pods", &["--kind=pods"]).await.unwrap();

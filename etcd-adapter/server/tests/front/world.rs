@@ -48,7 +48,10 @@ impl World {
     }
 
     pub async fn of(config: Config) -> World {
-        let adapter = Adapter::start(config).await.unwrap();
+        World::connect(Adapter::start(config).await.unwrap()).await
+    }
+
+    pub async fn connect(adapter: Adapter) -> World {
         let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap();
         let channel = channel.tcp_nodelay(true).connect().await.unwrap();
         World::on(adapter, channel)

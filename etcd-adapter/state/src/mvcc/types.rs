@@ -324,12 +324,15 @@ pub enum Refusal {
     /// The Txn would visit too many keys: see `budget`.
     #[error("too many keys in the ranges of txn request")]
     TooManyKeys,
-    /// The request is for keys of a kind whose fence is in this store.
+    /// The request is for keys of a kind whose marker is in this store.
     #[error("{0} have moved to a journal of their own: set --etcd-servers-overrides")]
     Moved(Kind),
-    /// The request's range includes old keys of a fenced kind, which the split has not deleted yet.
-    #[error("the range includes {0}, whose split is unfinished: run `etcd-adapter split {0}`")]
-    Moving(Kind),
+    /// The command would enable authentication in a store with a marker or a label.
+    #[error(
+        "authentication would not cover the other stores of this split cluster: first merge them \
+         with `etcd-adapter restore --merge`"
+    )]
+    AuthOfPart,
     /// The store has this kind's label, and the request is for another resource.
     #[error(
         "this adapter has only the keys below {}: correct --etcd-servers and \
@@ -337,9 +340,9 @@ pub enum Refusal {
         .0.prefix()
     )]
     OtherKind(Kind),
-    /// The command would change this fence or label, perhaps by accident.
+    /// The command would change this marker or label.
     #[error(
-        "the key {0} says which journal holds a kind, so it is left to `etcd-adapter split` and \
+        "the key {0} says which kinds this store holds, so it is left to `etcd-adapter split` and \
          `etcd-adapter restore --merge`"
     )]
     KindKey(&'static str),

@@ -2,8 +2,11 @@
 //! production code. They are killed at random steps, and two splits race.
 //!
 //! Unlike an API server, the clients never stop, and call the main adapters and the adapter of the
-//! pods alike. Whichever answers, **a list has every acknowledged pod, and no revision falls.** At
-//! the end the pods' journal is lost, and **no split may make it again.**
+//! pods alike. Whichever answers, **a list has every acknowledged pod, and no revision falls.** Then
+//! the pods' journal is lost, and **no split may make it again.** Last, the clients stop, and the
+//! [`operator`] restores and loses journals at random.
+
+mod operator;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -16,8 +19,7 @@ use bytes::Bytes;
 use etcd_recovery::recover::Work;
 use etcd_recovery::restore::{self, Print};
 use etcd_recovery::split::merge::Merge;
-use etcd_recovery::split::{Held, Journals, Kind, MainStore, Split};
-use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::split::{Journals, Kind, Split};
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::env::WallClock;
 use futures::future::select_all;
@@ -51,10 +53,10 @@ const RIVAL: Host = Host(103);
 /// A part of each line that a split or a merge prints between two of its steps.
 const SPLIT_LINES: [&str; 5] = [
     "keys move",
-    "refuses them",
+    "is closed",
     "copying",
     PUBLISHED,
-    "deleting",
+    "all other keys",
 ];
 const MERGE_LINES: [&str; 4] = ["Source:", "is closed", "Merging", "will lack"];
 const PUBLISHED: &str = "` is published.";
@@ -98,6 +100,7 @@ pub async fn simulate(world: &Arc<World>, mut rng: StdRng) -> anyhow::Result<Ver
         told = scene.tell(&mut rng) => told?,
         _ = clients => {}
     }
+    operator::run(&scene, &mut rng).await?;
     let committed = scene.acknowledged.borrow().len();
     Ok(Verdict {
         outcomes: Counts {
@@ -171,7 +174,7 @@ impl Scene {
 
     async fn tell(&self, rng: &mut StdRng) -> anyhow::Result<()> {
         self.main_serves().await?;
-        // This adapter's entries are in flight for long, so some arrive after the fence.
+        // This adapter's entries are in flight for long, so some arrive after the closing.
         let delay = Duration::from_millis(rng.random_range(0..80));
         self.world.wire.slow(MAIN_ADAPTERS[1], delay);
         for _ in 0..rng.random_range(1..4) {
@@ -185,7 +188,7 @@ impl Scene {
         self.complete(Command::Merge).await?;
         self.main_serves().await?;
 
-        // The journal is published and in use, but the fence is not done.
+        // The journal is published and in use, but the main journal is still closed.
         let publishes = async || match self
             .run(OPERATOR, Command::Split, Some((PUBLISHED, 0)))
             .await
@@ -250,7 +253,7 @@ impl Scene {
     async fn run(&self, host: Host, command: Command, kill: Kill) -> anyhow::Result<()> {
         let trace = &self.world.trace;
         trace.event(format_args!("{host} runs {command:?}, killed: {kill:?}"));
-        let (cluster, dialer) = connect(&self.world, host, self.world.endpoints());
+        let (cluster, _) = connect(&self.world, host, self.world.endpoints());
         let journals = Journals {
             main: name(),
             cluster,
@@ -272,8 +275,8 @@ impl Scene {
         };
         let running = async {
             match command {
-                Command::Split => self.split(&journals, dialer, &print).await,
-                Command::Merge => self.merge(&journals, &print).await,
+                Command::Split => self.split(&journals, &print).await,
+                Command::Merge => self.merge(&journals, &[], &print).await,
             }
         };
         // The last request of a killed command may or may not arrive.
@@ -287,43 +290,56 @@ impl Scene {
         ended.inspect_err(|error| trace.event(format_args!("{host} gets: {error:#}")))
     }
 
-    async fn split(
-        &self,
-        journals: &Journals,
-        dialer: Dialer,
-        print: Print<'_>,
-    ) -> anyhow::Result<()> {
-        let main = MainStore::open(&MAIN_ADAPTERS.map(Host::address), dialer, print).await?;
+    async fn split(&self, journals: &Journals, print: Print<'_>) -> anyhow::Result<()> {
         let split = Split {
             journals,
-            main: &main,
-            nodes: &[],
+            main: journals.of_main().await?.context("no main journal")?,
+            work: work()?,
+            now_ms: &|| self.world.trace.wall_clock_ms(),
+            print,
+        };
+        let plan = split.plan(&BTreeSet::from([Kind::Pods])).await?;
+        split.carry_out(&plan).await
+    }
+
+    fn merger<'a>(&self, without: &'a [Kind], print: Print<'a>) -> Merge<'a> {
+        Merge {
+            without,
             work: &work,
             now_ms: self.world.trace.wall_clock_ms(),
             print,
-        };
-        let moves = split.plan(&BTreeSet::from([Kind::Pods])).await?;
-        split.carry_out(moves).await
+        }
     }
 
-    async fn merge(&self, journals: &Journals, print: Print<'_>) -> anyhow::Result<()> {
-        let trace = &self.world.trace;
-        let merge = Merge {
-            work: &work,
-            now_ms: trace.wall_clock_ms(),
-            print,
-        };
-        let read = async {
-            let Held { content, guard } = merge.close_and_read(journals).await?;
-            anyhow::Ok((guard, content))
-        };
+    async fn merge(
+        &self,
+        journals: &Journals,
+        without: &[Kind],
+        print: Print<'_>,
+    ) -> anyhow::Result<()> {
+        let merged = self.merger(without, print).close_and_read(journals).await?;
+        self.replace(journals, merged.content, print).await
+    }
+
+    /// The last steps of `restore --replace --yes`, for a main state or for the pods.
+    async fn replace(
+        &self,
+        journals: &Journals,
+        content: Content,
+        print: Print<'_>,
+    ) -> anyhow::Result<()> {
+        journals.report_loss(&content, print).await?;
+        let name = content
+            .state()
+            .label()
+            .map_or_else(name, |_| pods_journal());
         let publish = async |destination: &Destination, content: &mut Content| {
-            destination
-                .publish(content, trace.wall_clock_ms(), &mut |_, _| ())
-                .await
+            let now_ms = self.world.trace.wall_clock_ms();
+            destination.publish(content, now_ms, &mut |_, _| ()).await
         };
         let cluster = journals.cluster.clone();
-        let destination = Destination::new(cluster, name(), FillingKind::Replacement);
+        let destination = Destination::new(cluster, name, FillingKind::Replacement);
+        let read = async { Ok(((), content)) };
         restore::run(&destination, read, publish, print)
             .await
             .map(drop)
@@ -351,14 +367,14 @@ impl Scene {
             sleep(Duration::from_millis(rng.random_range(10..150))).await;
             // A call may fail at any time. Its answer, if it has one, is checked.
             let _ = if rng.random_bool(0.6) {
-                self.put(adapter).await
+                self.put(adapter).await.map(drop)
             } else {
                 self.list(adapter).await
             };
         }
     }
 
-    async fn put(&self, adapter: &Endpoint) -> anyhow::Result<()> {
+    async fn put(&self, adapter: &Endpoint) -> anyhow::Result<Bytes> {
         let number = self.sent.replace(self.sent.get() + 1);
         let key = Bytes::from(format!("{}default/{number}", Kind::Pods.prefix()));
         let request = PutRequest {
@@ -369,8 +385,8 @@ impl Scene {
         let mut kv = KvClient::new(adapter.channel.clone());
         let answer = timeout(CALL_TIMEOUT, kv.put(request)).await??.into_inner();
         self.check_revision(answer.header.unwrap_or_default().revision, before + 1);
-        self.acknowledged.borrow_mut().insert(key);
-        Ok(())
+        self.acknowledged.borrow_mut().insert(key.clone());
+        Ok(key)
     }
 
     async fn list(&self, adapter: &Endpoint) -> anyhow::Result<()> {
