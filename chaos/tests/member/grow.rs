@@ -133,6 +133,39 @@ impl Growth {
         }
     }
 
+    /// Step 4: a separate adapter takes the place of the members, and the pods are split off.
+    async fn end_with_a_split(self) {
+        const POD: &str = "/registry/pods/default/a";
+        let nodes = self.text("2.", "ETCD_JOURNAL_ENDPOINTS=", "\n");
+        let files = certificate_files(&self.members.dir().join("tls"), "m0");
+        let setup = Deployment::separate(1).kinds(&["pods"]);
+        let separate = setup.prepare().await.unwrap();
+        let main = &separate[0];
+        let pods = &separate.kind("pods")[0];
+        for adapter in [main, pods] {
+            adapter.set_flag("journal-endpoints", &nodes);
+            adapter.set_flags(files.journal_flags());
+            adapter.start().unwrap();
+        }
+        let written = self.writer.check(&self.members).await.unwrap();
+        let takes_pod = async || main.client().put(POD, "x").await;
+        main.wait_until("taking a pod", takes_pod).await.unwrap();
+        let mut split = separate.split("pods", &["--yes", "--journal-endpoints", &nodes]);
+        split.args(files.journal_flags());
+        let refused = run(&mut split).unwrap_err();
+        assert!(refused.contains("grow.md"), "{refused}");
+
+        for member in self.members.iter() {
+            remove(main, listed_id(member).await).await;
+        }
+        run(&mut split).unwrap();
+        for (adapter, key) in [(pods, POD), (main, "/etcd-adapter/moved/pods")] {
+            let serves = async || adapter.client().get(key).await.is_ok_and(|it| it.is_some());
+            adapter.wait_until(key, serves).await.unwrap();
+        }
+        written.check(main).await.unwrap();
+    }
+
     /// Checks that the members have no vote any more: one serves alone, also after a restart.
     async fn end(self) {
         self.all_serve().await;
@@ -213,5 +246,5 @@ async fn no_node_of_a_member_is_removed_before_separate_nodes_vote() {
     growth.run("3.").await.unwrap();
     // Members that need no vote are ready without one.
     growth.members.replace_all(Program::Ours).await.unwrap();
-    growth.writer.check(&growth.members).await.unwrap();
+    growth.end_with_a_split().await;
 }
