@@ -80,7 +80,7 @@ async fn a_limit_by_age_is_confirmed_applied_and_removed() {
     let unconfirmed = |age| {
         let output = node.run_tool(&["retention", "audit", "--max-age", age]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
-        String::from_utf8(output.stderr).unwrap()
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     assert!(unconfirmed("30m").contains("of the last 30 minutes"));
     assert!(
