@@ -1,5 +1,6 @@
 //! `etcd-adapter split`, and what `restore` does for kinds.
 
+use etcd_recovery::split::Journals;
 use local_cluster::{Adapter, Deployment, eventually, run};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::{
@@ -179,6 +180,14 @@ async fn no_command_passes_over_an_open_journal_of_a_kind() {
     let plan = format!("--from {} --merge --replace", deployment.archive());
     let fails = async || restore(&plan).is_err_and(|it| it.contains("archive may have newer"));
     eventually("the archive is refused", fails).await.unwrap();
+
+    // The advised merge is killed after this step. A split would now copy the old pods.
+    let journals = Journals {
+        main: "kubernetes".parse().unwrap(),
+        cluster: deployment.cluster().client().unwrap(),
+    };
+    journals.close_kinds(&drop).await.unwrap();
+    assert_has(&ask("split pods --yes").unwrap_err(), "interrupted command");
 
     let printed = restore(&format!("{ADVICE} --yes")).unwrap();
     assert_has(&printed, "Not restored: the 1 keys of pods");

@@ -161,7 +161,15 @@ impl Journals {
     }
 
     /// Closes the journals of all kinds, before a merged state replaces the main journal.
+    ///
+    /// The main journal closes first. Otherwise a killed run could leave an open main journal with
+    /// old objects beside a closed journal with the newer ones, which looks like a finished merge.
     pub async fn close_kinds(&self, print: Print<'_>) -> anyhow::Result<()> {
+        if !self.open_kinds().await?.is_empty()
+            && let Some(main) = self.of_main().await?
+        {
+            self.cluster.journal_with_id(main.id).close().await?;
+        }
         for kind in Kind::ALL {
             // A split that still runs must not publish its filling later. If it has just done so,
             // the deletion fails, and the next run finds the journal.
