@@ -360,7 +360,7 @@ impl Settings {
             urls.map_err(|why| invalid(name, why))
         };
         if given.text("kind").is_some() {
-            let why = "members have only one journal: run a second cluster for a kind";
+            let why = "members have no kinds: first grow into the separate shape (grow.md)";
             return Err(invalid("kind", why.into()));
         }
         let advertise = "initial-advertise-peer-urls";
@@ -523,7 +523,7 @@ pub mod tests {
     fn a_member_refuses_a_kind() {
         assert!(matches!(load("--kind=pods", &[]), Err(LoadError::Usage(_))));
         let refused = load("", &[("ETCD_KIND", "pods")]).unwrap_err().to_string();
-        assert!(refused.contains("run a second cluster"), "{refused}");
+        assert!(refused.contains("grow.md"), "{refused}");
     }
 
     #[test]
