@@ -199,6 +199,19 @@ async fn a_killed_rehearsal_is_not_repeated() {
     wait_engine(&members, Engine::Etcd).await;
 }
 
+/// A killer that frees memory chooses the largest process, which may be a child of the job.
+#[tokio::test]
+async fn a_rehearsal_whose_child_was_killed_is_not_repeated() {
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start().await.unwrap();
+    // A rehearsal runs `etcdutl` first, so each round ends at another program.
+    for program in ["etcd.stock", "etcdutl"] {
+        wrap(&members[0], program, "kill -9 $$");
+        begin_switch(&members, Engine::Etcd).await;
+        wait_reason(&members[0], "(SIGKILL))): delete").await;
+    }
+}
+
 /// The member sees a file of the test in the place of `/proc/meminfo`.
 #[tokio::test]
 async fn a_rehearsal_runs_only_while_there_is_memory_for_it() {

@@ -122,7 +122,7 @@ impl Ended {
 }
 
 /// Fails unless stock etcd serves from `data_dir` with the member's settings. That directory must
-/// be a scratch copy that lists no other member.
+/// be a scratch copy that lists no other member. Call this only in a job, see [`die_if_killed`].
 pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> anyhow::Result<()> {
     let sockets = WorkDir::below(data_dir)?;
     let settings = Settings {
@@ -140,9 +140,11 @@ pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> an
     tokio::select! {
         biased;
         status = process.wait() => {
+            let status = status?;
+            die_if_killed(status);
             let log = std::fs::read_to_string(log).unwrap_or_default();
             let why: String = log.lines().last().unwrap_or_default().chars().take(WHY_CHARS_MAX).collect();
-            bail!("stock etcd would not start ({}): {why}", status?)
+            bail!("stock etcd would not start ({status}): {why}")
         }
         served = timeout(TRIAL_MAX, until_ready(&handle)) => served.context("stock etcd would not serve")?,
     }
@@ -343,6 +345,15 @@ pub fn die_with_parent(command: &mut Command) {
                 Err(rustix::io::Errno::SRCH.into())
             }
         });
+    }
+}
+
+/// Kills this job's process if its child was killed, so that the member does not repeat the work.
+/// The kernel's count of kills misses those of an operator, or of a daemon such as earlyoom.
+pub fn die_if_killed(child: ExitStatus) {
+    if child.signal() == Some(libc::SIGKILL) {
+        // A process may always signal itself.
+        let _ = kill_process(getpid(), Signal::KILL);
     }
 }
 

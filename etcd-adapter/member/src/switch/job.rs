@@ -46,7 +46,7 @@ use crate::context;
 use crate::directory::{Directory, create_dir};
 use crate::peers::{Nodes, Peers};
 use crate::settings::Settings;
-use crate::stock::{Listed, PROGRAM, die_with_parent, try_out};
+use crate::stock::{Listed, PROGRAM, die_if_killed, die_with_parent, try_out};
 
 /// How often a filling is begun before the job fails. A change of the journal's leader ends a
 /// filling.
@@ -457,6 +457,7 @@ impl Worker<'_> {
         ]);
         let output = command.stdin(Stdio::null()).output().await;
         let output = output.with_context(|| format!("cannot start {}", etcdutl.display()))?;
+        die_if_killed(output.status);
         let log = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
