@@ -107,7 +107,14 @@ pub(super) async fn close_checkpoint(groups: &Groups, pieces: &Group, checkpoint
         && let Ok(parent) = groups.get(journal)
     {
         let (files, spans) = held_entries(groups, &parent).await;
-        is_kept = is_due(&files, &spans, registered, shared.history.age());
+        let limit_bytes = shared.history.limit_bytes();
+        is_kept = is_due(
+            &files,
+            &spans,
+            registered,
+            shared.history.age(),
+            limit_bytes,
+        );
     }
     let log = pieces.replica().log();
     if is_kept {
@@ -130,7 +137,13 @@ pub(super) async fn close_checkpoint(groups: &Groups, pieces: &Group, checkpoint
 }
 
 /// Whether the history needs this checkpoint. `spans` are the journal's positions on this node.
-fn is_due(files: &[Kept], spans: &[Span], new: Registered, age: Duration) -> bool {
+fn is_due(
+    files: &[Kept],
+    spans: &[Span],
+    new: Registered,
+    age: Duration,
+    limit_bytes: u64,
+) -> bool {
     let Some((_, last)) = whole_checkpoints(files).pop() else {
         return true;
     };
@@ -141,7 +154,13 @@ fn is_due(files: &[Kept], spans: &[Span], new: Registered, age: Duration) -> boo
     let is_between = |file: &&Kept| file.checkpoint.is_none() && file.segment.positions.end > next;
     let entry_bytes = bytes_of(files.iter().filter(is_between));
     let time = Duration::from_millis(new.time_ms.abs_diff(last.time_ms));
-    !is_reached || entry_bytes / u64::from(SPACING) > new.bytes || time >= age / SPACING
+    // Otherwise a small limit would delete the only checkpoint, and all entries after it would be
+    // of no use.
+    let takes_half = last.bytes.saturating_add(entry_bytes) > limit_bytes / 2;
+    !is_reached
+        || takes_half
+        || entry_bytes / u64::from(SPACING) > new.bytes
+        || time >= age / SPACING
 }
 
 fn span_of(file: &Kept) -> Span {
@@ -328,7 +347,7 @@ mod tests {
             let (_, new) = checkpoint(position).checkpoint.unwrap();
             let held = files.iter().filter(|file| file.checkpoint.is_none());
             let spans = Span::joined(held.map(span_of).collect());
-            is_due(files, &spans, new, Duration::from_millis(age_ms))
+            is_due(files, &spans, new, Duration::from_millis(age_ms), u64::MAX)
         };
         let mut files = vec![checkpoint(5), entries(0), entries(10), entries(20)];
         assert!(!is_due_at(25, &files, 1000));
@@ -342,5 +361,15 @@ mod tests {
         assert!(is_due_at(25, &with_loss, 1000), "the last one lacks pieces");
         files.extend((3..9).map(|number| entries(10 * number)));
         assert!(is_due_at(85, &files, 1000), "nine times its size");
+    }
+
+    #[test]
+    fn a_second_checkpoint_is_kept_before_the_limit_is_reached() {
+        let files = [checkpoint(5), entries(0), entries(10), entries(20)];
+        let spans = [Span { from: 0, to: 30 }];
+        let (_, new) = checkpoint(25).checkpoint.unwrap();
+        let is_due_with = |limit| is_due(&files, &spans, new, Duration::from_secs(1), limit);
+        assert!(is_due_with(7 * new.bytes));
+        assert!(!is_due_with(9 * new.bytes));
     }
 }

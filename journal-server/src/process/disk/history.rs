@@ -10,7 +10,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use journal_log::disk::{Fs, Space};
@@ -181,6 +181,8 @@ pub struct HistoryFiles {
     age: Duration,
     /// Whether the last sample has left the history room for new files.
     has_room: AtomicBool,
+    /// The size that the last sample has allowed.
+    limit_bytes: AtomicU64,
     has_warned: AtomicBool,
 }
 
@@ -193,6 +195,7 @@ impl HistoryFiles {
             node,
             age,
             has_room: AtomicBool::new(!age.is_zero()),
+            limit_bytes: AtomicU64::new(BYTES_MAX),
             has_warned: AtomicBool::new(false),
         })
     }
@@ -207,6 +210,10 @@ impl HistoryFiles {
 
     pub fn has_room(&self) -> bool {
         self.has_room.load(Ordering::Relaxed)
+    }
+
+    pub fn limit_bytes(&self) -> u64 {
+        self.limit_bytes.load(Ordering::Relaxed)
     }
 
     /// Keeps the segments that the log of this journal purges.
@@ -266,6 +273,7 @@ impl HistoryFiles {
         };
         self.has_room
             .store(limit.takes_new_files, Ordering::Relaxed);
+        self.limit_bytes.store(limit.bytes, Ordering::Relaxed);
         let (own, mut unwanted): (Vec<Kept>, Vec<Kept>) =
             files.into_iter().partition(|file| file.node == self.node);
         let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
