@@ -13,7 +13,7 @@ use etcd_recovery::restore::{Past, Print};
 use etcd_recovery::split::merge::Beside;
 use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::Content;
-use journal_client::Description;
+use journal_client::{Description, Stage};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
@@ -106,6 +106,9 @@ impl Operator<'_> {
     /// Takes a step, writes to the open journals, and checks them. Returns whether it succeeded.
     async fn take(&mut self, step: Step, rng: &mut StdRng) -> anyhow::Result<bool> {
         let trace = &self.scene.world.trace;
+        HEALS
+            .until("old journals go", async || self.delete_replaced().await)
+            .await?;
         let lines = RefCell::new(Vec::new());
         let print = |line: String| {
             trace.event(format_args!("{step:?} prints: {line}"));
@@ -175,6 +178,17 @@ impl Operator<'_> {
         admin.delete(&journal.name.parse()?).await?;
         for adapter in self.adapters(part) {
             adapter.machine.end(End::KillEmpty);
+        }
+        Ok(())
+    }
+
+    /// Each journal that is kept slows the simulation.
+    async fn delete_replaced(&self) -> anyhow::Result<()> {
+        let admin = self.journals.cluster.admin();
+        for journal in admin.list().await? {
+            if journal.stage == Stage::Replaced {
+                admin.delete(&journal.name.parse()?).await?;
+            }
         }
         Ok(())
     }
