@@ -16,7 +16,7 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{
     self, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
 };
-use etcd_recovery::split::merge::{Beside, Merge};
+use etcd_recovery::split::merge::{Beside, Merge, check_archive_is_older};
 use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_recovery::work::WorkDir;
@@ -444,11 +444,18 @@ impl Args {
             moved.is_empty(),
             "the file would lack some kinds: add --merge"
         );
-        if let Some(name) = self.from.strip_prefix(JOURNAL_PREFIX)
-            && content.state().label().is_none()
-        {
+        if content.state().label().is_some() {
+            return Ok(());
+        }
+        if let Some(name) = self.from.strip_prefix(JOURNAL_PREFIX) {
             let journals = self.source_journals(name.parse()?)?;
-            journals.check_accounted(moved).await?;
+            return journals.check_accounted(moved).await;
+        }
+        let name = content.journal_name.as_deref().unwrap_or_default();
+        let moment = self.moment_of(content);
+        for kind in Kind::ALL {
+            let checked = check_archive_is_older(&self.from, name, moment, kind, content).await;
+            checked.context("the file may not be the whole cluster: add --merge")?;
         }
         Ok(())
     }

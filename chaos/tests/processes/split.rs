@@ -180,6 +180,8 @@ async fn no_command_passes_over_an_open_journal_of_a_kind() {
     let plan = format!("--from {} --merge --replace", deployment.archive());
     let fails = async || restore(&plan).is_err_and(|it| it.contains("archive may have newer"));
     eventually("the archive is refused", fails).await.unwrap();
+    let backup = restore(&format!("--from {} --file x.db", deployment.archive()));
+    assert_has(&backup.unwrap_err(), "archive may have newer");
 
     // The advised merge is killed after this step. A split would now copy the old pods.
     let journals = Journals {

@@ -14,6 +14,7 @@ use journal_client::{
     TrimPolicy,
 };
 use proto::JournalName;
+use proto::journal::DiskStatus;
 
 use super::NewWork;
 use crate::archive::journal::bounds;
@@ -106,6 +107,17 @@ impl Journals {
                 .is_some_and(|it| it.identity() == journal),
             "another command has replaced the main journal meanwhile"
         );
+        Ok(())
+    }
+
+    /// Fails if a node that answers lacks room for a copy of this state. Call it before closing a
+    /// journal, because the cluster then takes no writes until that copy is published.
+    pub(super) async fn check_room(&self, content: &Content) -> anyhow::Result<()> {
+        for (address, status) in self.cluster.admin().status_of_all().await {
+            if let Some(disk) = status.ok().and_then(|it| it.disk) {
+                check_disk(&address, &disk, content.state().logical_bytes())?;
+            }
+        }
         Ok(())
     }
 
@@ -235,5 +247,38 @@ impl Journals {
              last used that journal, stop them, and run `etcd-adapter restore --from journal:{main} --merge \
              --merge-from journal:{name} --replace`. Otherwise merge with `--without {kind}`. See lost-majority.md"
         )
+    }
+}
+
+/// A node must take the copy, and keep as much free for the copy's next checkpoint.
+fn check_disk(address: &str, disk: &DiskStatus, copy_bytes: u64) -> anyhow::Result<()> {
+    let needed = copy_bytes.saturating_mul(2);
+    ensure!(
+        disk.space_level == "ok" && disk.free_bytes >= needed,
+        "the node {address} lacks room for a copy of the store: it needs {} MiB beyond its `space-low`, and has {} MiB \
+         free in all. Nothing was changed",
+        needed.div_ceil(1 << 20),
+        disk.free_bytes >> 20
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_needs_twice_its_size_on_a_disk_that_is_not_low() {
+        let fits = |level: &str, free_bytes| {
+            let disk = DiskStatus {
+                space_level: level.into(),
+                free_bytes,
+                ..DiskStatus::default()
+            };
+            check_disk("n1:7400", &disk, 100).is_ok()
+        };
+        assert!(fits("ok", 200));
+        assert!(!fits("ok", 199));
+        assert!(!fits("low", 200));
     }
 }

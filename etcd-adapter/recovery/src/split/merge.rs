@@ -54,7 +54,11 @@ impl Merge<'_> {
         let main = trial
             .replay(cluster, &journals.main, Moment::Newest)
             .await?;
-        drop(trial.read(&main.content, &[], beside).await?);
+        let merged = trial.read(&main.content, &[], beside).await?;
+        if journals.of_main().await?.is_some_and(|it| !it.closed) {
+            journals.check_room(&merged.content).await?;
+        }
+        drop(merged);
         drop(main);
 
         let closing = async {
@@ -159,17 +163,12 @@ impl Merge<'_> {
                 Ok(Some(self.replay(&journals.cluster, &name, moment).await?))
             }
             Beside::Archive(place, main_name, moment) => {
-                let name = format!("{main_name}-{kind}");
-                let archive = Archive::open(&archive_of(place, kind))?;
                 if !is_moved {
-                    // A generation is the time of its restore, and a merge closes the kinds first.
-                    let began_ms = main_journal.map_or(0, |it| it.generation);
-                    ensure!(
-                        last_written_ms(&archive, &name, moment).await? <= began_ms,
-                        "the main state holds {kind}, but their own archive may have newer ones"
-                    );
+                    check_archive_is_older(place, main_name.as_str(), moment, kind, main).await?;
                     return Ok(None);
                 }
+                let name = format!("{main_name}-{kind}");
+                let archive = Archive::open(&archive_of(place, kind))?;
                 let past = Past::of_archive(&archive, None, Some(&name), moment).await?;
                 let held = self.hold(past).await?;
                 ensure!(
@@ -204,6 +203,26 @@ impl Merge<'_> {
             guard: work.guard,
         })
     }
+}
+
+/// Fails if the archive of a kind was written after the main journal began, although the main state
+/// holds that kind itself. `place` is the main journal's archive.
+pub async fn check_archive_is_older(
+    place: &str,
+    main_name: &str,
+    moment: Moment,
+    kind: Kind,
+    main: &Content,
+) -> anyhow::Result<()> {
+    let archive = Archive::open(&archive_of(place, kind))?;
+    let written_ms = last_written_ms(&archive, &format!("{main_name}-{kind}"), moment).await?;
+    // A generation is the time of its restore, and a merge closes the kinds first.
+    let began_ms = main.source.map_or(0, |it| it.journal.generation);
+    ensure!(
+        written_ms <= began_ms,
+        "the main state holds {kind}, but their own archive may have newer ones"
+    );
+    Ok(())
 }
 
 /// The time of the last entry of the journal that had this name at a moment, or 0 if there was none.

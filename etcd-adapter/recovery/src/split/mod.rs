@@ -2,7 +2,7 @@
 //! their own (ADR 48). [`merge`] is the way back. Both are restores.
 //!
 //! 1. Replay the main journal. This is the plan, and shows that the state fits into the work
-//!    directory.
+//!    directory and onto the nodes.
 //! 2. Begin a filling for each kind.
 //! 3. Close the main journal, and replay the rest of it.
 //! 4. Fill and publish the kinds' journals.
@@ -94,6 +94,9 @@ impl Split<'_> {
             !self.main.closed || !leaving.is_empty(),
             "the main journal is closed: run the interrupted command again"
         );
+        if !self.main.closed && !leaving.is_empty() {
+            self.journals.check_room(&content).await?;
+        }
         Ok(Plan {
             moved,
             leaving,
