@@ -14,6 +14,7 @@ use etcd_recovery::split::merge::Beside;
 use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::Content;
 use journal_client::{Description, Stage};
+use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
@@ -87,7 +88,12 @@ pub(super) async fn run(scene: &Scene, rng: &mut StdRng) -> anyhow::Result<()> {
         owed: BTreeMap::new(),
     };
     scene.pods.machine.set_enabled(true);
-    for step in [Step::MergeWithoutPods, Step::Split] {
+    let mut opening = vec![Step::MergeWithoutPods, Step::Split];
+    // Random steps seldom leave an open journal that no marker accounts for.
+    if rng.random_bool(0.5) {
+        opening.extend([Step::Merge, Step::RecoverPods]);
+    }
+    for step in opening {
         ensure!(operator.take(step, rng).await?, "{step:?} fails");
     }
     for _ in 0..STEPS {
