@@ -716,6 +716,8 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         let moved = catalogue.transfer(other.map(|id| id.0), |_| true).await;
         ensure!(moved.is_ok(), "the catalogue keeps its leader: {moved:?}");
     }
+    // Its follower reads the entries that it has not applied since the restart.
+    sleep(ms(500)).await;
     let starts = node.starts();
     node.disk().fail(Fault {
         times: u64::MAX,
