@@ -275,8 +275,8 @@ fn the_same_seeds_leave_the_same_disk() {
             .map(|file| (file.clone(), disk.durable_bytes(file)))
             .collect::<Vec<_>>()
     };
-    let distinct: BTreeSet<_> = (0..50).map(run).collect();
-    assert_eq!(distinct, (0..50).map(run).collect());
+    let distinct: BTreeSet<_> = (0..500).map(run).collect();
+    assert_eq!(distinct, (0..500).map(run).collect());
     assert!(distinct.len() > 15);
 }
 
