@@ -168,6 +168,7 @@ async fn no_client_can_change_a_marker_or_label() {
 }
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is simulated")]
 async fn only_lasting_requests_for_a_moved_kind_are_a_trouble() {
     let [main, _] = split().await;
     let main = Simulated::start(&main, "main", Arc::default(), &[]).await;
