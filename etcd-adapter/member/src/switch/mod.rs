@@ -26,7 +26,7 @@
 //! 4. A member without such a guard file may restart its old engine at any time. The attempt then
 //!    lacks its `Checked`.
 //!
-//! The copy is complete, and an attempt does no [`harm`] to the engine that serves:
+//! The copy is complete, and an attempt does no harm to the engine that serves:
 //!
 //! 5. No compaction passes a reader of etcd's file, because it could delete a tombstone, and a
 //!    deleted key would return. etcd commits the revision of a compaction before it deletes. Each

@@ -4,7 +4,7 @@
 //! Unlike an API server, the clients never stop, and call the main adapters and the adapter of the
 //! pods alike. Whichever answers, **a list has every acknowledged pod, and no revision falls.** Then
 //! the pods' journal is lost, and **no split may make it again.** Last, the clients stop, and the
-//! [`operator`] restores and loses journals at random.
+//! `operator` restores and loses journals at random.
 
 mod operator;
 
