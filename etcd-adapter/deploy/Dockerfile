@@ -10,11 +10,11 @@ ARG STOCK=scratch
 
 FROM $BASE AS journal
 COPY bin/ /usr/local/bin/
-COPY LICENSE NOTICES sbom.cdx.json /usr/share/doc/journal/
+COPY LICENSE NOTICES sbom.cdx.json /usr/share/doc/kube-journal/
 ENV PATH=/usr/local/bin:/usr/bin:/bin
 # The package's user `journal`.
 USER 60740:60740
-LABEL org.opencontainers.image.title="journal" \
+LABEL org.opencontainers.image.title="kube-journal" \
       org.opencontainers.image.description="A replicated journal, and an etcd for Kubernetes that runs on it" \
       org.opencontainers.image.licenses="Apache-2.0"
 # A node, which takes its settings from variables. For an adapter, give the command etcd-adapter.
@@ -28,6 +28,6 @@ COPY --from=stock /usr/local/bin/etcdctl /usr/local/bin/etcdutl /usr/local/bin/
 COPY --from=stock /usr/local/bin/etcd /usr/local/bin/etcd.stock
 COPY drop-in/ /usr/local/bin/
 USER 0:0
-LABEL org.opencontainers.image.title="etcd on a journal" \
+LABEL org.opencontainers.image.title="kube-journal as etcd" \
       org.opencontainers.image.description="Takes the place of an etcd member, and keeps its data in a journal"
 CMD ["etcd"]

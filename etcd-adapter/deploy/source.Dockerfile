@@ -27,5 +27,5 @@ COPY --from=stock /usr/local/bin/etcd /usr/local/bin/etcd.stock
 COPY --from=build /source/target/release/journal-server /source/target/release/journal \
     /source/target/release/etcd-adapter /usr/local/bin/
 RUN ln -s etcd-adapter /usr/local/bin/etcd
-COPY LICENSE /usr/share/doc/journal/
+COPY LICENSE /usr/share/doc/kube-journal/
 CMD ["etcd"]

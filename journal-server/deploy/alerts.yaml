@@ -18,7 +18,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "journal node {{ $labels.instance }} does not answer"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster
       - alert: JournalNoLeader
         # A deleted journal keeps its metrics, all 0, until the nodes restart. Without any node there are no metrics at all.
         expr: >-
@@ -29,20 +29,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ with $labels.name }}journal {{ . }}{{ else }}the journal{{ end }} has no leader: its writes wait"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/lost-majority.md
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/lost-majority.md
       - alert: JournalDiskFilling
         expr: journal_disk_free_bytes / journal_disk_total_bytes < 0.33
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: less than a third of the disk is free"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md#the-journal-grows
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/disk-full.md#the-journal-grows
       - alert: JournalDiskLow
         expr: journal_space_level > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: disk space low, entries are refused there"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/disk-full.md
       - alert: JournalWritesRefused
         # Fires when a node is short of space, and the nodes that are up and have space are no majority.
         expr: >-
@@ -51,21 +51,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "too few nodes have free disk space: writes are refused"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/disk-full.md
       - alert: JournalDiskSlow
         expr: journal_disk_health > 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: syncs take over a second"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-slow.md
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/disk-slow.md
       - alert: JournalDamaged
         expr: journal_segment_damaged_segments > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: damaged entries are not repaired"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/damage.md
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/damage.md
       - alert: JournalDiskLosesData
         expr: >-
           increase(journal_segment_damaged_frames_found_total[1d]) > 0
@@ -73,32 +73,32 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the disk lost synced data"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node
       - alert: JournalForked
         expr: journal_trouble{trouble="forked"} > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: a fork: wipe nothing, and see lost-majority.md"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node-or-an-adapter
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter
       - alert: JournalNodeQuarantined
         expr: journal_trouble{trouble="node-quarantined"} > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the node lost acknowledged entries, and has no vote"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node
       - alert: JournalNodeReplaced
         expr: time() - max by (cluster, job) (journal_exchange_step_seconds > 0) < 3600
         labels: {severity: warning}
         annotations:
           summary: "a journal node is replaced automatically: see journal status"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/nodes.md#what-happens-by-itself
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/nodes.md#what-happens-by-itself
       - alert: JournalUpgradeNeeded
         expr: journal_trouble{trouble="upgrade-needed"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: an entry needs a newer release"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node-or-an-adapter
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter
       - alert: JournalFollowerBehind
         expr: >-
           (journal_peer_lag_positions > 10000)
@@ -107,7 +107,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} is {{ $value }} positions behind in journal {{ $labels.name }}"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node
       - alert: JournalNoCheckpoint
         expr: >-
           (journal_checkpoint_tail_bytes > 4 * journal_checkpoint_bytes + 512 * 1024 * 1024)
@@ -116,7 +116,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "journal {{ $labels.name }}: no checkpoint covers the last {{ $value | humanize1024 }}B of entries"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md#no-checkpoint-for-long
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/disk-full.md#no-checkpoint-for-long
       - alert: JournalTrimWaits
         expr: >-
           (journal_checkpoint_trim_waits > 0)
@@ -125,7 +125,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "journal {{ $labels.name }} is not trimmed: a node lacks its checkpoint"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/disk-full.md#a-trim-waits
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/disk-full.md#a-trim-waits
       - alert: JournalLeaderChanges
         # A restart of all nodes, one after the other, changes the leader up to three times, and increase() extrapolates
         # that to a little more than 3. Every new checkpoint elects a leader once.
@@ -136,13 +136,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "journal {{ $labels.name }} changes its leader again and again"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-the-cluster
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster
       - alert: JournalCertificateExpires
         expr: journal_tls_certificate_expiry_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the certificate ends within two weeks"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/tls.md#renew-certificates
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/tls.md#renew-certificates
       - alert: JournalReloadFailed
         expr: >-
           increase(journal_reload_failures_total[10m]) > 0
@@ -150,7 +150,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: changed certificates or rules cannot be used"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node-or-an-adapter
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter
       - alert: JournalBug
         # A node exports this counter only after its first panic.
         expr: >-
@@ -159,4 +159,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: a client's call failed because of a bug"
-          runbook_url: file:///usr/share/doc/journal/docs/operations/troubles.md#of-a-node-or-an-adapter
+          runbook_url: file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter

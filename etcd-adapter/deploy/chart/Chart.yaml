@@ -1,5 +1,5 @@
 apiVersion: v2
-name: journal
+name: kube-journal
 description: An etcd endpoint, served by stateless adapters on a replicated journal
 version: 0.1.0
 appVersion: 0.1.0

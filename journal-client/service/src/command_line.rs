@@ -2,17 +2,24 @@
 //! the help.
 
 use std::io::Write;
+use std::sync::LazyLock;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-/// What `--version` prints. `make dist` sets the variable to the version and the commit. Other
+/// This release. `make dist` sets the variable to the version and the commit. Other
 /// builds leave it unset, because a value that changes with each commit would recompile every crate
 /// above this one.
 pub const RELEASE: &str = match option_env!("BUILD_RELEASE") {
     Some(release) => release,
     None => concat!(env!("CARGO_PKG_VERSION"), "+dev"),
 };
+
+/// What `--version` prints after the program's name.
+pub fn version() -> &'static str {
+    static VERSION: LazyLock<String> = LazyLock::new(|| format!("(kube-journal) {RELEASE}"));
+    &VERSION
+}
 
 /// The name of the subcommand that prints shell completions.
 pub const COMPLETIONS: &str = "completions";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::{ArgMatches, Command};
-use journal_service::command_line::{RELEASE, completions};
+use journal_service::command_line::{completions, version};
 use journal_service::settings::{self, Flag, GivenValues, flag};
 
 const NODE: &str = "Node";
@@ -284,7 +284,7 @@ pub fn variable(name: &str) -> String {
 pub fn command() -> Command {
     Command::new("journal-server")
         .about("A node of a replicated, fsync-batched journal")
-        .version(RELEASE)
+        .version(version())
         .after_help(EXAMPLES)
         .args(
             SETTINGS

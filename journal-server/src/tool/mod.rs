@@ -30,7 +30,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use journal_service::command_line::{RELEASE, completions, print_completions};
+use journal_service::command_line::{completions, print_completions, version};
 pub(crate) use journal_view::format;
 
 use connect::Connection;
@@ -38,7 +38,7 @@ use connect::Connection;
 #[derive(Parser)]
 #[command(
     name = "journal",
-    version = RELEASE,
+    version = version(),
     about = "Operate, monitor and repair a journal cluster",
     after_help = exit::HELP,
     after_long_help = exit::HELP,

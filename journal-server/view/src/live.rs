@@ -19,7 +19,7 @@ const PAGE: &str = include_str!("page.html");
 /// base that it gives the alerts' runbooks.
 const RUNBOOKS: &str = match option_env!("BUILD_RUNBOOKS") {
     Some(base) => base,
-    None => "file:///usr/share/doc/journal",
+    None => "file:///usr/share/doc/kube-journal",
 };
 
 /// The page, with further sections for a server that shows more than the nodes. `extension` is

@@ -49,7 +49,11 @@ use crate::skipped::skipped;
 use crate::tool::run;
 
 /// The directory of the unpacked release on each machine.
-pub const RELEASE: &str = concat!("/opt/journal-", env!("CARGO_PKG_VERSION"), "-linux-amd64");
+pub const RELEASE: &str = concat!(
+    "/opt/kube-journal-",
+    env!("CARGO_PKG_VERSION"),
+    "-linux-amd64"
+);
 
 /// The network 10.0.0.0/16, and the machines on it. Dropping it destroys them. If a test fails, it
 /// also prints the ends of their logs, and keeps their directories.

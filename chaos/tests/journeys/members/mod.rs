@@ -288,7 +288,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 /// Installs the program on a member's machine, and returns a shell for its commands.
 async fn set_up(host: &Shell) -> Shell {
     let drop_in = page("drop-in");
-    let host = host.replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE);
+    let host = host.replacing("/path/to/kube-journal-0.1.0-linux-amd64", RELEASE);
     host.run(&drop_in.block("Set up your shell", "install "))
         .await
         .unwrap();

@@ -6,7 +6,7 @@
 
 {{/* (root, component) */}}
 {{- define "journal.selector" -}}
-app.kubernetes.io/name: journal
+app.kubernetes.io/name: kube-journal
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 {{- with last . }}
 app.kubernetes.io/component: {{ . }}

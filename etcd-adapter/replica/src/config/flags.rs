@@ -705,7 +705,7 @@ pub fn command() -> Command {
                 .long("version")
                 .short('V')
                 .action(clap::ArgAction::SetTrue)
-                .help("Print the etcd version that this adapter implements"),
+                .help("Print the version, and that of the etcd which it implements"),
         )
         .args_override_self(true)
         .args(FLAGS.iter().map(arg))

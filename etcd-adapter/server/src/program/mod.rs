@@ -8,7 +8,6 @@ pub mod adapter_process;
 mod alone;
 
 use std::ffi::OsString;
-use std::path::Path;
 use std::process::ExitCode;
 
 use crate::supervisor::{self, Launch, SupervisorError};
@@ -25,13 +24,6 @@ pub const USAGE: u8 = 2;
 /// `args` is the command line, which a supervisor passes on to its adapter processes.
 pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCode {
     if matches.get_flag("version") {
-        // Test frameworks start this program under the name `etcd`, and may parse the first line.
-        let name = args
-            .first()
-            .and_then(|program| Path::new(program).file_name());
-        if name.is_some_and(|name| name.to_string_lossy().contains("adapter")) {
-            println!("etcd-adapter {RELEASE}");
-        }
         print_version();
         return ExitCode::SUCCESS;
     }
@@ -79,7 +71,8 @@ async fn supervise(config: Config, args: Vec<OsString>) -> Result<(), Supervisor
     supervisor::run(config, launch).await
 }
 
-/// Prints the same lines as `etcd --version`, because scripts parse them.
+/// Prints the lines of `etcd --version`, and then our own. It comes last, because installers take
+/// etcd's version from the first line.
 pub fn print_version() {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -90,6 +83,7 @@ pub fn print_version() {
     println!("Git SHA: {RELEASE}");
     println!("Go Version: none");
     println!("Go OS/Arch: {}/{architecture}", std::env::consts::OS);
+    println!("kube-journal Version: {RELEASE}");
 }
 
 /// Starts logging and a runtime, and runs `role` on this thread. `code_of` logs an error, and

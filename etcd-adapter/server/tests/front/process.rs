@@ -394,12 +394,8 @@ fn an_ephemeral_adapter_refuses_the_directory_of_a_member() {
 
 /// Installers parse the output of the program `etcd`.
 #[test]
-fn only_the_name_etcd_adapter_adds_its_own_version() {
-    let own = format!("etcd-adapter {}\n", journal_service::command_line::RELEASE);
-    for (name, flag, own) in [
-        ("etcd-adapter", "--version", &own[..]),
-        ("etcd", "-version", ""),
-    ] {
+fn the_version_has_etcds_lines_first_and_then_the_product() {
+    for (name, flag) in [("etcd-adapter", "--version"), ("etcd", "-version")] {
         let output = Command::new(program())
             .arg0(name)
             .arg(flag)
@@ -408,15 +404,19 @@ fn only_the_name_etcd_adapter_adds_its_own_version() {
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let fields: Vec<_> = text
-            .strip_prefix(own)
-            .unwrap()
             .lines()
             .map(|line| line.split_once(": ").unwrap())
             .collect();
         let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
         assert_eq!(
             names,
-            ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]
+            [
+                "etcd Version",
+                "Git SHA",
+                "Go Version",
+                "Go OS/Arch",
+                "kube-journal Version"
+            ]
         );
         assert!(
             output.status.success() && fields[0].1 == etcd_replica::config::VERSION,
