@@ -106,7 +106,7 @@ tests:
           {exp_labels: {job: etcd-adapter, instance: "a2:2381", severity: warning},
            exp_annotations: {summary: "a2:2381: no other adapter could take over its clients",
              runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md#set-up-standby-adapters"}}]}
-      # One adapter of two is enough, whereas etcd would have lost its majority.
+      # One adapter of two is enough, whereas etcd would have lost its quorum.
       - {eval_time: 15m30s, alertname: EtcdNoAdapter, exp_alerts: []}
       - {eval_time: 16m, alertname: EtcdNoAdapter, exp_alerts: [
           {exp_labels: {job: etcd-adapter, severity: critical},

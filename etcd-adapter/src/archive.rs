@@ -26,7 +26,7 @@ use crate::flags::{JournalFlags, Work};
 use crate::recover;
 
 /// How long a command waits for a leader. It is longer than an adapter's wait, because one slow
-/// election must not fail a long restore, nor be reported as a lost majority.
+/// election must not fail a long restore, nor be reported as a quorum loss.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Marks a `--from` that names a running journal instead of an archive.
 pub const JOURNAL_PREFIX: &str = "journal:";
@@ -109,7 +109,7 @@ pub struct Run {
     journal: JournalFlags,
     #[command(
         flatten,
-        next_help_heading = "To recover after a lost majority (without --fence, only to alert)"
+        next_help_heading = "To recover after a quorum loss (without --fence, only to alert)"
     )]
     recover: recover::Flags,
 }

@@ -81,7 +81,7 @@ enum Command {
     Import(import::Args),
     /// Go back to a snapshot, a moment of an archive or a journal, or the state of one adapter
     Restore(restore::Args),
-    /// After a lost majority or a fork: find the furthest copy, and make the cluster work again
+    /// After a quorum loss or a fork: find the furthest copy, and make the cluster work again
     Recover(recover::Args),
     /// Show what has changed in a namespace, a prefix or a key, and when
     History(history::Args),

@@ -30,7 +30,7 @@ macro_rules! troubles {
 troubles! {
     // Troubles of the cluster.
     NODE_DOWN = "node-down",
-    NO_MAJORITY = "no-majority",
+    NO_QUORUM = "no-quorum",
     NO_LEADER = "no-leader",
     LEADER_CHANGES = "leader-changes",
     WRITES_REFUSED = "writes-refused",

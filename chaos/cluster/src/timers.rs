@@ -13,7 +13,7 @@ pub enum Timers {
     #[default]
     Calm,
     /// Like `Calm`, with the shortest election timeouts that outlast a pause of one second. This is
-    /// for tests of forks and of lost majorities, in which the nodes wait for several election
+    /// for tests of forks and of quorum losses, in which the nodes wait for several election
     /// timeouts.
     Short,
     /// The product's defaults, for `make run`, the demo, the figures, and the tests of a detector.

@@ -1,4 +1,4 @@
-//! Restores that are killed, repeated, or made after the loss of a majority, and the archiver that
+//! Restores that are killed, repeated, or made after a quorum loss, and the archiver that
 //! follows them.
 
 use std::net::TcpListener;

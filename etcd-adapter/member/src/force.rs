@@ -1,4 +1,4 @@
-//! `--force-new-cluster`: after the loss of a majority, one member continues alone.
+//! `--force-new-cluster`: after a quorum loss, one member continues alone.
 //!
 //! The member sets its node's directory aside, and forms a new cluster of one node.
 //! [`etcd_recovery::recover`] fills the journal from the furthest of the member's copies: the old

@@ -87,7 +87,7 @@ const DESCRIBED: [(&str, &str, &str); 11] = [
     (
         "force-new-cluster",
         "BOOL",
-        "After a lost majority: continue alone; acts once",
+        "After a quorum loss: continue alone; acts once",
     ),
     (FILE, "FILE", "YAML file that replaces all flags"),
 ];
@@ -99,7 +99,7 @@ An etcd member that keeps its data in a journal
 Commands (`etcd COMMAND --help` describes each):
   status                          Show whether writes work, and what to do
   history, undelete               Show what has changed, and bring deleted objects back
-  recover                         Make the cluster work again after a lost majority or a fork
+  recover                         Make the cluster work again after a quorum loss or a fork
   archive, restore, import        Keep backups, and go back to one
   usage, partitions, tier         Show what fills the store, and change its quotas
   rehearse, compare, raise-level  Try a new release, and finish an upgrade

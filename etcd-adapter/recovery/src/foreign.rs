@@ -26,7 +26,7 @@ impl fmt::Display for OtherProgram {
         write!(
             f,
             "the journal `{}` is not one of etcd adapters: copy the journal of another program with `journal backup` \
-             and `journal restore`, which also reads a node's data directory after a lost majority",
+             and `journal restore`, which also reads a node's data directory after a quorum loss",
             self.0
         )
     }

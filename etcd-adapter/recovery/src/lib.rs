@@ -5,7 +5,7 @@
 //! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a
 //! journal's history, and [`restore`] goes back to one moment of it, or to another copy. A
 //! [`rehearsal`] tries a new release on the entries of an archive or a journal. [`recover`] brings
-//! a journal back after a lost majority or a fork, from the furthest copy. [`undelete`] brings back
+//! a journal back after a quorum loss or a fork, from the furthest copy. [`undelete`] brings back
 //! a part of an earlier state, while the cluster runs. [`split`] moves a kind of objects into a
 //! journal of its own, and back.
 //!

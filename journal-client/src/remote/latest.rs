@@ -1,7 +1,7 @@
 //! Finds the journal that continues a reader's own, in whichever cluster the nodes belong to now.
 //!
 //! All other calls of a client stay with the cluster that it reached first, and take the first
-//! answer. After a lost majority both would be wrong: new nodes may have the old addresses, and old
+//! answer. After a quorum loss both would be wrong: new nodes may have the old addresses, and old
 //! nodes may come back.
 
 use futures::future::join_all;

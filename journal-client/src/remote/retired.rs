@@ -1,4 +1,4 @@
-//! Retires the nodes of a cluster that has lost its majority, and reads the journals that they have
+//! Retires the nodes of a cluster that has lost its quorum, and reads the journals that they have
 //! set aside.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 impl Admin {
     /// Makes the node at this address set its data of this cluster aside, and waits until it has
     /// restarted empty. May be repeated. The node refuses with [`Reason::NotReady`](crate::Reason)
-    /// unless its own [`Survey`](super::Survey) shows that the majority is lost. Takes about
+    /// unless its own [`Survey`](super::Survey) shows that the quorum is lost. Takes about
     /// [`Settings::admin_timeout`] at most.
     pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
         self.retire_without(address, cluster_id, &[]).await

@@ -1,4 +1,4 @@
-//! The evidence that a cluster has lost its majority for good. A recovery and each node that it
+//! The evidence that a cluster has lost its quorum for good. A recovery and each node that it
 //! retires judge by the same functions, each from a survey of its own.
 //!
 //! Silence is never evidence. A voter counts as lost only if a node of its name answers at its

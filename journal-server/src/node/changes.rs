@@ -42,7 +42,7 @@ impl Change {
             }
             Change::Back { node } => tracing::info!(node, "a node answers again"),
             Change::MajorityLost { missing } => {
-                let trouble = Trouble::NO_MAJORITY;
+                let trouble = Trouble::NO_QUORUM;
                 tracing::error!(
                     %trouble,
                     missing,

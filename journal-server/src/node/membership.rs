@@ -118,7 +118,7 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     Ok(busy)
 }
 
-/// A leader that has lost its majority through a wrong address can take no step that corrects the
+/// A leader that has lost its quorum through a wrong address can take no step that corrects the
 /// address. So it connects to the addresses that the catalogue has now.
 fn redial_moved_members(groups: &Groups) {
     groups.with_catalogue(|catalogue| {

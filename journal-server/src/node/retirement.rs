@@ -1,8 +1,8 @@
-//! The node's part in a recovery after a lost majority. A node retires (see
+//! The node's part in a recovery after a quorum loss. A node retires (see
 //! [`crate::identity::retired`]) for one of three reasons:
 //!
 //! - **It is quarantined or forked**, and [`super::forks`] finds that its data may be set aside.
-//! - **An administrator asks**, and the node's own [`Survey`] shows that the majority is lost. The
+//! - **An administrator asks**, and the node's own [`Survey`] shows that the quorum is lost. The
 //!   check does not rely on the caller, because a mistaken or slow caller must not end a cluster
 //!   that works, or that has recovered.
 //! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions,
@@ -162,7 +162,7 @@ impl Retirement {
         }
     }
 
-    /// Retires if the cluster of this node has lost its majority. On success, the process is
+    /// Retires if the cluster of this node has lost its quorum. On success, the process is
     /// ending.
     pub async fn on_request(&self, cluster_id: &str, gone: Vec<String>) -> Result<(), Refusal> {
         if self.config.kind == NodeKind::Managed {
@@ -203,7 +203,7 @@ impl Retirement {
                 "the cluster may have had a leader {without_leader:.1?} ago"
             )));
         }
-        self.retire("it has lost its majority").await;
+        self.retire("it has lost its quorum").await;
         Ok(())
     }
 
@@ -379,7 +379,7 @@ async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> a
     );
     let (id, member) = node.admit_joining(address, groups).await?;
     let add = Command::ChangeMembers(MemberChange::AddLearner { node: id, member });
-    // A leader that loses its majority may never learn the outcome, and must go on probing.
+    // A leader that loses its quorum may never learn the outcome, and must go on probing.
     timeout(PROBE_INTERVAL, groups.system().command(&add)).await??;
     Ok(())
 }

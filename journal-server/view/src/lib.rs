@@ -502,7 +502,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
             let is_cut_off = status
                 .troubles
                 .iter()
-                .any(|it| it.starts_with(&Trouble::NO_MAJORITY.to_string()));
+                .any(|it| it.starts_with(&Trouble::NO_QUORUM.to_string()));
             let named = |ids: &[u64]| {
                 let mut named: Vec<_> = ids.iter().map(|id| name_of(names, *id)).collect();
                 named.sort();
@@ -833,7 +833,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             [true, false]
         );
-        leader.troubles = vec!["no-majority: audit".into()];
+        leader.troubles = vec!["no-quorum: audit".into()];
         assert_eq!(View::of(answers(vec![leader])).journals[0].leader, None);
     }
 

@@ -9,7 +9,7 @@
 //!    source of the history that continues (`source.rs`). This changes nothing, and is all that a
 //!    dry run does.
 //! 2. If the old journal still takes writes, it closes that journal.
-//! 3. If the majority is lost, it retires the survivors, which set their data aside. The empty
+//! 3. If the quorum is lost, it retires the survivors, which set their data aside. The empty
 //!    nodes then form a new cluster by themselves. For this, the evidence must have held for
 //!    [`Recoverer::wait`].
 //! 4. It writes the state into a filling, gives the [`Report`], and publishes the filling as the
@@ -255,7 +255,7 @@ impl Recoverer {
         Ok((ended?, kinds))
     }
 
-    /// Recovers whenever a majority is lost, for the archiver.
+    /// Recovers whenever the quorum is lost, for the archiver.
     pub async fn watch(&self, metrics: &Metrics) -> Infallible {
         let mut outage = Outage::new(Mode::Watch);
         let mut reported = None;

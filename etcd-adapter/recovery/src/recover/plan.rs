@@ -34,7 +34,7 @@ const SET_ASIDE: &str = "If a node reports `node-quarantined` or `forked`, and n
 /// Who runs a recovery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// The archiver. It acts only after a lost majority, and never closes a journal.
+    /// The archiver. It acts only after a quorum loss, and never closes a journal.
     #[default]
     Watch,
     /// An operator without `--yes`. Nothing is changed.
@@ -209,7 +209,7 @@ fn give_up(
     is_serving: bool,
 ) -> Result<(Vec<NamedNode>, Step), Blocked> {
     let nodes = &survey.nodes;
-    // If only the catalogue has lost its majority, adapters have a leader until shortly after their
+    // If only the catalogue has lost its quorum, adapters have a leader until shortly after their
     // journal is closed.
     let led = survey
         .summaries()

@@ -43,8 +43,8 @@ impl Past {
         };
         let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
             Some(Error::Unavailable(_)) => error.context(
-                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
-                 majority is lost for good, run `etcd-adapter recover` (see lost-majority.md)",
+                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If the \
+                 quorum is lost for good, run `etcd-adapter recover` (see lost-majority.md)",
             ),
             _ => error,
         })?;

@@ -43,7 +43,7 @@ impl Destination {
             let advice = match error {
                 Error::Unavailable(_) => {
                     "no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
-                     certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If a majority is lost \
+                     certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If the quorum is lost \
                      for good, run `etcd-adapter recover`, or start new nodes (see lost-majority.md)"
                 }
                 Error::Refused(ref refusal) if refusal.reason.is_transient() => {

@@ -270,7 +270,7 @@ impl Finder {
         Step::Waiting(format!("{error}{tls_hint}"))
     }
 
-    /// Returns once the journal of a start has been closed or has lost its majority. The caller
+    /// Returns once the journal of a start has been closed or has lost its quorum. The caller
     /// then gives up that start, which would otherwise wait for ever, and looks for the journal
     /// again.
     pub async fn lost(&self, journal: &dyn Journal, progress: &Progress) {

@@ -94,8 +94,7 @@ impl MissingVote {
         } else if supervisor_hangs {
             let why = "gets no new connections, because the supervisor hangs: restart this member";
             missing(Trouble::SUPERVISOR_HANGS, why.into())
-        } else if has_trouble(status, Trouble::NO_LEADER)
-            || has_trouble(status, Trouble::NO_MAJORITY)
+        } else if has_trouble(status, Trouble::NO_LEADER) || has_trouble(status, Trouble::NO_QUORUM)
         {
             let why = format!(
                 "follows no leader: check that the other members can reach its peer URL ({troubles})"

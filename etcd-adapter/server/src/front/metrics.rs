@@ -178,7 +178,7 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
         etcd_server_has_leader,
         u8::from(shows_a_leader(&shared.replica)),
     );
-    // A leader that has lost its majority may still name itself.
+    // A leader that has lost its quorum may still name itself.
     let is_leader = leader == member && shared.replica.has_leader();
     page.one(etcd_server_is_leader, u8::from(is_leader));
     page.one(

@@ -373,7 +373,7 @@ impl System {
     fn drop_consequences(&mut self) {
         let consequences = [
             Trouble::NO_LEADER,
-            Trouble::NO_MAJORITY,
+            Trouble::NO_QUORUM,
             Trouble::NO_JOURNAL,
             Trouble::STALE,
         ];
@@ -741,7 +741,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_lost_majority_is_listed_without_its_consequences() {
+    fn a_quorum_loss_is_listed_without_its_consequences() {
         let mut answers = nodes(None).unwrap();
         for name in ["n1", "n2"] {
             answers.insert(name.into(), Err("refused".into()));

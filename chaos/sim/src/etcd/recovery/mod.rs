@@ -70,7 +70,7 @@ pub use stories::Story;
 
 /// `replace-after`, which is 30 s in production.
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
-/// The time for which the evidence of a lost majority must hold, which is two minutes in
+/// The time for which the evidence of a quorum loss must hold, which is two minutes in
 /// production.
 const HOLD: Duration = Duration::from_secs(3);
 /// A page ends the world if it lasts for this time.

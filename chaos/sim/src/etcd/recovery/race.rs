@@ -1,4 +1,4 @@
-//! The story `mixed`: a majority is lost, and the operator restores although the archiver recovers
+//! The story `mixed`: the quorum is lost, and the operator restores although the archiver recovers
 //! by itself.
 //!
 //! A restore and a recovery *race* if both are between reading their source and publishing at the

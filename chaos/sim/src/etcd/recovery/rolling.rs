@@ -45,7 +45,7 @@ impl Recovery {
             }
             self.write_through(0, RECOVERS)
                 .await
-                .context("the majority is lost")?;
+                .context("the quorum is lost")?;
             if self.rng.random_bool(0.7) {
                 self.lose_disks(&[slot], false).await;
             }
