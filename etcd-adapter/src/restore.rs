@@ -363,7 +363,7 @@ impl Args {
         Ok(merged)
     }
 
-    /// Whether this is the way back from a split, which merges the running journals into one.
+    /// Whether this undoes a split, and so merges the running journals into one.
     fn merges_in_place(&self) -> anyhow::Result<bool> {
         if !self.merge || !self.replace || self.is_dry_run() {
             return Ok(false);

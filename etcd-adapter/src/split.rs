@@ -28,7 +28,7 @@ use crate::{Conclusion, kinds};
 Start the kinds' adapters, stop the API servers, run this command, and start the API servers with the flags that it \
 prints. A new cluster does the same before its first API server starts. Without --yes, the command only prints its \
 plan, and exits with 3. An interrupted run can be run again. After a complete run, it changes nothing and prints the \
-flags. The way back is `etcd-adapter restore --merge`.
+flags. To undo a split, run `etcd-adapter restore --merge`.
 
 Examples:
   etcd-adapter split pods leases events --endpoints 10.0.0.11:2379 --journal-endpoints 10.0.0.1:7400

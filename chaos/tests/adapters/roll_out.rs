@@ -338,7 +338,7 @@ async fn a_slowed_or_broken_release_is_rolled_back() {
 
 #[tokio::test]
 #[ignore = "takes two minutes: make soak runs it"]
-async fn an_interrupted_or_repeated_roll_out_keeps_the_way_back() {
+async fn an_interrupted_or_repeated_roll_out_keeps_the_rollback() {
     for kind in [Canary::AdapterUnit, Canary::AdapterPod] {
         let Some(mut machine) = Machine::start(kind).await else {
             return;

@@ -127,7 +127,7 @@ async fn log_in(server: &Member) -> String {
         .token
 }
 
-/// As after the way back, the journal's position is beyond etcd's Raft index. Only this error makes
+/// As after the rollback, the journal's position is beyond etcd's Raft index. Only this error makes
 /// clients log in again.
 #[tokio::test]
 async fn stock_etcd_refuses_a_token_of_the_journal_at_once() {

@@ -266,7 +266,7 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
 }
 
 async fn run_etcd(member: &Arc<Member>) -> Result<(), MemberError> {
-    // After the way back, clients must not wait for the archiver's last write.
+    // After the rollback, clients must not wait for the archiver's last write.
     tokio::join!(
         switch::serve_etcd(member, Stock::start(member)?),
         member.archiver.stop()

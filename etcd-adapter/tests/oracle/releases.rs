@@ -69,7 +69,7 @@ async fn moves_in_and_back(version: &str) {
     let (adapter, channel) = start_adapter(&mut deployment, "saved").await;
     assert_same("the imported snapshot", &source_channel, &channel).await;
 
-    // The way back, with a write that only the adapter has seen. The second start reads what the
+    // The rollback, with a write that only the adapter has seen. The second start reads what the
     // first one has written.
     assert_eq!(
         put(&channel, "/on-the-adapter".into(), vec![1], 7).await,
@@ -123,7 +123,7 @@ async fn a_raised_revision_keeps_its_hash(
     etcd[0].wipe().unwrap();
     restore(&save(&adapter), &etcd[0], &[]);
     assert_same(
-        "the way back from a raised revision",
+        "the rollback from a raised revision",
         &start_etcd(&etcd[0]).await,
         &channel,
     )

@@ -1,6 +1,6 @@
 //! Decides when a feature level rises by itself. Nodes and adapters follow the same rule (ADR 15).
 //!
-//! A rise ends the way back to the previous release. So it waits until all members have supported
+//! A rise rules out a rollback to the previous release. So it waits until all members have supported
 //! the level for a day. Every member keeps this count, so a change of leader does not restart it.
 //! The count is in memory only: a restart can delay the rise, but never bring it forward.
 

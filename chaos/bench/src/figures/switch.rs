@@ -1,4 +1,4 @@
-//! Benchmarks of the switch from a large etcd to the journal, and of the way back. Each size has
+//! Benchmarks of the switch from a large etcd to the journal, and of the rollback. Each size has
 //! one run.
 
 use std::time::Duration;
@@ -24,7 +24,7 @@ const COMPACT_EVERY: Duration = Duration::from_secs(300);
 /// `ETCD_SWITCH_AFTER` is the only setting of the way in that is not the default, because it only
 /// delays the attempt. This value lets the load begin first.
 const SWITCH_AFTER: &str = "15s";
-/// `ETCD_SWITCH_PAUSE_MAX` for the way back, whose pause grows with the database.
+/// `ETCD_SWITCH_PAUSE_MAX` for the rollback, whose pause grows with the database.
 const BACK_PAUSE_MAX: &str = "30m";
 /// How long stock etcd may take to read its database at its start.
 const START_MAX: Duration = Duration::from_secs(600);
@@ -99,7 +99,7 @@ impl Run<'_> {
         let size = format!("{} MB, {} objects", seed.bytes / 1_000_000, seed.objects);
         self.way_in(&members, &size, table).await?;
         if self.wants("back") {
-            self.way_back(&members, &size, table).await?;
+            self.rollback(&members, &size, table).await?;
         }
         Ok(())
     }
@@ -151,14 +151,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn way_back(
+    async fn rollback(
         &self,
         members: &Deployment,
         size: &str,
         table: &mut Table,
     ) -> anyhow::Result<()> {
         print_step("they switch back to etcd");
-        // The three members share one disk, and the way back needs the space of these backups.
+        // The three members share one disk, and the rollback needs the space of these backups.
         for member in members.iter() {
             std::fs::remove_dir_all(member.data_dir().join("member/etcd-before"))
                 .context("cannot delete etcd's old files")?;

@@ -28,7 +28,7 @@ const TO_JOURNAL: [&str; 18] = [
     "committed",
     "settled",
 ];
-/// The same for the way back.
+/// The same for the rollback.
 const TO_ETCD: [&str; 10] = [
     "beginning",
     "joining",
@@ -289,7 +289,7 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
     writer.check(&members).await.unwrap();
 }
 
-/// The procedure of lost-majority.md. The survivor's verdict can never be read.
+/// The procedure of troubleshooting/quorum-loss.md. The survivor's verdict can never be read.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn an_undecided_survivor_is_restored_from_its_database() {
@@ -309,7 +309,7 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
         survivor.kill9();
         order[1..].iter().for_each(|lost| lost.wipe().unwrap());
         survivor.start_as(Program::Ours).unwrap();
-        wait_reason(survivor, "see drop-in.md").await;
+        wait_reason(survivor, "see troubleshooting/quorum-loss.md").await;
         survivor.stop().await.unwrap();
 
         let old = members.dir().join("old");

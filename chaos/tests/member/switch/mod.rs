@@ -7,9 +7,9 @@ mod beside_etcd;
 mod both_ways;
 mod faults;
 mod robustness;
+mod rollback;
 mod space;
 mod validation;
-mod way_back;
 mod witnesses;
 
 use std::io::{Read, Seek, SeekFrom};
@@ -166,7 +166,7 @@ fn is_undecided(member: &Member) -> bool {
         .is_ok_and(|guard_file| guard_file.contains("undecided: "))
 }
 
-/// Waits until the switch has committed or was rolled back. Returns the engine that serves on all
+/// Waits until the switch has committed or was aborted. Returns the engine that serves on all
 /// these members.
 async fn outcome(members: &[Member], to: Engine) -> Engine {
     let mut found = to;

@@ -50,15 +50,15 @@ async fn five_members_are_linearizable_through_both_switches() {
 async fn interrupted_switches_are_linearizable() {
     repeat(Traffic::Etcd, async |traffic| {
         let mut run = on_stock_etcd(3, traffic).await?;
-        let mut rolled_back = 0;
+        let mut aborted = 0;
         for to in [Engine::Journal, Engine::Etcd] {
             // On a busy machine, the first kill may come too late to stop the switch.
             if kill_at(&mut run, to, "stopped").await != to {
-                rolled_back += 1;
+                aborted += 1;
                 assert_eq!(kill_at(&mut run, to, "committed").await, to);
             }
         }
-        let scenario = format!("3 members switch and go back, after {rolled_back} roll-backs");
+        let scenario = format!("3 members switch and go back, after {aborted} aborts");
         run.judge(&scenario).await;
         Some(())
     })

@@ -103,7 +103,7 @@ async fn a_switch_commits_only_if_the_journal_has_room_to_run() {
 }
 
 #[tokio::test]
-async fn a_small_store_is_announced_and_its_alarm_allows_the_way_back() {
+async fn a_small_store_is_announced_and_its_alarm_allows_the_rollback() {
     let Some(setup) = setup("3.6", 1) else { return };
     let members = setup.prepare().await.unwrap();
     let member = &members[0];

@@ -126,7 +126,7 @@ async fn a_pause_that_only_just_fits_its_limit_is_not_begun() {
 
 /// After the commit, nothing could serve any more.
 #[tokio::test]
-async fn the_way_back_waits_until_stock_etcd_would_serve() {
+async fn the_rollback_waits_until_stock_etcd_would_serve() {
     let Some(setup) = setup("3.6", 1) else { return };
     let members = setup.start().await.unwrap();
     let member = &members[0];
@@ -150,7 +150,7 @@ async fn the_way_back_waits_until_stock_etcd_would_serve() {
 }
 
 #[tokio::test]
-async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
+async fn a_migration_waits_for_v2_to_end_and_for_a_rollback() {
     let (Some(setup), Some(newer)) = (setup("3.5", 1), stock("3.6")) else {
         return;
     };
@@ -186,7 +186,7 @@ async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
     member.start().unwrap();
     wait_reason(
         member,
-        "no way back: there is no etcdutl beside this program",
+        "a rollback would be impossible: there is no etcdutl beside this program",
     )
     .await;
     std::os::unix::fs::symlink(newer.etcdutl, &etcdutl).unwrap();
@@ -200,7 +200,7 @@ async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
 /// Until etcd has published its name, it is healthy, but SIGTERM kills it. In a real cluster, an
 /// election has dropped that proposal. Here, etcd refuses the proposal for its size.
 #[tokio::test]
-async fn the_way_in_waits_until_etcd_can_stop_cleanly() {
+async fn a_migration_waits_until_etcd_can_stop_cleanly() {
     let Some(setup) = setup("3.6", 1) else { return };
     let members = setup.start_as(Program::Stock).await.unwrap();
     let member = &members[0];

@@ -34,7 +34,7 @@ const READY: &[u8] = b"READY=1";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     Ordinary,
-    /// At the end of a switch or of its roll-back, when all members start etcd at once.
+    /// At the end of a switch or of its abort, when all members start etcd at once.
     AfterPause,
 }
 

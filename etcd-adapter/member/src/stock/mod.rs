@@ -1,5 +1,5 @@
 //! Stock etcd as a child of this process. It serves while the member's directory is etcd's: before
-//! the switch, and after the way back. To the other members and to clients, this member is then an
+//! the switch, and after the rollback. To the other members and to clients, this member is then an
 //! ordinary etcd.
 //!
 //! This process keeps the ports, so that clients wait instead of failing when the engine changes,

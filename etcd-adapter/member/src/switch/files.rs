@@ -8,7 +8,7 @@
 //! | a file, the guard file | the adapter |
 //! | a guard file that names an attempt ([`Undecided`]) | neither, until the attempt's verdict has been read |
 //!
-//! That rename is the last step of a commit and of a roll-back. The steps before it may be
+//! That rename is the last step of a commit and of an abort. The steps before it may be
 //! repeated, so a member that crashes reads the verdict again, and begins anew.
 
 use std::fs::{self, File};
@@ -37,9 +37,9 @@ const TAKEN_OVER: &str = "taken over: ";
 const PROVISIONAL: &str = "switch-node.json";
 /// Why the last attempt has failed, or that one is under way.
 const TRIED: &str = "switch-tried";
-/// The files that stock etcd gets when the way back commits.
+/// The files that stock etcd gets when the rollback commits.
 const NEXT: &str = "etcd-next";
-/// What the way back has kept of the journal, see [`Kept`].
+/// What the rollback has kept of the journal, see [`Kept`].
 const KEPT: &str = "switch-kept.json";
 /// Temporary copies of the data.
 const WORK: &str = "switch-work";
@@ -58,7 +58,7 @@ pub struct Undecided {
     pub terms: Terms,
 }
 
-/// Names the journal and the store that the way back keeps until stock etcd has served.
+/// Names the journal and the store that the rollback keeps until stock etcd has served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// The lineage of the journal `switch`, which identifies the cluster of the nodes.
@@ -174,7 +174,7 @@ impl<'a> Files<'a> {
         Ok(self.adapter().record()?.map(|record| record.identity.key))
     }
 
-    /// Deletes the store that the way back has kept. If `member` comes from a backup,
+    /// Deletes the store that the rollback has kept. If `member` comes from a backup,
     /// `ETCD_STORE_DIR` may hold another store, which is set aside.
     pub fn clear_kept_store(&self, key: Option<u64>) -> io::Result<()> {
         if self.store_key()? == key {
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_keeps_the_store_and_deletes_no_other() {
+    fn the_rollback_keeps_the_store_and_deletes_no_other() {
         for (key_now, kept_aside) in [(7, 0), (8, 1)] {
             with_etcd(|files| {
                 let store = files.settings.config.data_dir.join("store/CURRENT");

@@ -1,5 +1,5 @@
 //! Keeps the work of a switch from harming the engine that serves meanwhile. That work is the copy
-//! on the way in, and the rehearsal on the way back.
+//! in a migration, and the rehearsal in a rollback.
 
 use std::time::Duration;
 

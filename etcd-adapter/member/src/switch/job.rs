@@ -1,6 +1,6 @@
 //! The steps of a switch that handle the data. They run in child processes
-//! ([`process`](super::process)), so that they can be killed at a roll-back, and so that the
-//! supervisor survives to roll back if a step runs out of memory.
+//! ([`process`](super::process)), so that they can be killed at an abort, and so that the
+//! supervisor survives to abort if a step runs out of memory.
 //!
 //! No adapter runs on the new journal before the commit, because it would serve clients, answer
 //! health checks, and let leases expire. The process that holds the member's copy becomes the first
@@ -60,7 +60,7 @@ pub const RESTART: Duration = Duration::from_millis(700);
 /// The most of its quota that etcd's new database may fill in a rehearsal, in percent. Partitions
 /// and tiers may allow more data than etcd does, and a full etcd needs an operator.
 const REHEARSED_PERCENT_MAX: u64 = 90;
-/// The same in the pause. It is higher, so that the writes since the rehearsal cause no roll-back.
+/// The same in the pause. It is higher, so that the writes since the rehearsal cause no abort.
 const EXPORTED_PERCENT_MAX: u64 = 95;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub enum Job {
     /// Makes the process an adapter process.
     Serve(AdapterPlan),
 
-    // The jobs of the way back, each in a process of its own.
+    // The jobs of the rollback, each in a process of its own.
     /// Makes `etcd-next` from the stopped adapter's store and the journal. Returns the state hash.
     Export { etcdutl: PathBuf, token: String },
     /// Returns an [`Estimate`].
@@ -105,7 +105,7 @@ pub struct Order {
     pub node: Node,
     /// The members of the attempt.
     pub nodes: BTreeMap<Node, String>,
-    /// The size of etcd's database, which decides the pace. 0 on the way back.
+    /// The size of etcd's database, which decides the pace. 0 in a rollback.
     pub database_bytes: u64,
 }
 
@@ -482,7 +482,7 @@ impl Worker<'_> {
         let percent = match purpose {
             Purpose::Rehearsal => {
                 let copied_bytes = file_sizes(store)?.iter().sum();
-                space::check_way_back(self.settings, bytes, copied_bytes)?;
+                space::check_rollback(self.settings, bytes, copied_bytes)?;
                 REHEARSED_PERCENT_MAX
             }
             Purpose::Attempt { .. } => {

@@ -1,4 +1,4 @@
-//! After the way back has committed, the journal and the store are kept until stock etcd has
+//! After the rollback has committed, the journal and the store are kept until stock etcd has
 //! served.
 //!
 //! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the
@@ -23,7 +23,7 @@ const DELETE_MAX: Duration = Duration::from_secs(30);
 /// Pause between two tries.
 const DELETE_AGAIN: Duration = Duration::from_millis(500);
 
-/// Closes the adapters' journal. Call it only once the way back has committed.
+/// Closes the adapters' journal. Call it only once the rollback has committed.
 pub async fn close(member: &Member, cluster: &Cluster) -> anyhow::Result<()> {
     cluster
         .journal(&member.journal_name()?)

@@ -30,7 +30,7 @@ pub fn needed(settings: &Settings, etcd: &Status) -> u64 {
     for_copy(etcd.bytes_in_use, etcd.versions).saturating_add(store_bytes)
 }
 
-/// An estimate of the bytes that a rehearsal of the way back needs beside the adapter. Its job and
+/// An estimate of the bytes that a rehearsal of the rollback needs beside the adapter. Its job and
 /// its stock etcd each build an index.
 pub fn for_rehearsal(data: DataSize) -> u64 {
     for_copy(data.bytes, data.versions.saturating_mul(2))

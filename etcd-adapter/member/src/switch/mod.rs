@@ -5,13 +5,13 @@
 //! are ready, an attempt begins. On the way to the journal, the members first copy the data while
 //! etcd serves ([`warm`]): they import a [`base`], [`feed`] etcd's later writes to the journal, and
 //! each fills its own [`copy`], at a [`pace`] that spares etcd. Then they stop, move the last
-//! writes, and commit or roll back ([`steps`]). The way back moves all data after the stop. Each
+//! writes, and commit or abort ([`steps`]). The rollback moves all data after the stop. Each
 //! [`job`] on the data runs in a child [`process`].
 //!
 //! The entries of the small journal `switch` decide the outcome ([`rule`], [`reader`]). The member's
 //! directory survives a crash at any point ([`files`]). A single member that has no stock etcd needs
 //! none of that, and imports its directory at once ([`takeover`]). An attempt needs [`memory`], and
-//! the journal needs more disk [`space`] than etcd. After the way back, the journal is [`kept`]
+//! the journal needs more disk [`space`] than etcd. After the rollback, the journal is [`kept`]
 //! until etcd has served.
 //!
 //! There are never two histories:
@@ -37,7 +37,7 @@
 //!    has no effect once all have joined.
 //! 8. A crash is not repeated. A member writes `switch-tried` when an attempt begins, and deletes it
 //!    only at a commit, or after an orderly end before the stop. Otherwise an attempt that exhausts
-//!    the memory would kill etcd again and again. A rehearsal of the way back does the same.
+//!    the memory would kill etcd again and again. A rehearsal of the rollback does the same.
 //! 9. Nothing is resumed. The end of an attempt kills its processes, and deletes its copy.
 
 mod base;

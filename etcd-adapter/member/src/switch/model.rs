@@ -1,7 +1,7 @@
 //! A model of three members that switch back and forth, under the real [`Rule`]. At any step a
 //! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
 //! repeated. On the way in, the feeder's copy lags behind etcd, and its rounds may arrive late.
-//! After the way back, a member keeps the journal, and deletes it once etcd has served. A member
+//! After the rollback, a member keeps the journal, and deletes it once etcd has served. A member
 //! may also lose `ETCD_ENGINE` at a restart, while its `Ready` stays in the journal.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +65,7 @@ struct Member {
     part: Option<(u64, Done)>,
     /// The member is between setting the guard file and saying `Checked`.
     is_checking: bool,
-    /// The era of the journal that the way back has kept. It is on the member's disk.
+    /// The era of the journal that the rollback has kept. It is on the member's disk.
     kept: Option<usize>,
     /// How many entries this member has read.
     read: usize,
@@ -78,7 +78,7 @@ struct World {
     /// The rule after each entry.
     journal: Vec<Rule>,
     in_flight: Vec<Entry>,
-    /// For each attempt on the way in, the number of writes that its journal has.
+    /// For each attempt in a migration, the number of writes that its journal has.
     copies: BTreeMap<u64, u64>,
     /// Repeated appends of the feeder's last round, each with its attempt and its number of writes.
     late_rounds: Vec<(u64, u64)>,

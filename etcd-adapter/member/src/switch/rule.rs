@@ -79,7 +79,7 @@ pub enum Step {
     /// The member is still ready, and stops its engine once all have joined.
     Joined,
     /// The member's engine has stopped cleanly. `index` is the last Raft entry in etcd's database;
-    /// 0 on the way back.
+    /// 0 in a rollback.
     Stopped {
         index: u64,
     },

@@ -77,10 +77,10 @@ pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
     check_beside_journal(settings, copy)
 }
 
-/// Fails unless the way back has room for a second store and for etcd's files, and the journal
+/// Fails unless the rollback has room for a second store and for etcd's files, and the journal
 /// accepts writes meanwhile. etcd's database has `file_bytes`. A rehearsal that is under way has
 /// written `copied_bytes` of that store already.
-pub fn check_way_back(
+pub fn check_rollback(
     settings: &Settings,
     file_bytes: u64,
     copied_bytes: u64,
@@ -272,7 +272,7 @@ mod tests {
             "{why}"
         );
         assert!(check_imported(&short).is_err() && check_export(&short, 0).is_ok());
-        assert!(check_way_back(&short, 0, 0).is_err() && check_rehearsing(&short).is_err());
+        assert!(check_rollback(&short, 0, 0).is_err() && check_rehearsing(&short).is_err());
         assert!(check_way_in(&on_disk::<5120, 832>(), 0).is_ok());
         assert!(
             check_export(&on_disk::<5120, 300>(), 0).is_err(),
@@ -281,23 +281,23 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_needs_room_for_the_uncompressed_data() {
+    fn the_rollback_needs_room_for_the_uncompressed_data() {
         let settings = on_disk::<5120, 2000>();
-        assert!(check_way_back(&settings, 100 << 20, 0).is_ok());
-        assert!(check_way_back(&settings, 1000 << 20, 0).is_err());
+        assert!(check_rollback(&settings, 100 << 20, 0).is_ok());
+        assert!(check_rollback(&settings, 1000 << 20, 0).is_err());
     }
 
     #[test]
-    fn the_history_never_blocks_the_way_back() {
+    fn the_history_never_blocks_the_rollback() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = load(&format!("--data-dir={}", dir.path().display()), &[]).unwrap();
         settings.config.space = on_disk::<5120, 300>().config.space;
-        assert!(check_way_back(&settings, 0, 0).is_err());
+        assert!(check_rollback(&settings, 0, 0).is_err());
         let kept = Directory::of(&settings).node.join(history::DIR);
         std::fs::create_dir_all(&kept).unwrap();
         let file = std::fs::File::create(kept.join("1.old")).unwrap();
         file.set_len(700 << 20).unwrap();
-        check_way_back(&settings, 0, 0).unwrap();
+        check_rollback(&settings, 0, 0).unwrap();
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub struct Part<'a> {
 pub struct Joined {
     /// Whether the member's etcd leads.
     is_leader: bool,
-    /// The process that holds the member's copy. `None` on the way back.
+    /// The process that holds the member's copy. `None` in a rollback.
     copy: Option<Process>,
 }
 
@@ -189,7 +189,7 @@ impl Part<'_> {
         let member = self.member;
         let began = Instant::now();
         member.set_switch_status(&format!("to {} is under way", self.terms.to));
-        // Nothing interrupts the stop, because a roll-back must not start the engine while it still
+        // Nothing interrupts the stop, because an abort must not start the engine while it still
         // runs.
         let stopped = tokio::select! {
             stopped = self.stop(stock, is_leader) => stopped,
@@ -483,7 +483,7 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
         let read = async {
             let reader = Reader::open(&cluster).await;
             let reader = reader.context(
-                "a majority of the members must run this program; if it is lost, see drop-in.md",
+                "a majority of the members must run this program; if it is lost, see troubleshooting/quorum-loss.md",
             )?;
             ensure!(
                 reader.lineage == lineage,

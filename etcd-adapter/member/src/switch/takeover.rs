@@ -41,7 +41,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     // The new node would replace the one that keeps the journal.
     ensure!(
         files.kept()?.is_none(),
-        "stock etcd has not served since the way back: {advice}"
+        "stock etcd has not served since the rollback: {advice}"
     );
     let unreadable = |error: Unreadable| match error {
         Unreadable::AuthInLog => {

@@ -48,7 +48,7 @@ const REHEARSAL_REST: u32 = 4;
 /// After this many attempts that have ended without a pause, the member waits for its operator,
 /// because each attempt writes the data several times.
 const FAILURES_MAX: u32 = 5;
-/// The oldest etcd that can be switched. Older ones have no `etcdutl`, and so no way back.
+/// The oldest etcd that can be switched. Older ones have no `etcdutl`, and so no rollback.
 const RELEASE_MIN: Release = Release(3, 5);
 /// Time limit for `etcdutl version`.
 const VERSION_MAX: Duration = Duration::from_secs(30);
@@ -150,7 +150,7 @@ impl<'a> Validation<'a> {
         self.member.settings.engine == Some(self.to)
     }
 
-    /// Tells the others that this member has rolled back without a guard file, or was restarted.
+    /// Tells the others that this member has aborted without a guard file, or was restarted.
     /// Gives up if the operator deletes `switch-tried`, because the nodes may never find a majority
     /// again.
     async fn end_attempt(&self, pause: Duration) {
@@ -313,7 +313,7 @@ impl<'a> Validation<'a> {
             check_v2(&member.settings)?;
             check_way_in(member, stock).await?;
         } else {
-            check_way_back(member).await?;
+            check_rollback(member).await?;
         }
         let (cluster, reader) = self.open(&own.cluster_id, &healthy).await?;
         if self.from == Engine::Journal {
@@ -326,7 +326,7 @@ impl<'a> Validation<'a> {
             // its start.
             ensure!(stock.has_started(), "etcd has not finished its start");
         } else {
-            space::check_way_back(&member.settings, estimate.file_bytes, 0)?;
+            space::check_rollback(&member.settings, estimate.file_bytes, 0)?;
         }
 
         let rule = reader.seen.borrow().rule.clone();
@@ -607,7 +607,7 @@ impl<'a> Validation<'a> {
         Ok(estimate)
     }
 
-    /// Rehearses the way back. The inner error is the rehearsal's finding. The outer one means that
+    /// Rehearses the rollback. The inner error is the rehearsal's finding. The outer one means that
     /// the rehearsal has not run to its end.
     async fn rehearse(
         &mut self,
@@ -651,7 +651,7 @@ impl<'a> Validation<'a> {
 
 /// The way in needs no rehearsal, because its pause moves only the writes of the last seconds.
 async fn estimate_way_in(stock: &Handle) -> anyhow::Result<Estimate> {
-    check_way_back_exists(stock.status().await?.release, etcdutl_release()).await?;
+    check_rollback_exists(stock.status().await?.release, etcdutl_release()).await?;
     Ok(Estimate {
         pause_seconds: job::RESTART.as_secs_f64(),
         file_bytes: 0,
@@ -685,11 +685,11 @@ async fn check_way_in(member: &Member, stock: &Handle) -> anyhow::Result<()> {
 
 /// Fails unless this machine has room for a rehearsal beside the adapter. Only the rehearsal finds
 /// out by how much etcd's database is larger than the data.
-async fn check_way_back(member: &Member) -> anyhow::Result<()> {
+async fn check_rollback(member: &Member) -> anyhow::Result<()> {
     let data = *member.adapter.data_size.borrow();
     let data = data.context("this member is not ready")?;
     blocking(member, move |settings| {
-        space::check_way_back(settings, data.bytes, 0)?;
+        space::check_rollback(settings, data.bytes, 0)?;
         memory::check(memory::for_rehearsal(data), 0)
     })
     .await
@@ -709,19 +709,19 @@ pub fn check_v2(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Fails unless a cluster of this release of etcd can come back after a switch.
-async fn check_way_back_exists(
+async fn check_rollback_exists(
     etcd: Release,
     etcdutl: impl Future<Output = anyhow::Result<Release>>,
 ) -> anyhow::Result<()> {
     ensure!(
         etcd >= RELEASE_MIN,
-        "there is no way back to etcd {etcd}: upgrade {} to {RELEASE_MIN}",
+        "there is no rollback to etcd {etcd}: upgrade {} to {RELEASE_MIN}",
         stock::PROGRAM
     );
-    let etcdutl = etcdutl.await.context("there would be no way back")?;
+    let etcdutl = etcdutl.await.context("a rollback would be impossible")?;
     ensure!(
         etcdutl == etcd,
-        "there would be no way back: etcdutl is of etcd {etcdutl}: install the one of {etcd}"
+        "a rollback would be impossible: etcdutl is of etcd {etcdutl}: install the one of {etcd}"
     );
     Ok(())
 }
@@ -838,7 +838,7 @@ async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<
     Ok(member.node.start(&plan)?)
 }
 
-/// After the way back, the nodes are provisional and may be deleted. So they must hold no other
+/// After the rollback, the nodes are provisional and may be deleted. So they must hold no other
 /// user's journal.
 async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
     let journals = cluster.admin().list().await?;
@@ -862,10 +862,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_etcd_before_3_5_has_no_way_back() {
+    async fn an_etcd_before_3_5_has_no_rollback() {
         let check = |version| {
             let release = Release::of(version).unwrap();
-            check_way_back_exists(release, async move { Ok(release) })
+            check_rollback_exists(release, async move { Ok(release) })
         };
         assert!(
             check("3.4.23")

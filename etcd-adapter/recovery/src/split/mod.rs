@@ -1,5 +1,5 @@
 //! The work of `etcd-adapter split`: moves kinds of objects from the main journal into journals of
-//! their own (ADR 48). [`merge`] is the way back. Both are restores.
+//! their own (ADR 48). [`merge`] undoes that. Both are restores.
 //!
 //! 1. Replay the main journal. This is the plan, and shows that the state fits into the work
 //!    directory and onto the nodes.
@@ -137,7 +137,7 @@ impl Split<'_> {
         let state = content.state();
         ensure!(
             member_names(state).is_empty(),
-            "members have no kinds: first grow into the separate shape, as grow.md describes"
+            "members have no kinds: first grow into the separate shape, as dedicated/grow.md describes"
         );
         ensure!(
             !state.auth().is_enabled(),

@@ -74,7 +74,7 @@ pub struct Report {
     pub data_size: Option<DataSize>,
 }
 
-/// The size of an adapter's data. It tells a member what the way back to etcd needs.
+/// The size of an adapter's data. It tells a member what the rollback to etcd needs.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct DataSize {

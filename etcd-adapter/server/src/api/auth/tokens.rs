@@ -33,7 +33,7 @@ const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXY
 
 /// Stands between a token's letters and its position. After a bare dot, stock etcd would take the
 /// position for a Raft index, and hold each request until it has applied that much. It refuses this
-/// form at once, so after the way back to etcd, a client logs in again.
+/// form at once, so after the rollback to etcd, a client logs in again.
 const SEPARATOR: &str = ".p";
 
 pub struct Tokens {

@@ -1,4 +1,4 @@
-//! The way back when `etcdutl` or stock etcd fail, or are slow to start, and when memory or etcd's
+//! The rollback when `etcdutl` or stock etcd fail, or are slow to start, and when memory or etcd's
 //! quota run short.
 
 use std::process::Command;
@@ -74,7 +74,7 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
     assert!(
         member
             .log_text()
-            .contains("stock etcd has not served since the way back")
+            .contains("stock etcd has not served since the rollback")
     );
     std::fs::rename(&away, &stock).unwrap();
     let store = member.data_dir().join("member/adapter");
