@@ -63,7 +63,7 @@ pub struct Scope {
     namespace: Vec<String>,
     /// A CustomResourceDefinition, such as widgets.example.com, with its objects
     #[arg(long, value_name = "NAME")]
-    definition: Vec<String>,
+    crd: Vec<String>,
     /// The --etcd-prefix of the API servers
     #[arg(long, value_name = "PREFIX", default_value = "/registry")]
     etcd_prefix: String,
@@ -93,7 +93,7 @@ impl Scope {
         Selection::new(
             &self.etcd_prefix,
             &self.namespace,
-            &self.definition,
+            &self.crd,
             &self.keys,
             self.prefix,
         )

@@ -85,7 +85,7 @@ enum Command {
     Recover(recover::Args),
     /// Show what has changed in a namespace, a prefix or a key, and when
     History(history::Args),
-    /// Bring back a deleted namespace, definition, prefix or key, while the cluster runs
+    /// Bring back a deleted namespace, CRD, prefix or key, while the cluster runs
     Undelete(undelete::Args),
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]

@@ -55,7 +55,7 @@ must be chosen or a plan needs --yes, and 1 for a refusal or a partial result.
 Examples:
   etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400
   etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400 --at 88120 --until 88121 --yes
-  etcd-adapter undelete --from s3://backup/prod --definition widgets.example.com
+  etcd-adapter undelete --from s3://backup/prod --crd widgets.example.com
   etcd-adapter undelete --from nightly.db --namespace shop
   etcd-adapter undelete --from s3://backup/prod --exact /acme/ --at 'yesterday 14:03'")]
 pub struct Args {

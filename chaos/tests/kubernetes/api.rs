@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::support::Stack;
 
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
-pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 pub const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 /// The status and the message of an API server's refusal. The status is 0 if there was no answer.
@@ -55,7 +55,7 @@ pub fn pod(name: &str) -> Value {
     json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "main", "image": "none" }] } })
 }
 
-/// The definition of the custom resource `Widget` in this group.
+/// The CRD of the custom resource `Widget` in this group.
 pub fn widgets(group: &str) -> Value {
     let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
     json!({

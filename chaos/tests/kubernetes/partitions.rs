@@ -11,7 +11,7 @@ use local_cluster::{Adapter, PATIENCE, eventually, get, let_pass};
 use serde_json::{Value, json};
 
 use crate::api::{
-    Api, DEFINITIONS, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, version_of, widgets,
+    Api, CRDS, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, version_of, widgets,
 };
 use crate::support::{Stack, adapters};
 
@@ -237,9 +237,7 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     let (second, other) = Api::start(&stack, 1, &[]).await;
     let apis = [&one, &other];
     let store = Store::of(&stack.deployment[1]);
-    one.create(DEFINITIONS, widgets("example.com"))
-        .await
-        .unwrap();
+    one.create(CRDS, widgets("example.com")).await.unwrap();
     one.create(
         "/api/v1/namespaces",
         json!({ "metadata": { "name": "noisy" } }),

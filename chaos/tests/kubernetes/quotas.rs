@@ -8,7 +8,7 @@ use local_cluster::{
 };
 use serde_json::json;
 
-use crate::api::{Api, DEFINITIONS, PODS, Store, is_full, pod, widgets};
+use crate::api::{Api, CRDS, PODS, Store, is_full, pod, widgets};
 use crate::support::{Stack, adapters};
 use crate::usage::usage_names_the_culprit;
 
@@ -20,7 +20,7 @@ fn plane() -> Option<ControlPlane> {
     programs.map(|programs| ControlPlane::prepare(programs).unwrap())
 }
 
-/// The tenant is set up with the commands and flags of partitions.md. Only its quota and the
+/// The tenant is set up with the commands and flags of guides/quotas.md. Only its quota and the
 /// retention are smaller.
 #[tokio::test]
 async fn a_tenant_of_the_page_is_not_root_and_is_compacted() {
@@ -28,7 +28,7 @@ async fn a_tenant_of_the_page_is_not_root_and_is_compacted() {
     let (Some(plane), Some(etcdctl)) = (plane(), peer("etcdctl")) else {
         return;
     };
-    let page = std::fs::read_to_string(repository().join("docs/operations/partitions.md")).unwrap();
+    let page = std::fs::read_to_string(repository().join("docs/guides/quotas.md")).unwrap();
     let section = page
         .split("\n## ")
         .find(|section| section.starts_with("Tenants"))
@@ -146,9 +146,7 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
         let widget = json!({ "apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata, "text": text });
         api.create(&all(namespace), widget).await
     };
-    api.create(DEFINITIONS, widgets("example.com"))
-        .await
-        .unwrap();
+    api.create(CRDS, widgets("example.com")).await.unwrap();
     api.create(
         "/api/v1/namespaces",
         json!({ "metadata": { "name": "shop" } }),
@@ -171,7 +169,7 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     let held = [
         ("default", "object"),
         ("shop", "of-namespace"),
-        ("default", "of-definition"),
+        ("default", "of-crd"),
     ];
     for (namespace, name) in held {
         create(
@@ -204,7 +202,7 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
             small += 1;
         }
     }
-    let [object, of_namespace, of_definition] =
+    let [object, of_namespace, of_crd] =
         held.map(|(namespace, name)| format!("{}/{name}", all(namespace)));
     let label = json!({ "metadata": { "labels": { "a": "b" } } });
     assert!(is_full(api.patch(&object, label.clone()).await));
@@ -217,15 +215,13 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     api.create("/api/v1/namespaces/default/services", named("service"))
         .await
         .unwrap();
-    api.create(DEFINITIONS, widgets("example.org"))
-        .await
-        .unwrap();
+    api.create(CRDS, widgets("example.org")).await.unwrap();
 
-    let definition = format!("{DEFINITIONS}/widgets.example.com");
+    let crd = format!("{CRDS}/widgets.example.com");
     for (deleted, held) in [
         (&*object, &object),
         ("/api/v1/namespaces/shop", &of_namespace),
-        (&definition, &of_definition),
+        (&crd, &of_crd),
     ] {
         api.delete(deleted).await.unwrap();
         let is_marked =

@@ -13,7 +13,7 @@ use local_cluster::{Running, eventually, let_pass, repository};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use crate::api::{Api, DEFINITIONS, Store, version_of, widgets};
+use crate::api::{Api, CRDS, Store, version_of, widgets};
 use crate::support::{Stack, adapters};
 
 const CONTROLLERS: &str = "--controllers=namespace-controller,garbage-collector-controller,deployment-controller,\
@@ -86,7 +86,7 @@ async fn delete_namespaces(rounds: usize) {
 
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
-async fn a_definition_comes_back_even_if_runs_are_killed() {
+async fn a_crd_comes_back_even_if_runs_are_killed() {
     let Some(cluster) = Cluster::start().await else {
         return;
     };
@@ -103,18 +103,13 @@ async fn a_definition_comes_back_even_if_runs_are_killed() {
     let before = cluster.objects("default").await;
     let store = Store::of(&cluster.stack.deployment[0]);
     let count = async || {
-        let definitions = store.versions("/registry/apiextensions.k8s.io/").await;
-        definitions.len() + store.versions("/registry/example.com/").await.len()
+        let crds = store.versions("/registry/apiextensions.k8s.io/").await;
+        crds.len() + store.versions("/registry/example.com/").await.len()
     };
     for is_killed in [false, true] {
-        let flags = format!(
-            "--definition widgets.example.com --at {}",
-            cluster.now().await
-        );
-        cluster
-            .delete(&format!("{DEFINITIONS}/widgets.example.com"))
-            .await;
-        // There is no other definition.
+        let flags = format!("--crd widgets.example.com --at {}", cluster.now().await);
+        cluster.delete(&format!("{CRDS}/widgets.example.com")).await;
+        // There is no other CRD.
         let refused = cluster
             .tool(&format!("undelete {flags}"))
             .finish()
@@ -362,10 +357,10 @@ impl Cluster {
             &[format!("--encryption-provider-config={encryption}")],
         )
         .await;
-        let mut definition = widgets("example.com");
-        let versions = definition["spec"]["versions"].as_array_mut().unwrap();
+        let mut crd = widgets("example.com");
+        let versions = crd["spec"]["versions"].as_array_mut().unwrap();
         versions.push(json!({ "name": "v1beta1", "served": true, "storage": false, "schema": versions[0]["schema"] }));
-        api.create(DEFINITIONS, definition).await.unwrap();
+        api.create(CRDS, crd).await.unwrap();
         eventually("widgets are served", async || {
             api.get(&path("widgets", "default")).await.is_ok()
         })

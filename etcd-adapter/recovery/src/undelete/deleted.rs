@@ -18,7 +18,7 @@ pub(super) enum Deleted {
 
 impl Deleted {
     /// These `keys`, and the old keys that Kubernetes deletes because of them: the contents of
-    /// namespaces and definitions, and the objects that have lost all their owners.
+    /// namespaces and CRDs, and the objects that have lost all their owners.
     pub fn with_consequences(
         selection: &Selection,
         old: &Items,
@@ -42,7 +42,7 @@ impl Deleted {
                 break;
             }
         }
-        // A moment inside the deletion of a namespace or a definition is too late. The plan refuses
+        // A moment inside the deletion of a namespace or a CRD is too late. The plan refuses
         // it when it meets that key.
         let begun_earlier: Vec<Bytes> = keys
             .iter()

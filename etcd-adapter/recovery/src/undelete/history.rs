@@ -3,7 +3,7 @@
 //! A deletion *begins* when an object gets a deletion time, or when a key disappears without one.
 //! It joins a group by the first of these rules that applies:
 //!
-//! 1. If its namespace or its definition is being deleted, or if all its owners are deleted, it is
+//! 1. If its namespace or its CRD is being deleted, or if all its owners are deleted, it is
 //!    a *consequence*. It joins the group of that cause, however late it comes. It does not prolong
 //!    that group, so a namespace that hangs attracts no other deletions.
 //! 2. It joins the newest group, unless that group has paused for `QUIET_MS`, or has lasted for
@@ -137,7 +137,7 @@ struct Seen {
     younger: Vec<Position>,
     /// The current entry, with its own traces. A moment lies between two entries.
     entry: (Position, Traces),
-    /// The namespaces and definitions that are still being deleted.
+    /// The namespaces and CRDs that are still being deleted.
     open: BTreeMap<Bytes, usize>,
     /// The UIDs of the deleted objects.
     uids: Recent<String>,

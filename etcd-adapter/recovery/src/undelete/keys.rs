@@ -10,7 +10,7 @@ use etcd_state::mvcc::{Revision, Row};
 use etcd_state::object::{Object, Owner, Value};
 
 pub(super) const NAMESPACES: &str = "namespaces";
-pub(super) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(super) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 pub(super) const SERVICES: &str = "services/specs";
 pub(super) const CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const VOLUMES: &str = "persistentvolumes";
@@ -26,7 +26,7 @@ pub struct Selection {
     keys: Vec<String>,
     prefixes: Vec<String>,
     /// The number of the first `prefixes` that the operator has named. The others belong to
-    /// definitions.
+    /// CRDs.
     named_prefixes: usize,
     /// The kinds that have left the store. Their keys are never selected.
     moved: Vec<Kind>,
@@ -59,14 +59,14 @@ impl Selection {
     pub fn new(
         etcd_prefix: &str,
         namespaces: &[String],
-        definitions: &[String],
+        crds: &[String],
         names: &[String],
         are_prefixes: bool,
     ) -> anyhow::Result<Selection> {
-        let all = || namespaces.iter().chain(definitions).chain(names);
+        let all = || namespaces.iter().chain(crds).chain(names);
         ensure!(
             all().next().is_some() && all().all(|name| !name.is_empty()),
-            "the selection is empty: pass --namespace, --definition, a prefix or a key"
+            "the selection is empty: pass --namespace, --crd, a prefix or a key"
         );
         let root = format!("{}/", etcd_prefix.trim_end_matches('/'));
         let (prefixes, keys): (Vec<_>, _) = names
@@ -81,15 +81,13 @@ impl Selection {
             prefixes,
             moved: Vec::new(),
         };
-        for name in definitions {
+        for name in crds {
             let Some((plural, group)) = name.split_once('.') else {
-                bail!(
-                    "write a definition's full name, such as widgets.example.com, instead of {name}"
-                )
+                bail!("write a CRD's full name, such as widgets.example.com, instead of {name}")
             };
             selection
                 .keys
-                .push(format!("{}{DEFINITIONS}/{name}", selection.root));
+                .push(format!("{}{CRDS}/{name}", selection.root));
             selection
                 .prefixes
                 .push(format!("{}{group}/{plural}/", selection.root));
@@ -235,17 +233,17 @@ impl Selection {
             .map(|name| self.key(NAMESPACES, name))
     }
 
-    /// The key of the definition, if this is the key of a custom resource.
-    pub(super) fn definition_of(&self, key: &[u8]) -> Option<Bytes> {
+    /// The key of the CRD, if this is the key of a custom resource.
+    pub(super) fn crd_of(&self, key: &[u8]) -> Option<Bytes> {
         let (group, plural) = self.place(key).kind.split_once('/')?;
         let is_built_in =
             ["services", "apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&group);
-        (!is_built_in).then(|| self.key(DEFINITIONS, &format!("{plural}.{group}")))
+        (!is_built_in).then(|| self.key(CRDS, &format!("{plural}.{group}")))
     }
 
-    /// The keys of the namespace and of the definition, as far as this key has them.
+    /// The keys of the namespace and of the CRD, as far as this key has them.
     pub(super) fn containers_of(&self, key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
-        [self.namespace_of(key), self.definition_of(key)]
+        [self.namespace_of(key), self.crd_of(key)]
             .into_iter()
             .flatten()
     }
@@ -256,9 +254,9 @@ impl Selection {
             .map(|claim| self.key(VOLUMES, &claim.volume))
     }
 
-    /// Whether this is a namespace or a definition, whose deletion takes other objects with it.
+    /// Whether this is a namespace or a CRD, whose deletion takes other objects with it.
     pub(super) fn is_container(&self, key: &[u8]) -> bool {
-        [NAMESPACES, DEFINITIONS].contains(&self.place(key).kind)
+        [NAMESPACES, CRDS].contains(&self.place(key).kind)
     }
 
     /// If an undelete never brings this key back, the name under which it counts such keys.

@@ -46,9 +46,9 @@ pub use self::target::Target;
 use crate::archive::moment::End;
 use crate::transfer::Content;
 
-/// The pause after the definitions, in which the API servers begin to serve them. Until then they
+/// The pause after the CRDs, in which the API servers begin to serve them. Until then they
 /// answer "not found" for a custom resource, and the garbage collector would delete its dependents.
-const DEFINITIONS_PAUSE: Duration = Duration::from_secs(2);
+const CRDS_PAUSE: Duration = Duration::from_secs(2);
 /// How often a run plans again because another client has created a planned key.
 const PLANS_MAX: u32 = 10;
 /// Each running API server keeps a key with a lease below this part of its prefix.
@@ -236,7 +236,7 @@ impl Undelete {
             {
                 let keys = [
                     selection.namespace_of(key),
-                    selection.definition_of(key),
+                    selection.crd_of(key),
                     selection.volume_of(item),
                 ];
                 related.extend(keys.into_iter().flatten());
@@ -382,7 +382,7 @@ async fn take_steps(target: &Target, steps: Vec<Step>, done: &mut Done) -> anyho
     let mut steps = VecDeque::from(steps);
     while let Some(Step { mut writes, waits }) = steps.pop_front() {
         if waits {
-            sleep(DEFINITIONS_PAUSE).await;
+            sleep(CRDS_PAUSE).await;
         }
         match target.commit(&writes).await {
             Ok(Some(revision)) => done

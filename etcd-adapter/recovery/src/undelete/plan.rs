@@ -14,7 +14,7 @@ use etcd_state::mvcc::Revision;
 use etcd_state::object::{Object, Value};
 
 use super::deleted::Deleted;
-use super::keys::{CLAIMS, DEFINITIONS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
+use super::keys::{CLAIMS, CRDS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
 
 /// The most writes in one Txn, which is the default of `--max-txn-ops`.
 const TXN_WRITES_MAX: usize = 128;
@@ -47,7 +47,7 @@ pub struct Write {
 #[derive(Debug, Default)]
 pub struct Step {
     pub writes: Vec<Write>,
-    /// The API servers need time to serve the definitions of earlier steps.
+    /// The API servers need time to serve the CRDs of earlier steps.
     pub waits: bool,
 }
 
@@ -81,7 +81,7 @@ pub struct Plan {
     /// The other keys that exist, and must still exist at the final check, with the revisions of
     /// their creation.
     pub kept: BTreeMap<Bytes, Revision>,
-    /// The namespaces and definitions that an exact plan writes although they were being deleted at
+    /// The namespaces and CRDs that an exact plan writes although they were being deleted at
     /// the moment.
     pub doomed: Vec<Bytes>,
     pub skipped: BTreeMap<Bytes, Skip>,
@@ -212,11 +212,11 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
 }
 
 /// What the API server needs in order to decode this value. A custom resource's version is checked
-/// against its definition instead.
+/// against its CRD instead.
 pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option<String> {
     match &item.value {
         Value::Encrypted(name) => Some(format!("the encryption key {name}")),
-        Value::Object(it) if selection.definition_of(key).is_none() => {
+        Value::Object(it) if selection.crd_of(key).is_none() => {
             Some(format!("the apiVersion {}", it.api_version))
         }
         Value::Object(_) | Value::Opaque => None,
@@ -224,7 +224,7 @@ pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option
 }
 
 /// Creates the `deleted` keys that do not exist. Besides the selected keys, `live` must have the
-/// namespaces, definitions, owners and volumes of the missing ones, all Services, and samples of
+/// namespaces, CRDs, owners and volumes of the missing ones, all Services, and samples of
 /// their kinds.
 pub(super) fn missing(
     selection: &Selection,
@@ -287,7 +287,7 @@ impl<'a> Planner<'a> {
                     || it.node_ports.iter().any(|it| ports.contains(it))
             });
             let is_bare = !item.owners().iter().any(|owner| owner.is_controller);
-            // A new namespace or definition serves as well as the old one, and so does what
+            // A new namespace or CRD serves as well as the old one, and so does what
             // controllers put into it.
             let place = selection.place(key);
             let is_routine =
@@ -478,17 +478,17 @@ impl<'a> Planner<'a> {
             }
             let ports = item.object().into_iter().flat_map(|it| &it.node_ports);
             self.plan.node_ports.extend(ports);
-            if let Some(definition) = selection.definition_of(key) {
+            if let Some(crd) = selection.crd_of(key) {
                 let version = item
                     .object()
                     .and_then(|it| Some(it.api_version.split_once('/')?.1.to_owned()));
-                let name = printable(&definition);
-                let found = self.future(&definition);
+                let name = printable(&crd);
+                let found = self.future(&crd);
                 match (found.map(Item::object), version) {
-                    (None, _) => refusals.push(format!("the definition of {kind} is missing: add the key {name}")),
+                    (None, _) => refusals.push(format!("the CRD of {kind} is missing: add the key {name}")),
                     (Some(Some(it)), Some(version)) if !it.versions.contains(&version) => refusals.push(format!(
                         "objects are stored in the version {version}, which {name} no longer has: add that version to \
-                         the definition first"
+                         the CRD first"
                     )),
                     _ => {}
                 }
@@ -515,7 +515,7 @@ impl<'a> Planner<'a> {
         self.plan.refusals.extend(refusals);
     }
 
-    /// Refuses while the deletion of a namespace or a definition has not ended. A controller that
+    /// Refuses while the deletion of a namespace or a CRD has not ended. A controller that
     /// came back would run the finalizers that are left, and these often destroy data.
     fn check_containers(&mut self) {
         let Planner {
@@ -562,7 +562,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Packs the families into Txns: definitions, namespaces, service accounts, other objects, and
+    /// Packs the families into Txns: CRDs, namespaces, service accounts, other objects, and
     /// opaque values.
     fn order(&mut self, parents: &Parents<'a>) {
         let selection = self.selection;
@@ -579,7 +579,7 @@ impl<'a> Planner<'a> {
             let owners = parents[key].iter().filter_map(|owner| index(owner));
             edges.extend(owners.chain(namespace).map(|owner| (owner, number)));
             ranks.push(match place.kind {
-                DEFINITIONS => Rank::Definition,
+                CRDS => Rank::Definition,
                 NAMESPACES => Rank::Namespace,
                 _ if namespace.is_some() => Rank::Namespace,
                 _ if self.wanted[key].object().is_none() => Rank::Opaque,

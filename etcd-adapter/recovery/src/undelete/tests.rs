@@ -19,7 +19,7 @@ use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
 
 const SHOP: &str = "namespaces/shop";
-const DEFINITION: &str = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
+const CRD: &str = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
 const WIDGET: &str = "example.com/widgets/shop/w";
 
 type Pair = (Bytes, Item);
@@ -85,8 +85,8 @@ fn deleting(path: &str) -> Pair {
     })
 }
 
-fn definition(version: &str) -> Pair {
-    with(DEFINITION, |it| {
+fn crd(version: &str) -> Pair {
+    with(CRD, |it| {
         (it["apiVersion"], it["kind"]) = (
             "apiextensions.k8s.io/v1".into(),
             "CustomResourceDefinition".into(),
@@ -160,13 +160,13 @@ fn a_namespace_selects_its_keys_and_no_others() {
 
 #[test]
 fn a_part_of_a_selection_without_keys_is_named() {
-    let items = Items::from([plain(SHOP), plain("a/b/c"), definition("v1")]);
+    let items = Items::from([plain(SHOP), plain("a/b/c"), crd("v1")]);
     let without = |namespace: &str, name: &str| {
-        let definitions = ["widgets.example.com".into()];
+        let crds = ["widgets.example.com".into()];
         let selection = Selection::new(
             "/registry",
             &[namespace.into()],
-            &definitions,
+            &crds,
             &[name.into()],
             false,
         )
@@ -224,7 +224,7 @@ fn the_stores_own_keys_cannot_be_selected() {
 fn owners_come_first_and_families_stay_together() {
     let mut old = vec![
         plain(SHOP),
-        definition("v1"),
+        crd("v1"),
         raw("secrets/shop/secret", "k8s:enc:aescbc:v1:a:x"),
     ];
     old.extend([
@@ -387,8 +387,8 @@ fn each_skipped_key_has_its_reason() {
 }
 
 #[test]
-fn a_namespace_or_definition_in_deletion_is_refused() {
-    for path in [SHOP, DEFINITION] {
+fn a_namespace_or_crd_in_deletion_is_refused() {
+    for path in [SHOP, CRD] {
         assert_refused(
             plan_of(&[deleting(path)], &[], true),
             "at that moment already",
@@ -476,17 +476,17 @@ fn running_jobs_and_a_snapshots_bindings_need_their_keys() {
 }
 
 #[test]
-fn a_custom_resource_needs_its_definition_and_version() {
+fn a_custom_resource_needs_its_crd_and_version() {
     assert_refused(
         plan_of(&[widget()], &[plain(SHOP)], true),
-        &format!("add the key /registry/{DEFINITION}"),
+        &format!("add the key /registry/{CRD}"),
     );
     assert_refused(
-        plan_of(&[widget()], &[plain(SHOP), definition("v2")], true),
+        plan_of(&[widget()], &[plain(SHOP), crd("v2")], true),
         "the version v1",
     );
     assert!(
-        plan_of(&[widget()], &[plain(SHOP), definition("v1")], false)
+        plan_of(&[widget()], &[plain(SHOP), crd("v1")], false)
             .refusals
             .is_empty()
     );
