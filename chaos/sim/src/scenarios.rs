@@ -205,8 +205,8 @@ impl Scenario {
         ),
         ("full-disks", Scenario::Adapters(etcd::Scenario::FullDisks)),
         (
-            "lost-majority",
-            Scenario::Adapters(etcd::Scenario::LostMajority),
+            "quorum-loss",
+            Scenario::Adapters(etcd::Scenario::QuorumLoss),
         ),
         (
             "full-partition",

@@ -94,7 +94,7 @@ fn disks_that_fill_up_during_an_upload_recover() {
 #[test]
 #[ignore = "one world takes seconds: make test-all"]
 fn one_surviving_node_can_restore_the_state_after_a_trim() {
-    run_scenario("lost-majority", 4);
+    run_scenario("quorum-loss", 4);
 }
 
 #[test]

@@ -21,7 +21,7 @@ const SIZES: [(u64, f64); 3] = [(1, 5.0), (4, 8.0), (ON_REQUEST_GB, 8.0)];
 const ON_REQUEST_GB: u64 = 8;
 /// The default of an API server's `--etcd-compaction-interval`.
 const COMPACT_EVERY: Duration = Duration::from_secs(300);
-/// `ETCD_SWITCH_AFTER` is the only setting of the way in that is not the default, because it only
+/// `ETCD_SWITCH_AFTER` is the only setting of a migration that is not the default, because it only
 /// delays the attempt. This value lets the load begin first.
 const SWITCH_AFTER: &str = "15s";
 /// `ETCD_SWITCH_PAUSE_MAX` for the rollback, whose pause grows with the database.

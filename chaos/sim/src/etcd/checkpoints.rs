@@ -280,7 +280,7 @@ fn needed_bytes(node: &node::SimNode) -> u64 {
 
 /// A majority of the nodes is lost right after the journal was trimmed. The surviving node must
 /// hold everything that is needed to continue without the others.
-pub async fn lost_majority(
+pub async fn quorum_loss(
     cluster: &TestCluster,
     adapters: &mut Adapters,
     rng: &mut StdRng,

@@ -45,7 +45,7 @@ pub enum Scenario {
     /// The disks of all nodes fill up while a checkpoint is written.
     FullDisks,
     /// All nodes but one are lost right after a trim.
-    LostMajority,
+    QuorumLoss,
     /// Adapters start without a store while the journal is trimmed.
     ColdStarts,
     /// Trimmed moments are restored and archived, although a node has lost its history.
@@ -87,7 +87,7 @@ impl Scenario {
             Scenario::TwoUploaders => checkpoints::two_uploaders(adapters, rng).await,
             Scenario::DivergedUploader => checkpoints::diverged_uploader(adapters, rng).await,
             Scenario::FullDisks => checkpoints::full_disks(cluster, adapters, rng).await,
-            Scenario::LostMajority => checkpoints::lost_majority(cluster, adapters, rng).await,
+            Scenario::QuorumLoss => checkpoints::quorum_loss(cluster, adapters, rng).await,
             Scenario::ColdStarts => checkpoints::cold_starts(cluster, adapters, rng).await,
             Scenario::History => trimmed::read_again(cluster, adapters, rng).await,
             Scenario::FullPartition => full_partition(adapters, rng).await,

@@ -114,7 +114,7 @@ async fn a_member_added_during_an_attempt_ends_it() {
     writer.check(&members).await.unwrap();
 }
 
-/// The estimate of the way in is always 0.7 s.
+/// The estimate of a migration is always 0.7 s.
 #[tokio::test]
 async fn a_pause_that_only_just_fits_its_limit_is_not_begun() {
     let Some(setup) = setup("3.6", 1) else { return };

@@ -113,7 +113,7 @@ pub struct Order {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Estimate {
     pub pause_seconds: f64,
-    /// The size of etcd's new database. 0 on the way in.
+    /// The size of etcd's new database. 0 in a migration.
     pub file_bytes: u64,
 }
 

@@ -1,6 +1,6 @@
 //! A model of three members that switch back and forth, under the real [`Rule`]. At any step a
 //! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
-//! repeated. On the way in, the feeder's copy lags behind etcd, and its rounds may arrive late.
+//! repeated. In a migration, the feeder's copy lags behind etcd, and its rounds may arrive late.
 //! After the rollback, a member keeps the journal, and deletes it once etcd has served. A member
 //! may also lose `ETCD_ENGINE` at a restart, while its `Ready` stays in the journal.
 

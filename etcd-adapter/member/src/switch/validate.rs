@@ -649,7 +649,7 @@ impl<'a> Validation<'a> {
     }
 }
 
-/// The way in needs no rehearsal, because its pause moves only the writes of the last seconds.
+/// A migration needs no rehearsal, because its pause moves only the writes of the last seconds.
 async fn estimate_way_in(stock: &Handle) -> anyhow::Result<Estimate> {
     check_rollback_exists(stock.status().await?.release, etcdutl_release()).await?;
     Ok(Estimate {
