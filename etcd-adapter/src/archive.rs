@@ -79,10 +79,6 @@ pub struct Run {
     /// Longest time until an entry is archived
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     every: Duration,
-    /// Time between two archived checkpoints. A restore replays the entries after the last
-    /// checkpoint
-    #[arg(long, value_name = "TIME", default_value = "6h", value_parser = duration)]
-    checkpoint_every: Duration,
     /// Keep the moments of this period, and delete the data that only older moments need [default:
     /// keep everything]
     #[arg(long, value_name = "TIME", value_parser = duration)]
@@ -205,7 +201,6 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     let Run {
         to,
         every,
-        checkpoint_every,
         keep,
         verify_every,
         metrics_listen,
@@ -236,7 +231,6 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     let nodes = cluster.fresh().admin();
     let copier = Copier {
         every,
-        checkpoint_every,
         keep,
         ..Copier::new(cluster, journal.name.clone(), archive.clone())
     };

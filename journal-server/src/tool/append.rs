@@ -16,7 +16,6 @@ use bytes::Bytes;
 use journal_client::{
     AppendError, Appender, Entry, Error, Journal, Reason, Refusal, RemoteJournal,
 };
-use journal_service::values::duration;
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep};
 
@@ -25,7 +24,8 @@ use crate::tool::connect::Connection;
 #[derive(clap::Args)]
 #[command(after_help = "\
 Prints one position per line, in the order of the entries. Without ENTRY and --file, every line of
-standard input is an entry.
+standard input is an entry. Without a leader or disk space, the command retries for ten seconds, or
+with --resend for ever.
 
 Examples:
   journal append audit 'user 7 logged in' 'user 7 logged out'
@@ -47,10 +47,6 @@ pub struct Args {
     /// Print only errors
     #[arg(short, long)]
     quiet: bool,
-    /// How long to keep retrying while there is no leader or no disk space [default: 10s, or
-    /// unlimited with --resend]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    retry_for: Option<Duration>,
     /// Resend entries whose outcome is unknown (at-least-once delivery). Prefixes every entry with
     /// a unique id and a tab, so that readers can drop duplicates
     #[arg(long)]
@@ -74,7 +70,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let mut source = Source::of(&args)?;
     let journal = connection.journal(&args.journal).await?;
-    let retry_for = args.retry_for.or((!args.resend).then_some(RETRY_FOR));
+    let retry_for = (!args.resend).then_some(RETRY_FOR);
     let mut sender = Sender {
         journal,
         retry_for,

@@ -14,11 +14,11 @@ use crate::journal::ReadFrom;
 use crate::node::retention::bisect;
 use crate::tool::connect::Connection;
 use crate::tool::exit::Damage;
-use crate::tool::format::{hex, time, write_json_line};
+use crate::tool::format::{time, write_json_line};
 
 #[derive(clap::Args)]
 #[command(
-    group = ArgGroup::new("shape").args(["json", "raw", "hex"]),
+    group = ArgGroup::new("shape").args(["json", "raw"]),
     after_help = "\
 By default each line has a position and the payload. Control characters, line ends and bytes that are not
 text are escaped. Times are those of the nodes' clocks and may run backward. Where they do, a moment in --from
@@ -54,9 +54,6 @@ pub struct Args {
     /// Print only the payloads, each followed by a line end
     #[arg(long)]
     raw: bool,
-    /// Print payloads in hexadecimal
-    #[arg(long)]
-    hex: bool,
     /// Read from this node (host:port) instead of the leader
     #[arg(long, value_name = "HOST:PORT")]
     node: Option<String>,
@@ -195,11 +192,7 @@ fn write_entry(out: &mut impl Write, entry: &TailEntry, args: &Args) -> std::io:
             write_json_line(out, entry.position.0, entry.time_ms, &entry.writer, payload)
         }
         _ => {
-            let payload = if args.hex {
-                hex(payload)
-            } else {
-                readable(payload)
-            };
+            let payload = readable(payload);
             let writer = if entry.writer.is_empty() {
                 "-".into()
             } else {
@@ -247,6 +240,6 @@ mod tests {
         assert_eq!(readable("grüß\tdich".as_bytes()), "grüß\tdich");
         assert_eq!(readable(b"two\nlines\x1b[0m"), "two\\nlines\\u{1b}[0m");
         assert_eq!(readable(&[0xff, b'a', 0x00]), "\\xffa\\u{0}");
-        assert_eq!(hex(&[0, 255, 16]), "00ff10");
+        assert_eq!(crate::tool::format::hex(&[0, 255, 16]), "00ff10");
     }
 }

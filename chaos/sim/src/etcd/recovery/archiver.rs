@@ -39,7 +39,7 @@ pub struct Surroundings {
     pub endpoints: RefCell<Vec<String>>,
     pub adapters: Vec<Arc<Machine>>,
     pub archive: Archive,
-    /// `--every` and `--checkpoint-every`. The archive lags by up to this time.
+    /// The time between copies of entries, and of checkpoints. The archive lags by up to this time.
     pub copy_every: Duration,
     pub max_loss: Duration,
     pub twins: Twins,
