@@ -39,7 +39,7 @@ ETCD_ARCHIVE_KEY_FILE names a key file, the archive is encrypted, and every comm
 With --kind, every command uses the folder KIND inside the archive.
 
 Examples:
-  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
+  etcd-adapter archive run --to s3://backup/prod --keep 14d
   etcd-adapter archive list --from s3://backup/prod
   etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db")]
 pub enum Command {
@@ -68,9 +68,9 @@ pub enum Command {
     )),
     after_help = "\
 Examples:
-  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
-  etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400
-  etcd-adapter archive run --to s3://backup/prod --journal-endpoints 10.0.0.1:7400 --fence /bin/is-gone"
+  etcd-adapter archive run --to s3://backup/prod --keep 14d
+  etcd-adapter archive run --to /mnt/backup --every 1m30s
+  etcd-adapter archive run --to s3://backup/prod --fence /bin/is-gone"
 )]
 pub struct Run {
     /// The archive to write
@@ -117,7 +117,7 @@ pub struct Run {
 Examples:
   etcd-adapter archive serve --from s3://backup/prod --at '2 hours ago' -- \\
     --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399
-  etcd-adapter archive serve --from journal:kubernetes --journal-endpoints 10.0.0.1:7400 --at 7000"
+  etcd-adapter archive serve --from journal:kubernetes --at 7000"
 )]
 pub struct Serve {
     /// The archive, or `journal:NAME` to read the untrimmed entries of a running journal

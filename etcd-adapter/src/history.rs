@@ -31,7 +31,7 @@ It changes nothing. At its end, it lists the groups of deletions, and prints the
 the field manager that wrote a value. Only Kubernetes' audit log names the person, and the client that deleted an object.
 
 Examples:
-  etcd-adapter history --namespace shop --deleted --since 10m --journal-endpoints 10.0.0.1:7400
+  etcd-adapter history --namespace shop --deleted --since 10m
   etcd-adapter history --from s3://backup/prod --since '2 days ago' /registry/configmaps/shop/
   etcd-adapter history --from s3://backup/prod --values old --json /registry/configmaps/shop/web")]
 pub struct Args {

@@ -16,6 +16,7 @@ use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_
 use etcd_replica::partitions::{Origin, TABLE_KEY};
 use etcd_replica::store::{RocksOptions, Store};
 use journal_client::{FillingKind, Published};
+use proto::tool::TOOL;
 
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
@@ -27,8 +28,8 @@ use crate::flags::{JournalFlags, Work};
 Use this command to continue a cluster where it ended. To go back to an earlier state, use `restore`.
 
 Examples:
-  etcd-adapter import move.db --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
-  etcd-adapter import /var/lib/etcd --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400"
+  etcd-adapter import move.db
+  etcd-adapter import /var/lib/etcd"
 )]
 pub struct Args {
     /// The source to read; it is not changed
@@ -53,7 +54,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     // Only a restore fits such a part to the other journals of its cluster.
     anyhow::ensure!(
         !content.state().is_split(),
-        "the source is only a part of a cluster whose kinds were split off: use `etcd-adapter restore`"
+        "the source is only a part of a cluster whose kinds were split off: use `{TOOL} restore`"
     );
     publish(&destination, &mut content).await?;
     println!("The journal `{name}` has {}.", content.summary());

@@ -34,9 +34,10 @@ use clap::{FromArgMatches, Subcommand};
 use etcd_replica::config::{self, LoadError};
 use etcd_server::program::{self, USAGE};
 use etcd_server::supervisor::CHILD;
-use journal_service::command_line::{completions, print_completions};
+use journal_service::command_line::{completions, print_completions, with_installed_names};
 use journal_service::log::Log;
 use journal_service::stderr;
+use proto::tool::TOOL;
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -111,19 +112,22 @@ enum Command {
 }
 
 fn command() -> clap::Command {
-    Command::augment_subcommands(config::command())
+    let command = Command::augment_subcommands(config::command())
         .subcommand(completions("etcd-adapter"))
         .args_conflicts_with_subcommands(true)
-        .after_help(HELP)
+        .after_help(HELP);
+    with_installed_names(command)
 }
 
 /// Whether this command line starts an etcd member. Only the first argument can name a subcommand.
 /// etcd refuses any word in that place, so no command line of etcd changes its meaning.
 fn is_member(args: &[OsString]) -> bool {
-    !has_subcommand(args)
-        && args
-            .first()
-            .is_some_and(|program| etcd_member::is_named(program.as_ref()))
+    !has_subcommand(args) && is_named_etcd(args)
+}
+
+fn is_named_etcd(args: &[OsString]) -> bool {
+    args.first()
+        .is_some_and(|program| etcd_member::is_named(program.as_ref()))
 }
 
 fn has_subcommand(args: &[OsString]) -> bool {
@@ -134,6 +138,14 @@ fn has_subcommand(args: &[OsString]) -> bool {
 
 fn main() -> ExitCode {
     let mut args: Vec<_> = std::env::args_os().collect();
+    if is_named_etcd(&args) {
+        proto::tool::use_names_of_member();
+        // etcd's command line has no subcommands, so its parser does not know `help`.
+        if args.get(1).is_some_and(|word| word == "help") {
+            args.remove(1);
+            args.push("--help".into());
+        }
+    }
     // Test frameworks start a program named `etcd`, and may ask for an adapter without files.
     let is_ephemeral = std::env::var("ETCD_EPHEMERAL").is_ok_and(|value| value == "true");
     if !is_ephemeral && is_member(&args) {
@@ -159,11 +171,11 @@ fn main() -> ExitCode {
     match done {
         Ok(Conclusion::Done) => ExitCode::SUCCESS,
         Ok(Conclusion::Undecided(why)) => {
-            eprintln!("etcd-adapter {name}: {why}");
+            eprintln!("{TOOL} {name}: {why}");
             ExitCode::from(UNDECIDED)
         }
         Err(error) => {
-            eprintln!("etcd-adapter {name}: {error:#}");
+            eprintln!("{TOOL} {name}: {error:#}");
             if error.is::<LoadError>() {
                 ExitCode::from(USAGE)
             } else {

@@ -24,7 +24,7 @@ Run it with the new release before you upgrade. It changes nothing. The exit cod
 source cannot be read. It replays one journal, so run it again with --kind for each kind that is split off.
 
 Examples:
-  etcd-adapter rehearse --from journal:kubernetes --journal-endpoints 10.0.0.1:7400
+  etcd-adapter rehearse --from journal:kubernetes
   etcd-adapter rehearse --from s3://backup/prod --since '3 days ago'"
 )]
 pub struct Args {

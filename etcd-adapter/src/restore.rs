@@ -27,6 +27,7 @@ use etcd_replica::failover::served;
 use etcd_replica::summary::{Summary, reported_ms};
 use journal_client::{Description, FillingKind};
 use proto::JournalName;
+use proto::tool::TOOL;
 
 use crate::Conclusion;
 use crate::archive::{JOURNAL_PREFIX, When, open, source_of};
@@ -44,12 +45,11 @@ servers first. The command then only prints its plan, and exits with 3, until yo
 be run again. To go on from the furthest copy instead, run `etcd-adapter recover`.
 
 Examples:
-  etcd-adapter restore --from backup.db --replace --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --yes \\
-    --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from http://10.0.0.11:2379 --replace --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from backup.db --replace
+  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --yes
+  etcd-adapter restore --from http://10.0.0.11:2379 --replace
   etcd-adapter restore --from /run/etcd-adapter --file rescue.db
-  etcd-adapter restore --from journal:kubernetes --merge --replace --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from journal:kubernetes --merge --replace
   etcd-adapter restore --from main.db --merge --merge-from pods.db --file whole.db
   etcd-adapter restore --from journal:kubernetes --from-journal-endpoints 10.0.0.1:7400 \\
     --journal copy --journal-endpoints 10.0.1.1:7400"
@@ -314,7 +314,9 @@ impl Args {
             !from
                 .split_once(',')
                 .is_some_and(|(first, _)| names_adapter(first)),
-            usage("--from takes one source: `etcd-adapter recover` finds the furthest copy")
+            usage(format!(
+                "--from takes one source: `{TOOL} recover` finds the furthest copy"
+            ))
         );
         let form = form_of(from)?;
         ensure!(
@@ -486,7 +488,7 @@ impl Args {
     fn print_commands(&self, journal: &Journal, form: Form, content: &Content) {
         for kind in content.state().moved() {
             let mut command = format!(
-                "etcd-adapter restore --journal {} --kind {kind}",
+                "{TOOL} restore --journal {} --kind {kind}",
                 journal.main_name
             );
             let mut add = |flag: &str, value: &str| command += &format!(" --{flag} {value}");
@@ -576,7 +578,7 @@ impl Args {
             ensure!(
                 !Archive::open(from)?.timelines().await?.is_empty(),
                 "{from} holds no archive, and is no data directory of an adapter (with `record.json`) or of etcd (with \
-                 `member`). For a node's data directory, use `etcd-adapter recover`"
+                 `member`). For a node's data directory, use `{TOOL} recover`"
             );
         }
         let past = open(from, when, || self.source_nodes()).await?;
@@ -611,7 +613,7 @@ fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
         ", or `etcdutl snapshot restore`"
     };
     println!(
-        "Next: `etcd-adapter restore --from {}`{otherwise}.",
+        "Next: `{TOOL} restore --from {}`{otherwise}.",
         path.display()
     );
     Ok(())

@@ -14,6 +14,7 @@ use etcd_replica::partitions::KUBERNETES_KEY;
 use etcd_replica::summary::{Summary, address_of};
 use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
+use proto::tool::TOOL;
 
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
@@ -109,7 +110,7 @@ impl Args {
             let summaries = kinds::summaries(&dialer, &addresses).await;
             let summary = summaries.into_iter().find(serves_main).with_context(|| {
                 format!(
-                    "no adapter of --endpoints serves the journal `{name}` of these nodes: see `etcd-adapter \
+                    "no adapter of --endpoints serves the journal `{name}` of these nodes: see `{TOOL} \
                      status` with the same flags"
                 )
             })?;
@@ -121,7 +122,7 @@ impl Args {
                 for kind in wanted.difference(&moved) {
                     println!(
                         "{kind}: not split off, because the cluster is in use. Stop the API servers, and run \
-                         `etcd-adapter split {kind} --yes`."
+                         `{TOOL} split {kind} --yes`."
                     );
                 }
                 print_flags("Next", &moved);

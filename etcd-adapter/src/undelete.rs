@@ -15,6 +15,7 @@ use journal_client::{JournalIdentity, ReadJournal};
 use journal_server::view::format::plural;
 use journal_service::values::duration;
 use proto::Position;
+use proto::tool::TOOL;
 use tokio::time::sleep;
 
 use crate::archive::connect;
@@ -53,8 +54,8 @@ is given. An interrupted run can be run again. The exit code is 0 if everything 
 must be chosen or a plan needs --yes, and 1 for a refusal or a partial result.
 
 Examples:
-  etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400
-  etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400 --at 88120 --until 88121 --yes
+  etcd-adapter undelete --namespace shop
+  etcd-adapter undelete --namespace shop --at 88120 --until 88121 --yes
   etcd-adapter undelete --from s3://backup/prod --crd widgets.example.com
   etcd-adapter undelete --from nightly.db --namespace shop
   etcd-adapter undelete --from s3://backup/prod --exact /acme/ --at 'yesterday 14:03'")]
@@ -187,7 +188,7 @@ impl Args {
             println!("Done: restored {}.", plural(restored, "key"));
         } else {
             println!(
-                "There is nothing to write. `etcd-adapter history` shows whether other deletions have more."
+                "There is nothing to write. `{TOOL} history` shows whether other deletions have more."
             );
         }
         Ok(Conclusion::Done)
@@ -209,7 +210,7 @@ impl Args {
         selection.check_writable().map_err(usage)?;
         if let Some(kind) = self.scope.journal.kind()? {
             return Err(usage(format!(
-                "{kind} do not come back, because Kubernetes makes them anew: `etcd-adapter history --kind {kind}` \
+                "{kind} do not come back, because Kubernetes makes them anew: `{TOOL} history --kind {kind}` \
                  shows their old versions"
             )));
         }
@@ -231,7 +232,9 @@ impl Args {
         }
         ensure!(
             !self.exact || self.at.is_some(),
-            usage("--exact needs --at: `etcd-adapter history` shows the moments")
+            usage(format!(
+                "--exact needs --at: `{TOOL} history` shows the moments"
+            ))
         );
         ensure!(
             !self.yes
@@ -299,10 +302,10 @@ impl Args {
                 ensure!(
                     !self.exact,
                     "--exact cannot take this prefix back, because its {kind} have a journal of their own: name a \
-                     longer prefix, or use `etcd-adapter restore`"
+                     longer prefix, or use `{TOOL} restore`"
                 );
                 println!(
-                    "The {kind} are left as they are, because they have a journal of their own. `etcd-adapter history \
+                    "The {kind} are left as they are, because they have a journal of their own. `{TOOL} history \
                      --kind {kind} --deleted` lists the deleted ones."
                 );
             }
@@ -429,7 +432,7 @@ impl Chosen {
     fn of(undelete: Undelete, source: &Source, at: Position, until: Option<Position>) -> Chosen {
         let flags = until.map_or_else(|| format!("--at {at}"), |until| span(at, until));
         let name = &source.description.name;
-        let save = format!("etcd-adapter restore --from journal:{name} --at {at} --file moment.db");
+        let save = format!("{TOOL} restore --from journal:{name} --at {at} --file moment.db");
         Chosen {
             undelete,
             command: format!("{} {flags}", undelete_command(source.timeline())),

@@ -62,7 +62,7 @@ pub async fn run(
             .send_slow(SAMPLED + WALK_MAX, Method::GET, address, &path, token)
             .await?;
         serde_json::from_str(&page)
-            .context("the adapter runs another release: use that release's etcd-adapter")
+            .context("the adapter runs another release: run this command with that release")
     };
     let print = |address: &str, usage: Usage| {
         if endpoints.len() > 1 {

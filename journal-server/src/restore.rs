@@ -22,6 +22,7 @@ use journal_client::{
 };
 use journal_log::disk::Fs;
 use journal_service::values::size_text;
+use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{JournalName, Position};
 
 use crate::api::stopped_journal;
@@ -69,7 +70,7 @@ impl Source {
         let description = journal.description();
         ensure!(
             description.policy == TrimPolicy::Free,
-            "{name} has the policy `checkpointed`, which is reserved for etcd adapters: run `etcd-adapter recover {}`, \
+            "{name} has the policy `checkpointed`, which is reserved for etcd adapters: run `{TOOL} recover {}`, \
              unless that was done",
             dir.display()
         );
@@ -198,7 +199,7 @@ pub async fn restore(
         }
         ensure!(
             kind == FillingKind::Replacement,
-            "the journal {name} exists already: restore under another name, or `journal delete {name}`"
+            "the journal {name} exists already: restore under another name, or `{JOURNAL_TOOL} delete {name}`"
         );
         ensure!(
             replace,
@@ -366,6 +367,6 @@ fn limits_advice(
         .chain((bytes > 0).then(|| format!(" --max-size {}", size_text(bytes))));
     let flags = flags.reduce(|age, size| age + &size)?;
     Some(format!(
-        "{name} has no limit yet. To set that of its source, run `journal retention {name}{flags}`"
+        "{name} has no limit yet. To set that of its source, run `{JOURNAL_TOOL} retention {name}{flags}`"
     ))
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use journal_log::disk::Fs;
 use journal_log::{Ids, Kind, Log, Opened, Options};
+use proto::tool::JOURNAL_TOOL;
 
 use crate::identity::NodeFile;
 use crate::process::fatal::ExitReason;
@@ -121,7 +122,7 @@ impl StoppedNode {
         match journal_log::open(self.fs.clone(), &dir, Ids { group, ..self.ids }, options) {
             Ok(Opened::Ready { log, .. }) => Ok(log),
             Ok(Opened::Damaged(_)) => Err(Unreadable::Lasting(format!(
-                "{} is damaged: see `journal verify` and `journal repair`",
+                "{} is damaged: see `{JOURNAL_TOOL} verify` and `{JOURNAL_TOOL} repair`",
                 dir.display()
             ))),
             Err(error) => Err(Unreadable::of_log(

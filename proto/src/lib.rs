@@ -12,6 +12,7 @@ mod mark;
 pub mod metric;
 pub mod schema;
 mod status;
+pub mod tool;
 mod trouble;
 mod types;
 

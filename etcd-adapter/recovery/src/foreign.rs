@@ -10,6 +10,7 @@ use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
 use journal_client::{Description, ReadJournal, TrimPolicy};
 use proto::JournalName;
+use proto::tool::JOURNAL_TOOL;
 
 /// Number of entries among which one must be an adapter's. One entry would not do, because a stray
 /// `journal append` must not keep a cluster from its backups.
@@ -25,8 +26,8 @@ impl fmt::Display for OtherProgram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the journal `{}` is not one of etcd adapters: copy the journal of another program with `journal backup` \
-             and `journal restore`, which also reads a node's data directory after a quorum loss",
+            "the journal `{}` is not one of etcd adapters: copy the journal of another program with `{JOURNAL_TOOL} backup` \
+             and `{JOURNAL_TOOL} restore`, which also reads a node's data directory after a quorum loss",
             self.0
         )
     }

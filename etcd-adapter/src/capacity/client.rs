@@ -100,7 +100,7 @@ impl Client<'_> {
             .page(address, "/adapter/capacity", token)
             .await?;
         serde_json::from_str(&page)
-            .context("the adapter runs another release: use that release's etcd-adapter")
+            .context("the adapter runs another release: run this command with that release")
     }
 
     pub async fn members(&self) -> anyhow::Result<MemberListResponse> {

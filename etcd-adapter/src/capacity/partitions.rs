@@ -10,6 +10,7 @@ use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{Quota, TABLE_KEY, Table};
 use etcd_server::front::capacity::{Capacity, PartitionUsage};
 use futures::future::try_join_all;
+use proto::tool::TOOL;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, Connection, Stored};
@@ -175,7 +176,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     );
     ensure!(
         table.tier == stored.tier(),
-        "the table would have another tier: use `etcd-adapter tier set`"
+        "the table would have another tier: use `{TOOL} tier set`"
     );
     // Words without a slash, and tiny quotas, are valid. But they come from typos such as `4 GiB`
     // or `essentail`.

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
+use proto::tool::{JOURNAL_TOOL, TOOL};
 
 /// This release. `make dist` sets the variable to the version and the commit. Other
 /// builds leave it unset, because a value that changes with each commit would recompile every crate
@@ -52,6 +53,22 @@ pub fn print_completions(program: impl FnOnce() -> Command, matches: &ArgMatches
     // Ignore errors, because a reader such as `head` may close the pipe early.
     let _ = std::io::stdout().write_all(&script);
     true
+}
+
+/// Makes the examples and notes in the help of all commands call the tools by their installed names.
+pub fn with_installed_names(command: Command) -> Command {
+    let command = command.mut_subcommands(with_installed_names);
+    let Some(mut help) = command.get_after_help().map(ToString::to_string) else {
+        return command;
+    };
+    for tool in [TOOL, JOURNAL_TOOL] {
+        // A call begins an example, follows a pipe, or is quoted.
+        for before in ["\n  ", "| ", "`"] {
+            let call = format!("{before}{} ", tool.program);
+            help = help.replace(&call, &format!("{before}{tool} "));
+        }
+    }
+    command.after_help(help)
 }
 
 /// For tests: the faults in the help of a program. Every command must have a description and an

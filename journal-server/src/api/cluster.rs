@@ -7,6 +7,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto::journal::{self as wire, change_members_request, cluster_server};
 use proto::peer::control_request;
+use proto::tool::JOURNAL_TOOL;
 use proto::{JournalName, NodeId, NodeKind};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -307,7 +308,10 @@ impl ClusterService {
         let Some(Member { name, address, .. }) = old.and_then(|old| members.get(&old)) else {
             return Ok(());
         };
-        let back = format!("`journal members replace {} {address}`", NodeId(node));
+        let back = format!(
+            "`{JOURNAL_TOOL} members replace {} {address}`",
+            NodeId(node)
+        );
         let why = format!(
             "this would also remove {name}, which the node was to replace: to keep {name}, use {back}"
         );

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::peer::{self as wire, peer_client::PeerClient};
+use proto::tool::JOURNAL_TOOL;
 use proto::{NodeId, NodeKind, Trouble};
 use tonic::metadata::MetadataMap;
 
@@ -187,7 +188,7 @@ impl Forming {
             if self.0.identity.cluster().is_none() {
                 check.not_ready(
                     Trouble::NO_CLUSTER,
-                    "waiting to be added to a cluster: `journal members add` at any of its nodes",
+                    format!("waiting to be added to a cluster: `{JOURNAL_TOOL} members add` at any of its nodes"),
                 );
             }
             self.0.identity.in_cluster().await;

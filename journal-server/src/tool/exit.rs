@@ -4,6 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use journal_client::{AppendError, Error, Reason, TailError};
+use proto::tool::JOURNAL_TOOL;
 
 /// Shown under the help of the whole program.
 pub const HELP: &str = "\
@@ -48,9 +49,9 @@ pub fn code(done: anyhow::Result<()>, hint: Option<&str>, is_check: bool) -> Exi
         return ExitCode::SUCCESS;
     }
     let number = number(&error);
-    eprintln!("journal: {error:#}");
+    eprintln!("{JOURNAL_TOOL}: {error:#}");
     if let Some(hint) = hint.filter(|_| number == NO_ANSWER && may_be_tls(&format!("{error:#}"))) {
-        eprintln!("journal: {hint}");
+        eprintln!("{JOURNAL_TOOL}: {hint}");
     }
     ExitCode::from(number)
 }

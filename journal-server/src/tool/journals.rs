@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use journal_client::{Admin, JournalInfo, NewJournal, Retention, Stage, TrimPolicy};
 use journal_service::values::size;
 use proto::JournalName;
+use proto::tool::JOURNAL_TOOL;
 
 use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
@@ -103,14 +104,14 @@ pub async fn create(connection: &Connection, args: Create) -> anyhow::Result<()>
     }
     if args.limits.over(journal.retention) != journal.retention {
         bail!(
-            "{0} exists already, and {1}: change that with `journal retention {0}`",
+            "{0} exists already, and {1}: change that with `{JOURNAL_TOOL} retention {0}`",
             args.name,
             keeps(journal.retention)
         );
     }
     if ![0, journal.quota_bytes].contains(&args.quota) {
         bail!(
-            "{0} exists already, without that quota: change it with `journal quota {0} SIZE`",
+            "{0} exists already, without that quota: change it with `{JOURNAL_TOOL} quota {0} SIZE`",
             args.name
         );
     }
@@ -215,7 +216,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
         ]);
     }
     if table.is_empty() {
-        eprintln!("there are no journals; create one with `journal create NAME`");
+        eprintln!("there are no journals; create one with `{JOURNAL_TOOL} create NAME`");
         return Ok(());
     }
     for line in table.lines() {
@@ -226,7 +227,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
         .filter(|journal| journal.stage == Stage::Filling)
     {
         eprintln!(
-            "{name} is incomplete: run its import or restore again, or `journal delete {name}`"
+            "{name} is incomplete: run its import or restore again, or `{JOURNAL_TOOL} delete {name}`"
         );
     }
     Ok(())

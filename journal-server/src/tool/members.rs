@@ -10,6 +10,7 @@ use clap::Subcommand;
 use journal_client::{Admin, Change, Error, RecordedChange};
 use journal_service::values::duration;
 use proto::NodeId;
+use proto::tool::JOURNAL_TOOL;
 use tokio::time::{Instant, sleep};
 
 use crate::tool::confirm::needs_yes;
@@ -142,8 +143,9 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     };
     let changed = admin.change_members(change).await;
     let recorded = changed.map_err(|error| match error {
-        Error::Unconfirmed(_) => anyhow::Error::new(error)
-            .context("`journal status` shows whether the change is in progress"),
+        Error::Unconfirmed(_) => anyhow::Error::new(error).context(format!(
+            "`{JOURNAL_TOOL} status` shows whether the change is in progress"
+        )),
         error => error.into(),
     })?;
     println!("{named} ({}): {}", recorded.node, recorded.message);

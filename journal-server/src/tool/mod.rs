@@ -30,8 +30,11 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use journal_service::command_line::{completions, print_completions, version};
+use journal_service::command_line::{
+    completions, print_completions, version, with_installed_names,
+};
 pub(crate) use journal_view::format;
+use proto::tool::JOURNAL_TOOL;
 
 use connect::Connection;
 
@@ -41,7 +44,6 @@ use connect::Connection;
     version = version(),
     about = "Operate, monitor and repair a journal cluster",
     after_help = exit::HELP,
-    after_long_help = exit::HELP,
     propagate_version = true,
     arg_required_else_help = true
 )]
@@ -101,7 +103,8 @@ enum Command {
 }
 
 fn command() -> clap::Command {
-    Cli::command().subcommand(completions("journal"))
+    let command = Cli::command().subcommand(completions("journal"));
+    with_installed_names(command).bin_name(JOURNAL_TOOL.to_string())
 }
 
 /// Runs a command line, which begins with the program's name.

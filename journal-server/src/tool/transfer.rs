@@ -4,6 +4,7 @@ use anyhow::Context;
 use clap::ArgGroup;
 use journal_client::Error;
 use proto::JournalId;
+use proto::tool::JOURNAL_TOOL;
 
 use crate::tool::connect::Connection;
 use crate::tool::exit::Usage;
@@ -60,7 +61,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     };
     let moved = moved.map_err(|error| match error {
         Error::Unconfirmed(_) => {
-            anyhow::Error::new(error).context("`journal status` shows who leads")
+            anyhow::Error::new(error).context(format!("`{JOURNAL_TOOL} status` shows who leads"))
         }
         error => error.into(),
     })?;

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use journal_client::{Admin, Error, NodeStatus};
 use proto::journal::Stage;
+use proto::tool::JOURNAL_TOOL;
 use proto::{JournalId, Lineage, NodeId, NodeKind, Position, Reach, Trouble};
 use serde::{Deserialize, Serialize};
 
@@ -677,7 +678,7 @@ fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
         JournalState::Open | JournalState::Replaced => return None,
         JournalState::Filling => format!(
             "{name} is incomplete: unless its import or restore still runs, run that command again, or \
-             `journal delete {name}`"
+             `{JOURNAL_TOOL} delete {name}`"
         ),
         JournalState::AwaitsReplacement => {
             format!(

@@ -11,6 +11,7 @@ use etcd_file::Live;
 use etcd_recovery::transfer::{Content, Progress};
 use etcd_replica::store::Store;
 use etcd_state::mvcc::{At, Auth, ContentHash, Imported, Row, State};
+use proto::tool::TOOL;
 use tokio::time::sleep;
 
 use super::rule::Base;
@@ -80,7 +81,7 @@ pub fn check_whole(state: &State) -> anyhow::Result<()> {
     ensure!(
         !state.is_split(),
         "etcd's database is only a part of a cluster that was split, and a member needs all of it: \
-         restore a snapshot that `etcd-adapter restore --merge --file` has made"
+         restore a snapshot that `{TOOL} restore --merge --file` has made"
     );
     Ok(())
 }

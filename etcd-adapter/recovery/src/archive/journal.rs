@@ -12,6 +12,7 @@ use journal_client::{
     TailStream, TrimPolicy,
 };
 use object_store::path::Path;
+use proto::tool::TOOL;
 use proto::{JournalId, Lineage, Position};
 use tokio::time::sleep;
 
@@ -46,7 +47,7 @@ impl ArchivedJournal {
     ) -> anyhow::Result<(ArchivedJournal, Description)> {
         let contents = archive.contents(timeline).await?;
         let oldest = contents.bases_before(until).next().with_context(|| {
-            format!("the archive lacks entries or a checkpoint before {until}: see `etcd-adapter archive list`")
+            format!("the archive lacks entries or a checkpoint before {until}: see `{TOOL} archive list`")
         })?;
         ArchivedJournal::after(archive, timeline, oldest..until, until).await
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use journal_client::{FillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
 use proto::Position;
+use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
 
 use super::outage::{Outage, Read};
@@ -118,7 +119,7 @@ impl Recoverer {
         if report.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
             return Err(Cause::MaxLoss.because(format!(
                 "the furthest copy is {}, which ends at {} UTC, but the outage was first seen at {} UTC: that is more \
-                 than --max-loss. Bring back an adapter or a disk, or accept the loss with `etcd-adapter recover`",
+                 than --max-loss. Bring back an adapter or a disk, or accept the loss with `{TOOL} recover`",
                 report.source,
                 time(report.time_ms),
                 time(began_ms)

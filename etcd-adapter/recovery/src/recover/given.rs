@@ -14,6 +14,7 @@ use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use journal_client::{JournalIdentity, RetiredJournal};
 use proto::Position;
+use proto::tool::TOOL;
 
 use super::survey::Place;
 use crate::transfer::{Content, Source};
@@ -159,7 +160,7 @@ impl Given {
 
     fn state(path: &str, summary: Summary, content: Content) -> anyhow::Result<Given> {
         let Source { journal, position } = content.source.context(
-            "it does not come from an adapter, so it cannot be compared with other copies: use `etcd-adapter restore`",
+            format!("it does not come from an adapter, so it cannot be compared with other copies: use `{TOOL} restore`"),
         )?;
         let summary = Summary {
             key: journal.key,

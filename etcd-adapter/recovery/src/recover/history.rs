@@ -30,6 +30,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use journal_client::JournalIdentity;
+use proto::tool::TOOL;
 use proto::{Mark, Position};
 
 use super::plan::Orders;
@@ -444,7 +445,7 @@ fn ask_for_choice(
         .map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
     Cause::Forked.because(format!(
         "`{name}` has two histories. One is in {}. Wipe none of them. Name any copy of the history that continues \
-         with `etcd-adapter recover --continue NAME`; the other is kept.{}",
+         with `{TOOL} recover --continue NAME`; the other is kept.{}",
         listed.join(". Another is in "),
         unclear.unwrap_or_default(),
     ))

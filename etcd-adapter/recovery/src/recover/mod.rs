@@ -49,6 +49,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use etcd_state::kind::Kind;
 use journal_client::{Cluster, JournalIdentity};
+use proto::tool::TOOL;
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -228,8 +229,8 @@ impl Recoverer {
                 }
                 Ok(Round::Again) if again >= AGAIN_MAX + outage.sources.failures() => {
                     break Err(Cause::Failed.because(
-                        "the copies keep changing, so something still writes to them: see `etcd-adapter status`, \
-                         and run this again",
+                        format!("the copies keep changing, so something still writes to them: see `{TOOL} status`, \
+                         and run this again"),
                     ));
                 }
                 Ok(Round::Again) => again += 1,

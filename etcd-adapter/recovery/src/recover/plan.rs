@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use journal_client::{JournalIdentity, NamedNode};
 use proto::Position;
+use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use super::survey::{Known, Place, Survey};
 use super::{history, members};
@@ -327,7 +328,7 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
             Cause::HasLeader
         };
         return Err(cause.because(format!(
-            "the catalogue works, but its journal `{}` does not, or is an older one: see `journal status`. {SET_ASIDE}",
+            "the catalogue works, but its journal `{}` does not, or is an older one: see `{JOURNAL_TOOL} status`. {SET_ASIDE}",
             orders.name
         )));
     }
@@ -467,7 +468,7 @@ fn no_source(survey: &Survey, name: &str, latest: JournalIdentity) -> Blocked {
     let earlier = survey.summaries().filter(|(_, it)| it.journal() != latest);
     if let Some((place, _)) = earlier.max_by_key(|(_, it)| (it.generation, it.applied)) {
         why += &format!(
-            "; {place} holds an earlier one: to go back to it, run `etcd-adapter restore --replace`"
+            "; {place} holds an earlier one: to go back to it, run `{TOOL} restore --replace`"
         );
     }
     Cause::NoSource.because(why)

@@ -7,6 +7,7 @@ use std::ops::Range;
 use etcd_replica::summary::Summary;
 use journal_client::{Description, JournalIdentity};
 use proto::Position;
+use proto::tool::JOURNAL_TOOL;
 
 use super::history::uncompared;
 use super::plan::Source;
@@ -153,7 +154,7 @@ impl Report {
         let stays = |name: &&str| {
             format!(
                 "the journal `{name}` is not part of this recovery: if adapters use it, run this command with \
-                 --journal {name}, and otherwise see `journal restore`"
+                 --journal {name}, and otherwise see `{JOURNAL_TOOL} restore`"
             )
         };
         notes.extend(others.iter().map(stays));

@@ -14,6 +14,7 @@ use journal_client::JournalIdentity;
 use proto::Position;
 use proto::etcd::StatusRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::tool::TOOL;
 
 use super::Print;
 use crate::transfer::remote::{Dialer, call, log_in, request};
@@ -107,7 +108,7 @@ fn print_lacking(content: &Content, known: Position, print: Print<'_>) {
     if let Some(source) = content.source.filter(|source| source.position < known) {
         print(format!(
             "Not in this source: the positions {} to {known}, which may hold acknowledged writes. Another copy may \
-             have them: `etcd-adapter recover` finds the furthest.",
+             have them: `{TOOL} recover` finds the furthest.",
             source.position
         ));
     }

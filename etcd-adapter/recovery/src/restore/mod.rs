@@ -19,6 +19,7 @@ use etcd_replica::boot::Directory;
 use etcd_replica::config::Config;
 use etcd_replica::env::Env;
 use journal_client::{Description, Published, ReadJournal};
+use proto::tool::TOOL;
 
 pub use self::adapters::{read_adapter, read_store};
 pub use self::api_servers::{SUMMARY_MAX, check_api_servers_stopped};
@@ -111,9 +112,8 @@ pub async fn choose(
     }
     let chosen = candidates.into_iter().max_by_key(|(rank, ..)| *rank);
     let chosen = chosen.map(|(_, timeline, contents)| (timeline, contents));
-    chosen.with_context(|| {
-        format!("the archive has nothing for {moment}: see `etcd-adapter archive list`")
-    })
+    chosen
+        .with_context(|| format!("the archive has nothing for {moment}: see `{TOOL} archive list`"))
 }
 
 /// The timeline that the operator has named, or else the one that [`choose`] finds.
@@ -131,8 +131,9 @@ pub(crate) async fn named_or_chosen(
         .await?
         .into_iter()
         .find(|(timeline, _)| timeline.to_string() == text);
-    let (timeline, _) =
-        named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
+    let (timeline, _) = named.context(format!(
+        "the archive lacks this timeline: see `{TOOL} archive list`"
+    ))?;
     Ok((timeline, archive.contents(timeline).await?))
 }
 

@@ -34,6 +34,7 @@ use journal_client::{
     TrimPolicy,
 };
 use proto::Position;
+use proto::tool::TOOL;
 
 pub use self::journals::Journals;
 use crate::recover::Work;
@@ -124,9 +125,7 @@ impl Split<'_> {
 
     fn advise_merge(&self) -> String {
         let main = &self.journals.main;
-        format!(
-            "`etcd-adapter restore --from journal:{main} --merge --replace` takes the split back"
-        )
+        format!("`{TOOL} restore --from journal:{main} --merge --replace` takes the split back")
     }
 
     /// The newest state of the main journal. Fails if it cannot be split.

@@ -8,6 +8,7 @@ use etcd_replica::partitions::COMPACTOR_KEY;
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Revision, Row};
 use etcd_state::object::{Object, Owner, Value};
+use proto::tool::TOOL;
 
 pub(super) const NAMESPACES: &str = "namespaces";
 pub(super) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
@@ -104,7 +105,7 @@ impl Selection {
                 && !covers(COMPACTOR_KEY)
                 && !self.keys.iter().chain(&self.prefixes).any(is_own),
             "the selection includes {OWN_PREFIX} or {COMPACTOR_KEY}, which belong to the store as a whole: name a \
-             longer prefix. To take the whole cluster back, use `etcd-adapter restore`"
+             longer prefix. To take the whole cluster back, use `{TOOL} restore`"
         );
         Ok(())
     }
@@ -116,7 +117,7 @@ impl Selection {
         let mut names = self.keys.iter().chain(&self.prefixes);
         ensure!(
             !names.any(|name| name.starts_with(kind.prefix())),
-            "{kind} have a journal of their own, and do not come back: `etcd-adapter history --kind {kind}` shows \
+            "{kind} have a journal of their own, and do not come back: `{TOOL} history --kind {kind}` shows \
              their old versions"
         );
         self.moved.push(kind);

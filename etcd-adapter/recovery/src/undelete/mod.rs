@@ -34,6 +34,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use etcd_replica::env::Env;
 use etcd_state::mvcc::Revision;
+use proto::tool::TOOL;
 use tokio::time::sleep;
 
 use self::deleted::Deleted;
@@ -113,7 +114,7 @@ impl Undelete {
             if selection.leave_out(kind)? && matches!(mode, Mode::Exact) {
                 bail!(
                     "--exact would delete all {kind}, because they had a journal of their own at that moment: name a \
-                     longer prefix, or use `etcd-adapter restore --merge`"
+                     longer prefix, or use `{TOOL} restore --merge`"
                 );
             }
         }

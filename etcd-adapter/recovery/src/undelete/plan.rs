@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use etcd_state::mvcc::Revision;
 use etcd_state::object::{Object, Value};
+use proto::tool::TOOL;
 
 use super::deleted::Deleted;
 use super::keys::{CLAIMS, CRDS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
@@ -295,7 +296,7 @@ impl<'a> Planner<'a> {
             if item.is_deleting() && selection.is_container(key) {
                 self.plan.refusals.insert(format!(
                     "{} was being deleted at that moment already, and would be deleted again: find the position of \
-                     its change `deleting` with `etcd-adapter history`, and pass it as --at, or take an older snapshot",
+                     its change `deleting` with `{TOOL} history`, and pass it as --at, or take an older snapshot",
                     printable(key)
                 ));
             }

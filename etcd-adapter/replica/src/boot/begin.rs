@@ -27,7 +27,7 @@ use journal_client::{Description, Error, ReadJournal, Registered, Tail, TailErro
 use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
-use super::find::{RESTORE, is_unused, is_whole};
+use super::find::{is_unused, is_whole, recover_advice};
 use super::load::{self, CheckpointError, Mismatch};
 use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{Loading, Progress, Step};
@@ -207,7 +207,10 @@ impl Sources<'_> {
              was deleted"
         );
         if has_old {
-            let why = format!("{why}; wait for another adapter's checkpoint, or {RESTORE}");
+            let why = format!(
+                "{why}; wait for another adapter's checkpoint, or {recover}",
+                recover = recover_advice()
+            );
             return Err(End::CannotContinue(CannotContinue(why)));
         }
         Err(End::Failed(anyhow!(why)))
@@ -231,7 +234,10 @@ impl Sources<'_> {
         });
         let was_ahead = record.as_ref().is_some_and(|record| record.is_ahead);
         let refuse = |why: &dyn std::fmt::Display| -> Result<Local, End> {
-            let why = format!("the store in {place} cannot be used, because {why}: {RESTORE}");
+            let why = format!(
+                "the store in {place} cannot be used, because {why}: {recover}",
+                recover = recover_advice()
+            );
             Err(End::CannotContinue(CannotContinue(why)))
         };
         let why = match self

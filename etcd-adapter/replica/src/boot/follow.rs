@@ -8,6 +8,7 @@
 use anyhow::{Context, anyhow};
 use etcd_state::mvcc::ContentHash;
 use futures::StreamExt;
+use proto::tool::TOOL;
 use tokio::time::timeout;
 
 use super::begin::{Sources, registered};
@@ -56,7 +57,7 @@ impl Sources<'_> {
             tracing::warn!(
                 place,
                 "the old store is kept, because it may hold writes that the restored journal lacks: read it with \
-                 etcd-adapter restore, and delete it when it is no longer needed"
+                 `{TOOL} restore`, and delete it when it is no longer needed"
             );
         }
         Ok(self.record_replacement()?)

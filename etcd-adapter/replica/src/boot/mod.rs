@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use journal_client::{Description, ReadJournal, TrimPolicy};
 use proto::Position;
+use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use crate::boot::progress::Progress;
 use crate::config::{Config, Source, request_bytes_max};
@@ -67,8 +68,8 @@ pub fn check_policy(description: &Description) -> anyhow::Result<()> {
     if description.policy != TrimPolicy::Checkpointed {
         bail!(
             "the journal `{name}` has the policy `free`, so a trim or a limit by age or size would destroy the \
-             cluster's data: name another with --journal. If no other program uses it, make it anew by `journal delete \
-             {name}` and `journal create {name} --policy checkpointed`"
+             cluster's data: name another with --journal. If no other program uses it, make it anew by `{JOURNAL_TOOL} delete \
+             {name}` and `{JOURNAL_TOOL} create {name} --policy checkpointed`"
         );
     }
     Ok(())
@@ -88,7 +89,7 @@ pub fn check_kind(config: &Config, state: &State) -> Result<(), CannotContinue> 
     let why = match (of_member, journal.kind, state.label()) {
         (Some(kind), ..) => format!(
             "this state is only a part of a cluster whose {kind} were split off, and a member needs \
-             all of it: import a snapshot that `etcd-adapter restore --merge --file` has made"
+             all of it: import a snapshot that `{TOOL} restore --merge --file` has made"
         ),
         // The commands for that main journal would take this one for their kind's, and close it.
         (None, None, None) => match Kind::of_journal(name.as_str()) {
@@ -100,8 +101,8 @@ pub fn check_kind(config: &Config, state: &State) -> Result<(), CannotContinue> 
         (None, Some(kind), Some(label)) if kind == label => return Ok(()),
         (None, Some(kind), None) => format!(
             "the journal `{name}` was not made by a split: if nothing uses it, delete it with \
-             `journal delete {name}`. Then run `etcd-adapter split {kind}`, or \
-             `etcd-adapter recover` if {kind} were moved before"
+             `{JOURNAL_TOOL} delete {name}`. Then run `{TOOL} split {kind}`, or \
+             `{TOOL} recover` if {kind} were moved before"
         ),
         (None, _, Some(label)) => {
             format!("the journal `{name}` holds only {label}: correct --journal and --kind")

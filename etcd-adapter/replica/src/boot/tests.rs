@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use self::checkpoint::Checkpoints;
 use super::directory::Directory;
-use super::find::RESTORE;
+use super::find::recover_advice;
 use super::*;
 use crate::apply::Applier;
 use crate::env::Drive;
@@ -186,7 +186,12 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
             &trimmed,
             "the journal begins at 6 and has no checkpoint",
         ),
-        (journal("a", 3).await, nothing(), &trimmed, RESTORE),
+        (
+            journal("a", 3).await,
+            nothing(),
+            &trimmed,
+            recover_advice().as_str(),
+        ),
         (
             journal("b", 7).await,
             nothing(),

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use proto::tool::TOOL;
 use tonic::{Code, Status};
 
 use etcd_http2::Untouched;
@@ -120,10 +121,10 @@ pub fn moved_to(kind: Kind, port: u16) -> Status {
 
 /// The error for a snapshot that a job would take for the backup of a whole cluster.
 pub fn snapshot_of_part() -> Status {
-    Status::failed_precondition(
-        "etcdserver: this store is only a part of a split cluster: save all of it with `etcd-adapter restore \
-         --from journal:NAME --merge --file FILE`",
-    )
+    Status::failed_precondition(format!(
+        "etcdserver: this store is only a part of a split cluster: save all of it with `{TOOL} restore \
+         --from journal:NAME --merge --file FILE`"
+    ))
 }
 
 /// The error for a `MoveLeader` that the journal's nodes have not carried out. It begins with

@@ -27,6 +27,7 @@ use http_body_util::Full;
 use journal_service::metrics::{CONTENT_TYPE, Page, Process};
 use journal_view::hosts::PageHosts;
 use journal_view::live::{PAGE_POLICY, page_with};
+use proto::tool::TOOL;
 use tonic::body::Body;
 
 /// The state of the adapter that the pages show.
@@ -226,7 +227,8 @@ impl Pages {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
             // Not on a client port, where tenants would see the partitions of others.
             "/" if self.alone => {
-                let page = page_with(include_str!("page.html"));
+                let extension = include_str!("page.html").replace("{TOOL}", &TOOL.to_string());
+                let page = page_with(&extension);
                 let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", page);
                 response.headers_mut().insert(
                     header::CONTENT_SECURITY_POLICY,

@@ -17,6 +17,7 @@ use etcd_replica::end::End;
 use journal_service::command_line::RELEASE;
 use journal_service::log::Log;
 use journal_service::stderr;
+use proto::tool::TOOL;
 
 /// Exit code for a bad command line, as with etcd.
 pub const USAGE: u8 = 2;
@@ -30,7 +31,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
     let config = match Config::from_matches(matches) {
         Ok(config) => config,
         Err(error) => {
-            eprintln!("etcd-adapter: {error}");
+            eprintln!("{TOOL}: {error}");
             return ExitCode::from(USAGE);
         }
     };
@@ -38,7 +39,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
     let member = config.data_dir.join("member");
     if matches!(config.source, Source::Ephemeral) && member.exists() {
         eprintln!(
-            "etcd-adapter: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL",
+            "{TOOL}: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL",
             member.display()
         );
         return ExitCode::from(USAGE);
@@ -96,7 +97,7 @@ pub fn run<E>(
     code_of: fn(&E) -> ExitCode,
 ) -> ExitCode {
     if let Err(error) = log.begin(process) {
-        eprintln!("etcd-adapter: {error}");
+        eprintln!("{TOOL}: {error}");
         return ExitCode::FAILURE;
     }
     // Call this after the log has begun, so that a log file stays readable for its collector. Do

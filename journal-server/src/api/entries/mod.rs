@@ -24,6 +24,7 @@ use http::{Extensions, HeaderValue, Request, Response, StatusCode, Version, head
 use http_body_util::{BodyExt, Full};
 use journal_client::JournalIdentity;
 use proto::JournalId;
+use proto::tool::JOURNAL_TOOL;
 use tokio::time::timeout;
 use tonic::body::Body;
 
@@ -247,8 +248,11 @@ async fn find(
             .await
             .map_err(|_| too_slow())??;
     }
-    let absent =
-        || refusal::no_such_journal(format!("named `{name:.80}`: `journal create` makes one"));
+    let absent = || {
+        refusal::no_such_journal(format!(
+            "named `{name:.80}`: `{JOURNAL_TOOL} create` makes one"
+        ))
+    };
     let (id, is_served) = look_up().ok_or_else(absent)?;
     if !is_served {
         metrics::journal_denied_total.series([]).increment(1);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use proto::JournalId;
 use proto::peer::FetchRequest;
+use proto::tool::JOURNAL_TOOL;
 
 use crate::journal::Shared;
 use crate::journal::repair::registry::Answer;
@@ -175,14 +176,14 @@ pub fn describe_all(answers: &[PeerAnswer], hole: &Hole) -> String {
         // because this node acknowledged the entries after the hole.
         return format!(
             "{hole} (every other member has trimmed it, so it can never be filled: this node must be \
-             replaced, with `journal members replace`)"
+             replaced, with `{JOURNAL_TOOL} members replace`)"
         );
     }
     if conflicts_everywhere(answers, hole) {
         return format!(
             "{hole} (every other member has other entries there, so the hole cannot be filled. After the next \
              election, this node may be able to discard the damaged entries. If it cannot, the node must be replaced, \
-             with `journal members replace`)"
+             with `{JOURNAL_TOOL} members replace`)"
         );
     }
     let reasons: Vec<String> = answers
