@@ -36,6 +36,38 @@ fn etcd(member: &Member, line: &str) -> Result<String, String> {
         .env("JOURNAL_TIMEOUT", "60s"))
 }
 
+#[tokio::test]
+async fn a_member_speaks_of_itself_as_etcd_and_by_its_name() {
+    let members = Deployment::members(1).start().await.unwrap();
+    let member = &members[0];
+    let help = etcd(member, "help").unwrap();
+    assert!(help.lines().count() <= 50, "{help}");
+    for (line, expected) in [
+        ("help restore", "\n  etcd restore --from"),
+        ("journal status --help", "\n  etcd journal status"),
+        ("undelete --exact /shop/", "`etcd history`"),
+        (
+            &format!("status --endpoints {}", member.endpoint()),
+            "\nMEMBER ",
+        ),
+    ] {
+        let prints = async || {
+            let (Ok(text) | Err(text)) = etcd(member, line);
+            if text.contains(expected) {
+                Ok(text)
+            } else {
+                Err(text)
+            }
+        };
+        let text = member.wait_until(expected, prints).await.unwrap();
+        assert!(!text.contains("etcd-adapter "), "{text}");
+        assert!(
+            !text.contains(&format!("\n{}", member.peer_endpoint())),
+            "{text}"
+        );
+    }
+}
+
 /// No adapter of the test listens at the default address.
 #[tokio::test]
 async fn commands_ask_the_adapters_in_etcdctls_variable() {
