@@ -68,6 +68,13 @@ Without a command, this program is an adapter. Every flag can also be set by a v
 JOURNAL_ENDPOINTS for --journal-endpoints, and likewise for all --journal-* flags. Most other etcd flags are accepted \
 but have no effect; a warning lists them.
 
+Exit codes:
+  0  success, or stopped on request
+  1  failed; a command has changed nothing, unless its message says otherwise
+  2  invalid command line or configuration
+  3  of a command: the plan needs --yes, or `compare` has too little data
+     of an adapter: it was removed, or another has taken its name; do not start it again
+
 Examples:
   etcd-adapter --ephemeral        # to try it out: no journal, no files
   etcd-adapter --name cp1 --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
@@ -80,7 +87,7 @@ enum Command {
     /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same
     /// revisions
     Import(import::Args),
-    /// Go back to a snapshot, a moment of an archive or a journal, or the state of one adapter
+    /// Restore to a point in time, to a snapshot, or to the state of one adapter
     Restore(restore::Args),
     /// After a quorum loss or a fork: find the furthest copy, and make the cluster work again
     Recover(recover::Args),
@@ -88,7 +95,7 @@ enum Command {
     History(history::Args),
     /// Bring back a deleted namespace, CRD, prefix or key, while the cluster runs
     Undelete(undelete::Args),
-    /// Copy a journal to object storage continuously, and look at what was copied
+    /// Back up continuously to object storage or a directory, and look at the backup
     #[command(subcommand)]
     Archive(archive::Command),
     /// Replay a journal or an archive with this release, and compare the states with those that

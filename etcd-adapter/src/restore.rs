@@ -426,7 +426,7 @@ impl Args {
         if let Some(kind) = self.journal.kind()? {
             ensure!(
                 label == Some(kind),
-                "the source is the store of {}, and not of {kind}. Nothing was changed",
+                "the source is the store of {}, and not of {kind}: correct --kind or --from. Nothing was changed",
                 label.map_or("a whole cluster or its main journal", Kind::name)
             );
         }

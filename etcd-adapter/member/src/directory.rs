@@ -176,7 +176,8 @@ impl Directory {
         Ok(match self.read::<Record>(RECORD)? {
             Some(_) if has_etcd => bail!(
                 "{} holds both etcd's data and a journal that replaced it: move one away (etcd's are member/snap and \
-                 the *.wal files in {}). Nothing was changed",
+                 the *.wal files in {}). The journal is the newer one, unless you are \
+                 restoring a backup. Nothing was changed",
                 self.root.display(),
                 self.wal.display()
             ),

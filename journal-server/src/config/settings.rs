@@ -270,7 +270,17 @@ pub const SETTINGS: &[Flag] = &[
     ),
 ];
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
+Exit codes:
+  0  stopped on request
+  1  could not start, for example on a full disk, or must be restarted
+  2  invalid configuration
+  3  the data directory is damaged, incomplete, in use, or of another cluster or node
+  4  a write or sync failed
+  5  the disk hung
+  6  a bug, which the log describes; the node may be started again
+  7  the node has retired, and could not restart itself
+
 Examples:
   journal-server --config /etc/journal/journal.toml
   journal-server --name a --data-dir data/a --initial-cluster a=127.0.0.1:7400   # a cluster of one
@@ -285,7 +295,7 @@ pub fn command() -> Command {
     Command::new("journal-server")
         .about("A node of a replicated, fsync-batched journal")
         .version(version())
-        .after_help(EXAMPLES)
+        .after_help(HELP)
         .args(
             SETTINGS
                 .iter()

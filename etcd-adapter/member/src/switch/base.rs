@@ -17,7 +17,8 @@ use tokio::time::sleep;
 use super::rule::Base;
 
 /// The error after a compaction has deleted rows that were still to be read.
-pub const OVERTAKEN: &str = "a compaction of etcd has overtaken the copy";
+pub const OVERTAKEN: &str = "a compaction of etcd has overtaken the copy: if this recurs, \
+    compact less often, and not to the newest revision";
 /// Interval between two looks at a file that has not reached the base.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 

@@ -33,7 +33,8 @@ const ENTRY_BYTES: usize = 2 << 20;
 const ENTRY_COMMANDS: usize = 10_000;
 /// Limit on the bytes of one revision that are held in memory. No entry takes a longer one.
 const REVISION_BYTES_MAX: u64 = 16 << 20;
-const TOO_LARGE: &str = "one revision of etcd is too large for an entry of the journal";
+const TOO_LARGE: &str = "one revision of etcd is too large for an entry of the journal: delete no \
+    large range of keys during the switch";
 /// The TTL of a lease that etcd has revoked before a round could read it. The seal revokes it.
 const REVOKED_TTL: i64 = 1;
 
@@ -132,7 +133,8 @@ impl Feeder {
             });
             ensure!(
                 found.is_none_or(|found| found == ttl),
-                "etcd's lease {id:x} was granted again with another TTL"
+                "etcd's lease {id:x} was granted again with another TTL: until the switch is done, \
+                 stop the client that reuses the ids of leases"
             );
         }
         Ok(grants)
@@ -173,12 +175,18 @@ impl Feeder {
         ensure!(now.alarms.is_empty(), "etcd has raised an alarm");
         let [before, after] = [&self.auth, &now.auth]
             .map(|it| (it.is_enabled(), it.revision(), it.users(), it.roles()));
-        ensure!(before == after, "etcd's users or roles have changed");
+        ensure!(
+            before == after,
+            "etcd's users or roles have changed: change none during the switch"
+        );
         let [before, after] = [&self.members, &now.members].map(|members| {
             let urls = members.iter().map(|member| (member.id, &member.peer_urls));
             urls.collect::<BTreeMap<_, _>>()
         });
-        ensure!(before == after, "etcd's members have changed");
+        ensure!(
+            before == after,
+            "etcd's members have changed: change none during the switch"
+        );
         Ok(())
     }
 }

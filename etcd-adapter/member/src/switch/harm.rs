@@ -56,8 +56,10 @@ async fn watch_etcd(member: &Member, stock: &Handle) -> anyhow::Error {
     let database_bytes = status.map_or(0, |status| status.bytes_in_use);
     tokio::select! {
         why = until_short(member, space::check_imported, database_bytes) => why,
-        () = until_slow(member, stock) => anyhow!("etcd has become slow or unhealthy"),
-        () = sleep(ATTEMPT_MAX) => anyhow!("the attempt has lasted for {ATTEMPT_MAX:?}"),
+        () = until_slow(member, stock) => anyhow!("etcd has become slow or unhealthy: if this \
+            recurs, switch at a quieter time, and do not defragment meanwhile"),
+        () = sleep(ATTEMPT_MAX) => anyhow!("the attempt has lasted for {ATTEMPT_MAX:?}: compact \
+            etcd's history, or delete objects"),
     }
 }
 

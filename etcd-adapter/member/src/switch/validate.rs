@@ -324,7 +324,11 @@ impl<'a> Validation<'a> {
         if let Some(stock) = &self.stock {
             // This comes after the estimate, which refuses etcd 3.4. That release may never report
             // its start.
-            ensure!(stock.has_started(), "etcd has not finished its start");
+            ensure!(
+                stock.has_started(),
+                "etcd has not finished its start: if this lasts, read its log. If etcd.stock is a \
+                 script, it must pass NOTIFY_SOCKET on"
+            );
         } else {
             space::check_rollback(&member.settings, estimate.file_bytes, 0)?;
         }

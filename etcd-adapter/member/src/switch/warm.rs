@@ -122,7 +122,9 @@ impl Part<'_> {
         let import = self.until(|attempt| attempt.import).await?;
         ensure!(
             sum == import.sum,
-            "up to revision {}, this member's etcd has other data than the import",
+            "up to revision {}, this member's etcd has other data than the import: run `etcdctl \
+             endpoint hashkv --cluster`, and replace the member that differs. If none does, compact \
+             etcd once",
             base.revision
         );
 

@@ -294,7 +294,7 @@ impl Undelete {
                 {
                     done.lost
                         .entry(key)
-                        .or_insert("another client created this key first");
+                        .or_insert("another client created this key first: keep it, or delete it");
                 }
                 return Ok(());
             }

@@ -131,7 +131,9 @@ impl Skip {
             Skip::NoNamespace => {
                 "its namespace neither exists nor comes back: add --namespace, or undelete the namespace first"
             }
-            Skip::AddressInUse => "another Service has its address or node port now",
+            Skip::AddressInUse => {
+                "another Service has its address or node port now: delete that one, or create this one anew"
+            }
         }
     }
 
