@@ -18,7 +18,7 @@ tests:
       - {eval_time: 66m, alertname: EtcdRequestsFailing, exp_alerts: [
           {exp_labels: {job: etcd-adapter, severity: critical},
            exp_annotations: {summary: "50% of reads and writes fail",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdrequestsfailing"}}]}
       - {eval_time: 76m, alertname: EtcdRequestsFailing, exp_alerts: []}
 
   - name: all calls fail for ten seconds at 60m, and events are refused from 70m on
@@ -51,7 +51,7 @@ tests:
       - {eval_time: 11m, alertname: EtcdAllAdaptersStale, exp_alerts: [
           {exp_labels: {job: etcd-adapter, severity: critical},
            exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdalladaptersstale"}}]}
       - {eval_time: 16m, alertname: EtcdAllAdaptersStale, exp_alerts: []}
 
   - name: the journal has no majority from 5m on
@@ -66,12 +66,12 @@ tests:
       - {eval_time: 6m, alertname: EtcdAdapterNoJournal, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: no-journal, severity: warning},
            exp_annotations: {summary: "a1:2381: the journal does not answer",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapternojournal"}}]}
       - {eval_time: 5m30s, alertname: EtcdAdapterStale, exp_alerts: []}
       - {eval_time: 6m, alertname: EtcdAdapterStale, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: serializable reads are 1m 28s old",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterstale"}}]}
       - {eval_time: 20m, alertname: EtcdAdapterNoStandby, exp_alerts: []}
 
   - name: the nodes are back with empty disks from 5m on
@@ -83,7 +83,7 @@ tests:
       - {eval_time: 6m, alertname: EtcdAdapterCannotContinue, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: cannot-continue, severity: critical},
            exp_annotations: {summary: "a1:2381: cannot continue its cluster, and may hold the last copy",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/cannot-continue.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadaptercannotcontinue"}}]}
 
   - name: the first of two adapters is down from 5m on, and the second from 15m on; the archiver is no adapter
     interval: 30s
@@ -100,18 +100,18 @@ tests:
       - {eval_time: 7m, alertname: EtcdAdapterDown, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "adapter a1:2381 does not answer",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterdown"}}]}
       - {eval_time: 9m30s, alertname: EtcdAdapterNoStandby, exp_alerts: []}
       - {eval_time: 10m, alertname: EtcdAdapterNoStandby, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a2:2381", severity: warning},
            exp_annotations: {summary: "a2:2381: no other adapter could take over its clients",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md#set-up-standby-adapters"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapternostandby"}}]}
       # One adapter of two is enough, whereas etcd would have lost its quorum.
       - {eval_time: 15m30s, alertname: EtcdNoAdapter, exp_alerts: []}
       - {eval_time: 16m, alertname: EtcdNoAdapter, exp_alerts: [
           {exp_labels: {job: etcd-adapter, severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdnoadapter"}}]}
 
   - name: events are full from 5m on, and pods from 20m on
     interval: 30s
@@ -125,18 +125,18 @@ tests:
       - {eval_time: 6m, alertname: EtcdAdapterPartitionFull, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
            exp_annotations: {summary: "a1:2381: the partition events refuses new keys",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/partitions.md#a-partition-is-full"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterpartitionfull"}}]}
       - {eval_time: 21m, alertname: EtcdAdapterPartitionFull, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
            exp_annotations: {summary: "a1:2381: the partition events refuses new keys",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/partitions.md#a-partition-is-full"}},
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterpartitionfull"}},
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: pods, severity: warning},
            exp_annotations: {summary: "a1:2381: the partition pods refuses new keys",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/partitions.md#a-partition-is-full"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterpartitionfull"}}]}
       - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
            exp_annotations: {summary: "a1:2381: 80 % of the quota of events is used",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/database-space-exceeded.md#free-space"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterquota"}}]}
 
   - name: from 5m on, the writes are near the limit of the tier, and the table is invalid
     interval: 30s
@@ -149,12 +149,12 @@ tests:
       - {eval_time: 20m, alertname: EtcdAdapterTierUsage, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", tier: small, dimension: writes, severity: warning},
            exp_annotations: {summary: "a1:2381: 70 % of the tier small is used: writes",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/partitions.md#tiers"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadaptertierusage"}}]}
       - {eval_time: 4m, alertname: EtcdAdapterPartitionTable, exp_alerts: []}
       - {eval_time: 6m, alertname: EtcdAdapterPartitionTable, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: partition-table, severity: warning},
            exp_annotations: {summary: "a1:2381: the partition table is invalid, and is ignored",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterpartitiontable"}}]}
 
   - name: the quota of 2 MiB fills up from 5m on; the second adapter has none
     interval: 30s
@@ -168,7 +168,7 @@ tests:
       - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: 80 % of the quota is used",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/database-space-exceeded.md#free-space"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterquota"}}]}
       - {eval_time: 26m, alertname: EtcdAdapterQuota, exp_alerts: []}
 
   - name: a partition is at 90 %, and so is the quota that etcd's metrics show
@@ -182,7 +182,7 @@ tests:
       - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: pods, severity: warning},
            exp_annotations: {summary: "a1:2381: 80 % of the quota of pods is used",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/database-space-exceeded.md#free-space"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterquota"}}]}
 
   - name: a store's tmpfs of 3 GiB fills up from 5m on, and is enlarged at 15m; writes would stop at 461 MiB
     interval: 30s
@@ -194,7 +194,7 @@ tests:
       - {eval_time: 6m, alertname: EtcdAdapterDiskFilling, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: the store's file system has only 800MiB free",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/database-space-exceeded.md#size-the-tmpfs"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterdiskfilling"}}]}
       - {eval_time: 15m, alertname: EtcdAdapterDiskFilling, exp_alerts: []}
 
   - name: an adapter process ends at one entry again and again, until it gets past it at 7m
@@ -207,13 +207,13 @@ tests:
       - {eval_time: 5m, alertname: EtcdAdapterRestarts, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: the adapter process failed, and was restarted",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterrestarts"}}]}
       - {eval_time: 1h10m, alertname: EtcdAdapterRestarts, exp_alerts: []}
       - {eval_time: 5m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: []}
       - {eval_time: 6m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: the adapter process ended 3 times at one position",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterendsatoneposition"}}]}
       - {eval_time: 8m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: []}
 
   - name: an adapter differs from the others from 5m on, and rebuilds its store
@@ -226,11 +226,11 @@ tests:
       - {eval_time: 5m, alertname: EtcdAdapterDisagrees, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
            exp_annotations: {summary: "a1:2381: its state differs from another adapter's",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterdisagrees"}}]}
       - {eval_time: 1h, alertname: EtcdAdapterDisagrees, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
            exp_annotations: {summary: "a1:2381: its state differs from another adapter's",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterdisagrees"}}]}
 
   - name: an adapter's certificate for the journal ends in two weeks and 10 minutes, and its successor cannot be used
     interval: 1m
@@ -242,12 +242,12 @@ tests:
       - {eval_time: 11m, alertname: EtcdAdapterCertificateExpires, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", certificate: journal-cert-file, severity: warning},
            exp_annotations: {summary: "a1:2381: the certificate of --journal-cert-file ends within two weeks",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/tls.md#renew-certificates"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadaptercertificateexpires"}}]}
       - {eval_time: 14m, alertname: EtcdAdapterReloadFailed, exp_alerts: []}
       - {eval_time: 15m, alertname: EtcdAdapterReloadFailed, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: reload-failed, severity: warning},
            exp_annotations: {summary: "a1:2381: changed certificates cannot be used",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterreloadfailed"}}]}
       - {eval_time: 26m, alertname: EtcdAdapterReloadFailed, exp_alerts: []}
 
   - name: the supervisor of an adapter hangs, and another adapter needs a newer release
@@ -260,11 +260,11 @@ tests:
       - {eval_time: 6m, alertname: EtcdAdapterSupervisorHangs, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: supervisor-hangs, severity: warning},
            exp_annotations: {summary: "a1:2381: the supervisor hangs, so nothing would restart the adapter",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadaptersupervisorhangs"}}]}
       - {eval_time: 6m, alertname: EtcdAdapterUpgradeNeeded, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a2:2381", trouble: upgrade-needed, severity: warning},
            exp_annotations: {summary: "a2:2381: an entry needs a newer release",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterupgradeneeded"}}]}
       - {eval_time: 16m, alertname: EtcdAdapterUpgradeNeeded, exp_alerts: []}
 
   - name: a command fails because of a bug, and an answer is dropped
@@ -277,11 +277,11 @@ tests:
       - {eval_time: 5m, alertname: EtcdAdapterBug, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: a command failed because of a bug",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterbug"}}]}
       - {eval_time: 5m, alertname: EtcdAdapterAnswersDropped, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: clients read too slowly or ask for too much at once",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapteranswersdropped"}}]}
       - {eval_time: 16m, alertname: EtcdAdapterAnswersDropped, exp_alerts: []}
 
   - name: the archiver cannot write from 10m on, and is down from 40m on
@@ -295,17 +295,17 @@ tests:
       - {eval_time: 26m, alertname: ArchiveBehind, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: the last archived moment is 16m 0s old",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivebehind"}}]}
       - {eval_time: 11m, alertname: ArchiveFails, exp_alerts: []}
       - {eval_time: 20m, alertname: ArchiveFails, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: archiving fails again and again",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivefails"}}]}
       - {eval_time: 44m, alertname: ArchiverDown, exp_alerts: []}
       - {eval_time: 45m, alertname: ArchiverDown, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "archiver backup:2384 does not answer: nothing is archived",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverdown"}}]}
 
   - name: an adapter meets a fork at 5m, which ends at 10m
     interval: 1m
@@ -315,8 +315,8 @@ tests:
       - {eval_time: 4m, alertname: EtcdAdapterForked, exp_alerts: []}
       - {eval_time: 5m, alertname: EtcdAdapterForked, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: forked, severity: critical},
-           exp_annotations: {summary: "a1:2381: a fork: wipe nothing, and see lost-majority.md",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+           exp_annotations: {summary: "a1:2381: a fork: wipe nothing",
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterforked"}}]}
       - {eval_time: 11m, alertname: EtcdAdapterForked, exp_alerts: []}
 
   - name: the archiver meets a fork at 5m, which ends at 10m
@@ -327,8 +327,8 @@ tests:
       - {eval_time: 4m, alertname: ArchiveForked, exp_alerts: []}
       - {eval_time: 5m, alertname: ArchiveForked, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
-           exp_annotations: {summary: "backup:2384: a fork: wipe nothing, and see lost-majority.md",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+           exp_annotations: {summary: "backup:2384: a fork: wipe nothing",
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiveforked"}}]}
       - {eval_time: 11m, alertname: ArchiveForked, exp_alerts: []}
 
   - name: the journal is created anew at 5m, and replaced by a restore at 10m
@@ -340,7 +340,7 @@ tests:
       - {eval_time: 6m, alertname: ArchiveRefusesJournal, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: the journal does not continue the archived cluster",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverefusesjournal"}}]}
       - {eval_time: 11m, alertname: ArchiveRefusesJournal, exp_alerts: []}
 
   - name: a recovery is blocked for a moment at 2m and from 5m on, and at 10m loses writes that an adapter then brings
@@ -354,18 +354,18 @@ tests:
       - {eval_time: 7m, alertname: ArchiverRecoveryBlocked, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
            exp_annotations: {summary: "backup:2384: the journal does not work, and cannot be recovered without a person",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverrecoveryblocked"}}]}
       - {eval_time: 9m, alertname: ArchiverRecoveryLostWrites, exp_alerts: []}
       - {eval_time: 10m, alertname: ArchiverRecoveryLostWrites, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
            exp_annotations: {summary: "backup:2384: a recovery has lost acknowledged writes, or may have",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverrecoverylostwrites"}}]}
       - {eval_time: 71m, alertname: ArchiverRecoveryLostWrites, exp_alerts: []}
       - {eval_time: 30m, alertname: EtcdAdapterOldStoreCannotContinue, exp_alerts: []}
       - {eval_time: 35m, alertname: EtcdAdapterOldStoreCannotContinue, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "cp1:2381", severity: warning},
            exp_annotations: {summary: "cp1:2381: keeps an old store, which may hold writes that the journal lacks",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/cannot-continue.md#kept-stores"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapteroldstorecannotcontinue"}}]}
 
   - name: the first trial restore of an archive, a day after the start, fails
     interval: 1h
@@ -376,7 +376,7 @@ tests:
       - {eval_time: 25h, alertname: ArchiveTrialFailed, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: a trial restore of the archive failed",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivetrialfailed"}}]}
 
   - name: an archiver was down for days, starts at 3m, and finds that entries were trimmed meanwhile
     interval: 30s
@@ -387,7 +387,7 @@ tests:
       - {eval_time: 4m, alertname: ArchiveGap, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: entries were trimmed before they were archived",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivegap"}}]}
 
   - name: an adapter is reloaded at 5m
     interval: 1m
@@ -406,7 +406,7 @@ tests:
       - {eval_time: 6m, alertname: ArchiveBehind, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: nothing was archived since the archiver started",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivebehind"}}]}
 
   - name: neither a healthy cluster nor healthy adapters for events hide an outage
     interval: 1m
@@ -428,15 +428,15 @@ tests:
       - {eval_time: 8m, alertname: EtcdRequestsFailing, exp_alerts: [
           {exp_labels: {job: etcd-adapter, cluster: bad, severity: critical},
            exp_annotations: {summary: "100% of reads and writes fail",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdrequestsfailing"}}]}
       - {eval_time: 8m, alertname: EtcdAllAdaptersStale, exp_alerts: [
           {exp_labels: {job: etcd-adapter, cluster: bad, severity: critical},
            exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdalladaptersstale"}}]}
       - {eval_time: 8m, alertname: EtcdNoAdapter, exp_alerts: [
           {exp_labels: {job: etcd-adapter, cluster: dead, severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdnoadapter"}}]}
 
   - name: under kube-prometheus-stack, one cluster is stale, one is down, and one still runs stock etcd
     interval: 1m
@@ -453,23 +453,23 @@ tests:
       - {eval_time: 8m, alertname: EtcdRequestsFailing, exp_alerts: [
           {exp_labels: {job: kube-etcd, cluster: bad, severity: critical},
            exp_annotations: {summary: "100% of reads and writes fail",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdrequestsfailing"}}]}
       - {eval_time: 8m, alertname: EtcdAllAdaptersStale, exp_alerts: [
           {exp_labels: {job: kube-etcd, cluster: bad, severity: critical},
            exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdalladaptersstale"}}]}
       - {eval_time: 8m, alertname: EtcdNoAdapter, exp_alerts: [
           {exp_labels: {job: kube-etcd, cluster: dead, severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdnoadapter"}}]}
       - {eval_time: 8m, alertname: EtcdAdapterDown, exp_alerts: [
           {exp_labels: {job: kube-etcd, cluster: dead, instance: m1, severity: warning},
            exp_annotations: {summary: "adapter m1 does not answer",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterdown"}}]}
       - {eval_time: 8m, alertname: ArchiverDown, exp_alerts: [
           {exp_labels: {job: journal-archive, cluster: dead, instance: m1, severity: warning},
            exp_annotations: {summary: "archiver m1 does not answer: nothing is archived",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverdown"}}]}
 
   - name: healthy main adapters hide no outage of pods or leases, and an outage of events does not page
     interval: 1m
@@ -491,19 +491,19 @@ tests:
       - {eval_time: 8m, alertname: EtcdNoAdapter, exp_alerts: [
           {exp_labels: {job: etcd-adapter-pods, severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdnoadapter"}}]}
       - {eval_time: 8m, alertname: EtcdAllAdaptersStale, exp_alerts: [
           {exp_labels: {job: etcd-adapter-leases, severity: critical},
            exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/adapter-down.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdalladaptersstale"}}]}
       - {eval_time: 8m, alertname: EtcdRequestsFailing, exp_alerts: [
           {exp_labels: {job: etcd-adapter-leases, severity: critical},
            exp_annotations: {summary: "100% of reads and writes fail",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdrequestsfailing"}}]}
       - {eval_time: 8m, alertname: ArchiverDown, exp_alerts: [
           {exp_labels: {job: etcd-archive-pods, instance: b1, severity: warning},
            exp_annotations: {summary: "archiver b1 does not answer: nothing is archived",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-archive"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverdown"}}]}
 
   - name: in a split cluster, an API server uses the wrong port of a1, and a tool uses that of a2 once
     interval: 30s
@@ -517,4 +517,4 @@ tests:
       - {eval_time: 6m, alertname: EtcdWrongPort, exp_alerts: [
           {exp_labels: {job: etcd-adapter, cluster: split, instance: a1, severity: warning},
            exp_annotations: {summary: "a1: a client asks for keys of another journal: check --etcd-servers-overrides",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdwrongport"}}]}

@@ -27,13 +27,13 @@ tests:
       - {eval_time: 7m, alertname: JournalNodeDown, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
            exp_annotations: {summary: "journal node n3:7401 does not answer",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnodedown"}}]}
       - {eval_time: 20m, alertname: JournalNoLeader, exp_alerts: []}
       - {eval_time: 13m, alertname: JournalFollowerBehind, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalFollowerBehind, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", journal: "3", name: kubernetes, peer: n3, severity: warning},
            exp_annotations: {summary: "n3 is 30000 positions behind in journal kubernetes",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalfollowerbehind"}}]}
 
   - name: a majority is down from 5m on, and the last node from 15m on
     interval: 30s
@@ -54,11 +54,11 @@ tests:
       - {eval_time: 6m, alertname: JournalNoLeader, exp_alerts: [
           {exp_labels: {job: journal, journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes has no leader: its writes wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/lost-majority.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnoleader"}}]}
       - {eval_time: 16m, alertname: JournalNoLeader, exp_alerts: [
           {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "the journal has no leader: its writes wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/lost-majority.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnoleader"}}]}
 
   - name: a journal was deleted at 5m, and the nodes still export it
     interval: 30s
@@ -82,12 +82,12 @@ tests:
       - {eval_time: 15m, alertname: JournalDiskFilling, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
            exp_annotations: {summary: "n3:7401: less than a third of the disk is free",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md#the-journal-grows"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldiskfilling"}}]}
       - {eval_time: 14m30s, alertname: JournalDiskLow, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalDiskLow, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
            exp_annotations: {summary: "n3:7401: disk space low, entries are refused there",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldisklow"}}]}
       - {eval_time: 26m, alertname: JournalDiskFilling, exp_alerts: []}
       - {eval_time: 26m, alertname: JournalDiskLow, exp_alerts: []}
 
@@ -100,7 +100,7 @@ tests:
       - {eval_time: 6m, alertname: JournalDiskSlow, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
            exp_annotations: {summary: "n3:7401: syncs take over a second",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-slow.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldiskslow"}}]}
       - {eval_time: 10m, alertname: JournalDiskSlow, exp_alerts: []}
 
   - name: an entry is damaged, and repaired when the other nodes are back
@@ -113,12 +113,12 @@ tests:
       - {eval_time: 5m, alertname: JournalDiskLosesData, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", journal: "3", severity: warning},
            exp_annotations: {summary: "n3:7401: the disk lost synced data",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldisklosesdata"}}]}
       - {eval_time: 5m30s, alertname: JournalDamaged, exp_alerts: []}
       - {eval_time: 6m, alertname: JournalDamaged, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", journal: "3", severity: critical},
            exp_annotations: {summary: "n3:7401: damaged entries are not repaired",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/damage.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldamaged"}}]}
       - {eval_time: 10m, alertname: JournalDamaged, exp_alerts: []}
 
   - name: a node was down for days, and finds damage when it starts at 3m
@@ -129,7 +129,7 @@ tests:
       - {eval_time: 4m, alertname: JournalDiskLosesData, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", journal: "3", severity: warning},
            exp_annotations: {summary: "n3:7401: the disk lost synced data",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldisklosesdata"}}]}
 
   - name: no adapter finishes a checkpoint, while one node lacks the last one
     interval: 1m
@@ -143,12 +143,12 @@ tests:
       - {eval_time: 26m, alertname: JournalNoCheckpoint, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes: no checkpoint covers the last 1.453GiB of entries",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md#no-checkpoint-for-long"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnocheckpoint"}}]}
       - {eval_time: 34m, alertname: JournalTrimWaits, exp_alerts: []}
       - {eval_time: 35m, alertname: JournalTrimWaits, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes is not trimmed: a node lacks its checkpoint",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md#a-trim-waits"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaltrimwaits"}}]}
 
   - name: all nodes are restarted one after the other, and later one of them again and again
     interval: 30s
@@ -161,7 +161,7 @@ tests:
       - {eval_time: 42m, alertname: JournalLeaderChanges, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", journal: "3", name: kubernetes, severity: warning},
            exp_annotations: {summary: "journal kubernetes changes its leader again and again",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-the-cluster"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalleaderchanges"}}]}
 
   - name: a certificate ends in two weeks and 10 minutes, and its successors, which came at 15m and 40m, cannot be used
     interval: 1m
@@ -173,17 +173,17 @@ tests:
       - {eval_time: 11m, alertname: JournalCertificateExpires, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: the certificate ends within two weeks",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/tls.md#renew-certificates"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalcertificateexpires"}}]}
       - {eval_time: 14m, alertname: JournalReloadFailed, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalReloadFailed, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: changed certificates or rules cannot be used",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalreloadfailed"}}]}
       - {eval_time: 35m, alertname: JournalReloadFailed, exp_alerts: []}
       - {eval_time: 41m, alertname: JournalReloadFailed, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: changed certificates or rules cannot be used",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalreloadfailed"}}]}
       - {eval_time: 1h, alertname: JournalReloadFailed, exp_alerts: []}
 
   - name: calls panic on a node at 5m and at 90m, and the counter does not exist before the first panic
@@ -195,12 +195,12 @@ tests:
       - {eval_time: 5m, alertname: JournalBug, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: a client's call failed because of a bug",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalbug"}}]}
       - {eval_time: 70m, alertname: JournalBug, exp_alerts: []}
       - {eval_time: 91m, alertname: JournalBug, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: a client's call failed because of a bug",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalbug"}}]}
       - {eval_time: 155m, alertname: JournalBug, exp_alerts: []}
 
   - name: the disks of one node, then of a majority are nearly full
@@ -217,7 +217,7 @@ tests:
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
           {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalwritesrefused"}}]}
 
   - name: two nodes of five are down, then the disk of a third is nearly full
     interval: 30s
@@ -235,7 +235,7 @@ tests:
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
           {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalwritesrefused"}}]}
 
   - name: a spare takes the vote of a failed node
     interval: 1m
@@ -247,7 +247,7 @@ tests:
       - {eval_time: 11m, alertname: JournalNodeReplaced, exp_alerts: [
           {exp_labels: {job: journal, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/nodes.md#what-happens-by-itself"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnodereplaced"}}]}
       - {eval_time: 71m, alertname: JournalNodeReplaced, exp_alerts: []}
 
   - name: a node meets a fork at 5m, which ends at 10m
@@ -258,8 +258,8 @@ tests:
       - {eval_time: 4m, alertname: JournalForked, exp_alerts: []}
       - {eval_time: 5m, alertname: JournalForked, exp_alerts: [
           {exp_labels: {job: journal, instance: "n1:7401", trouble: forked, severity: critical},
-           exp_annotations: {summary: "n1:7401: a fork: wipe nothing, and see lost-majority.md",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+           exp_annotations: {summary: "n1:7401: a fork: wipe nothing",
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalforked"}}]}
       - {eval_time: 11m, alertname: JournalForked, exp_alerts: []}
 
   - name: a node lost acknowledged entries, and another one needs a newer release
@@ -272,11 +272,11 @@ tests:
       - {eval_time: 5m, alertname: JournalNodeQuarantined, exp_alerts: [
           {exp_labels: {job: journal, instance: "n2:7401", trouble: node-quarantined, severity: warning},
            exp_annotations: {summary: "n2:7401: the node lost acknowledged entries, and has no vote",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnodequarantined"}}]}
       - {eval_time: 6m, alertname: JournalUpgradeNeeded, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", trouble: upgrade-needed, severity: warning},
            exp_annotations: {summary: "n3:7401: an entry needs a newer release",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/troubles.md#of-a-node-or-an-adapter"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalupgradeneeded"}}]}
       - {eval_time: 16m, alertname: JournalUpgradeNeeded, exp_alerts: []}
 
   - name: of three clusters, the healthy one hides no fault of the others
@@ -302,15 +302,15 @@ tests:
       - {eval_time: 5m, alertname: JournalNoLeader, exp_alerts: [
           {exp_labels: {job: journal, cluster: bad, journal: "3", name: events, severity: warning},
            exp_annotations: {summary: "journal events has no leader: its writes wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/lost-majority.md"}},
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnoleader"}},
           {exp_labels: {job: journal, cluster: dead, severity: warning},
            exp_annotations: {summary: "the journal has no leader: its writes wait",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/lost-majority.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnoleader"}}]}
       - {eval_time: 5m, alertname: JournalWritesRefused, exp_alerts: [
           {exp_labels: {job: journal, cluster: bad, severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/disk-full.md"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalwritesrefused"}}]}
       - {eval_time: 5m, alertname: JournalNodeReplaced, exp_alerts: [
           {exp_labels: {job: journal, cluster: bad, severity: warning},
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status",
-             runbook_url: "file:///usr/share/doc/kube-journal/docs/operations/nodes.md#what-happens-by-itself"}}]}
+             runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnodereplaced"}}]}

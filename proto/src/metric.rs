@@ -1,6 +1,6 @@
 //! Declarations of metrics. Each metric of this project is declared once, with
 //! [`declare_metrics!`]. The `# HELP` and `# TYPE` lines of every `/metrics` page, and
-//! docs/operations/metrics.md, are made from these declarations.
+//! docs/reference/metrics.md, are made from these declarations.
 //!
 //! This module is not in `journal-service`, which writes the pages, because the client library and
 //! the log declare metrics too, and must not depend on what only servers need.

@@ -42,13 +42,13 @@ pub struct Args {
     /// The root of the repository
     #[arg(long, default_value = ".")]
     repository: PathBuf,
-    /// Do not write docs/performance/figures.md
+    /// Do not write docs/reference/figures.md
     #[arg(long)]
     dry: bool,
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let document = args.repository.join("docs/performance/figures.md");
+    let document = args.repository.join("docs/reference/figures.md");
     ensure!(
         args.dry || document.is_file(),
         "{} does not exist: set --repository",

@@ -166,7 +166,7 @@ mod tests {
     /// A renamed metric would read as 0 for every process, and so let any canary pass.
     #[test]
     fn every_metric_that_is_read_exists() {
-        let register = include_str!("../../../docs/operations/metrics.md");
+        let register = include_str!("../../../docs/reference/metrics.md");
         // The formatter may put the first argument on a line of its own.
         let source: String = include_str!("sample.rs").split_whitespace().collect();
         let calls = source.split(concat!("sum", "(\"")).skip(1);

@@ -43,7 +43,7 @@ spec:
     {{- /* Each release brings these rules, so each copy must leave the clusters of the others alone. */}}
     {{- $_ := set $rule "expr" (printf "(%s) and on (cluster) up{cluster=%q}" $rule.expr $cluster) }}
     {{- with $.Values.monitoring.runbookBase }}
-    {{- $page := regexFind "/docs/operations/[^/]*$" $rule.annotations.runbook_url }}
+    {{- $page := regexFind "/docs/reference/[^/]*$" $rule.annotations.runbook_url }}
     {{- $_ := set $rule.annotations "runbook_url" (print (trimSuffix "/" .) $page) }}
     {{- end }}
     {{- end }}

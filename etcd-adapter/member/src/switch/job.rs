@@ -387,7 +387,7 @@ impl Worker<'_> {
                 .state()
                 .alarms()
                 .all(|alarm| alarm.kind == AlarmKind::NoSpace),
-            "the cluster has the alarm CORRUPT: see `disagrees` in troubles.md"
+            "the cluster has the alarm CORRUPT: see `disagrees` in reference/alerts.md"
         );
         Ok(content)
     }
