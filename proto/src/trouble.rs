@@ -22,7 +22,6 @@ macro_rules! troubles {
     ($($(#[doc = $advice:literal])+ $name:ident = $text:literal,)*) => {
         impl Trouble {
             $($(#[doc = $advice])+ pub const $name: Trouble = Trouble($text);)*
-            pub const ALL: &[Trouble] = &[$(Trouble::$name),*];
             /// Each trouble with the lines of its comment.
             pub const RUNBOOKS: &[(Trouble, &[&str])] = &[$((Trouble::$name, &[$($advice),+])),*];
         }
