@@ -442,7 +442,7 @@ pub enum Error {
     Invalid { path: PathBuf, why: String },
     /// Segments that must exist are missing at this path, so entries and votes of this node are
     /// lost.
-    #[error("{}: missing, so this node has lost entries and votes: it must be replaced (journal members replace)", .0.display())]
+    #[error("{}: missing, so this node has lost entries and votes: it must be replaced", .0.display())]
     Lost(PathBuf),
     #[error("damaged: {hole}")]
     Damaged { hole: Box<Hole> },

@@ -24,6 +24,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use proto::tool::JOURNAL_TOOL;
 use proto::{NodeId, NodeKind};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -194,7 +195,7 @@ impl Forming {
         if let Some(cluster) = probed.cluster {
             return Some(format!(
                 "{name} ({address}) belongs to cluster {cluster} already, and this data directory is new. If this \
-                 node's disk was wiped or lost, that cluster takes it in by itself, or by: journal members replace. \
+                 node's disk was wiped or lost, that cluster takes it in by itself, or by `{JOURNAL_TOOL} members replace`. \
                  To form a new cluster, empty the data directories of all nodes"
             ));
         }

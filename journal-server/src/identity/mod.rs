@@ -67,13 +67,13 @@ pub enum IdentityError {
     NodeFile { path: PathBuf, error: NodeFileError },
     #[error(
         "{dir} holds journals but no node file: part of it is lost. Restore it whole. Only if other nodes hold the \
-         data, you may empty it: it is then a new node, to be put in the old one's place (journal members replace)"
+         data, you may empty it: it is then a new node, to be put in the old one's place"
     )]
     NoNodeFile { dir: PathBuf },
     #[error(
         "the node file of {dir} lists journal {group}, but {group_dir} holds no segment (*.seg): part of the disk is \
          lost (a volume that is not mounted?). Bring it back. Only if other nodes hold the data, you may empty the \
-         whole directory: it is then a new node, to be put in the old one's place (journal members replace)"
+         whole directory: it is then a new node, to be put in the old one's place"
     )]
     LostGroup {
         dir: PathBuf,

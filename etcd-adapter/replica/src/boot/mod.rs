@@ -278,7 +278,9 @@ pub fn record_fork(config: &Config, env: &Env, fork: &Forked) {
     });
     // The adapter stops serving anyway, and its next start meets the fork again.
     if let Err(error) = recorded {
-        tracing::warn!("the fork cannot be recorded yet: {error}");
+        tracing::warn!(
+            "the fork cannot be recorded yet, so make space and do not restart this process: {error}"
+        );
     }
 }
 

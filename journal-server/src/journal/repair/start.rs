@@ -95,7 +95,7 @@ async fn round(
     let (holes, state_lost) = state.await?;
     if state_lost {
         let why = "the replicated state at the trim position is lost, and cannot be rebuilt: this node must be \
-                   replaced (journal members replace)";
+                   replaced";
         return Ok(Round::Waits(why.to_owned()));
     }
     let mut sources = ask::sources(shared, group);
