@@ -8,8 +8,8 @@ use futures::{Stream, StreamExt, stream};
 use openraft::errors::RaftError;
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::storage::{Snapshot, SnapshotMeta};
 use proto::peer::{self, append_entries_reply::Outcome};
@@ -183,21 +183,8 @@ impl Replica {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<peer::AppendEntriesReply, String> {
         let term = types::segment_vote(&request.vote).term;
-        let prev = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id);
-        let outcome = match self
-            .raft
-            .append_entries(request)
-            .await
-            .map_err(|error| error.to_string())?
-        {
-            AppendEntriesResponse::Success => matched_out(last.or(prev)),
-            AppendEntriesResponse::PartialSuccess(upto) => matched_out(upto),
-            AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(types::vote_out(&vote)),
-            AppendEntriesResponse::Conflict => Outcome::Conflict(peer::Conflict {
-                at: prev.as_ref().map(types::id_out),
-            }),
-        };
+        let result = self.raft.append_entries(request).await;
+        let outcome = result_out(result.map_err(|error| error.to_string())?);
         Ok(peer::AppendEntriesReply {
             term,
             outcome: Some(outcome),
@@ -438,19 +425,19 @@ fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malform
     Ok(())
 }
 
-fn matched_out(upto: Option<types::LogId>) -> Outcome {
-    Outcome::Matched(peer::Matched {
-        upto: upto.as_ref().map(types::id_out),
-    })
-}
-
-fn result_out(result: StreamAppendResult<TypeConfig>) -> Outcome {
+fn result_out(result: AppendResult<TypeConfig>) -> Outcome {
     match result {
-        Ok(upto) => matched_out(upto),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(peer::Conflict {
-            at: Some(types::id_out(&at)),
+        Ok(upto) => Outcome::Matched(peer::Matched {
+            upto: upto.as_ref().map(types::id_out),
         }),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_out(&vote)),
+        Err(AppendError::Conflict { log_id, hint }) => {
+            let samples = hint.iter().flat_map(|hint| &hint.log_ids);
+            Outcome::Conflict(peer::Conflict {
+                at: Some(types::id_out(&log_id)),
+                samples: samples.map(types::id_out).collect(),
+            })
+        }
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_out(&vote)),
     }
 }
 
@@ -459,7 +446,9 @@ fn vote_in(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malfor
         types::vote_in(request.vote)?,
         types::maybe_id_in(request.last)?,
     );
-    vote.leadership_transfer = request.transfer;
+    if request.transfer_from.is_some() {
+        vote.leadership_transfer_from = Some(types::vote_in(request.transfer_from)?);
+    }
     Ok(vote)
 }
 
@@ -865,7 +854,7 @@ mod tests {
                 group_id: 1,
                 vote: Some(vote),
                 last: None,
-                transfer: false,
+                transfer_from: None,
                 histories: vec![],
             };
             (

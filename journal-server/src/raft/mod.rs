@@ -765,7 +765,7 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         purge_batch_size: 1,
         // The log store also limits each request by bytes.
         max_payload_entries: 4096,
-        backoff: "10ms 20ms ...500ms".to_owned(),
+        backoff: Some("10ms 20ms ...500ms".to_owned()),
         ..openraft::Config::default()
     };
     Ok(config.validate()?)

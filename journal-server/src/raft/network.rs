@@ -19,8 +19,8 @@ use journal_client::LONG_DEADLINE;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
@@ -133,7 +133,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
-type AppendResults<'s> = BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>;
+type AppendResults<'s> = BoxStream<'s, Rpc<AppendResult<TypeConfig>>>;
 
 fn unreachable(why: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(why))
@@ -150,21 +150,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
-        let prev = rpc.prev_log_id;
-        let last = rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id);
-        Ok(match self.append(rpc).await? {
-            Ok(upto) if upto == last => AppendEntriesResponse::Success,
-            Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-            Err(StreamAppendError::Conflict(_)) => {
-                debug_assert!(
-                    prev.is_some(),
-                    "a request without a previous entry cannot conflict"
-                );
-                AppendEntriesResponse::Conflict
-            }
-        })
+    ) -> Rpc<AppendResult<TypeConfig>> {
+        self.append(rpc).await
     }
 
     fn stream_append<'s, S>(
@@ -299,7 +286,7 @@ impl Link {
             group_id: self.group,
             vote: Some(types::vote_out(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(types::id_out),
-            transfer: rpc.leadership_transfer,
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(types::vote_out),
             histories: self.forks.of(self.group),
         }
     }
@@ -308,7 +295,7 @@ impl Link {
     async fn heartbeat(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Rpc<StreamAppendResult<TypeConfig>> {
+    ) -> Rpc<AppendResult<TypeConfig>> {
         let call = self.call(control_request::Kind::Heartbeat, rpc);
         let reply = if is_planted!(ShortHeartbeatDeadline) {
             let deadline = std::time::Duration::from_millis(160);
@@ -327,7 +314,7 @@ impl Link {
     async fn append(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Rpc<StreamAppendResult<TypeConfig>> {
+    ) -> Rpc<AppendResult<TypeConfig>> {
         let reply = self.call(control_request::Kind::Append, rpc).await?;
         self.reply_in(reply)
     }
@@ -590,7 +577,7 @@ impl Link {
         lost
     }
 
-    fn reply_in(&self, reply: peer::AppendEntriesReply) -> Rpc<StreamAppendResult<TypeConfig>> {
+    fn reply_in(&self, reply: peer::AppendEntriesReply) -> Rpc<AppendResult<TypeConfig>> {
         use append_entries_reply::Outcome;
         let term = reply.term;
         let outcome = reply
@@ -621,11 +608,16 @@ impl Link {
                 if self.has_lost(term, Some(seen)) {
                     self.refuse_quarantined()?;
                 }
-                Err(StreamAppendError::Conflict(types::log_id(at)))
+                let samples: Result<_, _> =
+                    conflict.samples.into_iter().map(types::id_in).collect();
+                Err(AppendError::Conflict {
+                    log_id: types::log_id(at),
+                    hint: Some(ConflictHint::new(samples.map_err(unreachable)?)),
+                })
             }
             Outcome::HigherVote(vote) => {
                 let vote = types::vote_in(Some(vote)).map_err(unreachable)?;
-                Err(StreamAppendError::HigherVote(vote))
+                Err(AppendError::HigherVote(vote))
             }
             Outcome::Full(full) => {
                 return Err(unreachable(format!(

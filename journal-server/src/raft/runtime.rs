@@ -60,8 +60,7 @@ pub(super) fn next_seed() -> u64 {
     z ^ (z >> 31)
 }
 
-/// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by
-/// `on_grid`.
+/// A deadline that is at least this far ahead counts as a Raft tick, and is aligned by `on_grid`.
 const TICK_MIN: Duration = Duration::from_millis(2);
 /// A sleep that is shorter than this yields a few times before it uses a timer (see `Sleep`).
 const BRIEF: Duration = Duration::from_micros(10);
@@ -129,6 +128,11 @@ impl Future for Sleep {
     }
 }
 
+/// openraft's instant does not expose the tokio instant inside it.
+fn time_until(deadline: <TokioRuntime as AsyncRuntime>::Instant) -> Duration {
+    openraft::Instant::saturating_duration_since(&deadline, openraft::Instant::now())
+}
+
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
@@ -158,19 +162,15 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        // openraft's instant does not expose the tokio instant inside it.
-        let wait =
-            openraft::Instant::saturating_duration_since(&deadline, openraft::Instant::now());
+        let wait = time_until(deadline);
         let deadline = Instant::now() + wait;
         if wait < BRIEF {
             Sleep::Brief {
                 until: deadline,
                 yields_left: 16,
             }
-        } else if wait < TICK_MIN {
-            Sleep::Timer(Box::pin(tokio::time::sleep_until(deadline)))
         } else {
-            Sleep::Timer(Box::pin(tokio::time::sleep_until(on_grid(deadline))))
+            Sleep::Timer(Box::pin(tokio::time::sleep_until(deadline)))
         }
     }
 
@@ -186,11 +186,18 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::timeout(duration.max(LONG_DEADLINE), future)
     }
 
+    /// A leader waits here for its next heartbeat.
     fn timeout_at<R, F: Future<Output = R> + Send>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        let wait = time_until(deadline);
+        let deadline = Instant::now() + wait;
+        if wait < TICK_MIN {
+            tokio::time::timeout_at(deadline, future)
+        } else {
+            tokio::time::timeout_at(on_grid(deadline), future)
+        }
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

@@ -55,7 +55,7 @@ pub struct SnapshotData {
     pub chain: u64,
 }
 
-type OurSnapshot = Snapshot<types::CommittedLeaderId, u64, state::Member, SnapshotData>;
+type OurSnapshot = Snapshot<types::CommittedLeaderId, Membership, SnapshotData>;
 
 /// The replicated state and the log that it comes from. Only the state machine's task changes it.
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl StateMachine {
     fn apply_one(
         &mut self,
         id: LogId,
-        payload: EntryPayload<types::Data, u64, state::Member>,
+        payload: EntryPayload<types::Data, Membership>,
     ) -> (Outcome, bool) {
         match payload {
             EntryPayload::Membership(membership) => {
